@@ -8,11 +8,9 @@ use std::io::ErrorKind;
 use crate::error::Error;
 use crate::log::{KeptTombstones, Log};
 use crate::log_dir::DirectoryName;
+use crate::log_dir::files::layout::PARTITIONS_ADDED;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-
-/// A store writes this file to the first partition of each addition.
-pub(crate) const PARTITIONS_ADDED: &str = "redrive-partitions-added";
 
 /// Returns what the caller has found for this pass, or else keeps every tombstone of a topic that has grown.
 pub(super) fn kept_tombstones(log: &Log) -> Result<KeptTombstones, Error> {

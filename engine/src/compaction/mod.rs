@@ -36,7 +36,7 @@ mod dead_data;
 mod dirty;
 mod estimate;
 mod filter;
-pub(crate) mod grown_topic;
+mod grown_topic;
 mod key_map;
 mod live_sample;
 mod log_cleaner;

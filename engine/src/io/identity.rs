@@ -50,6 +50,15 @@ impl FileId {
         }
     }
 
+    /// Like [`of_content`](Self::of_content), with a birth time of 0 where the file system has none. A copy then usually
+    /// differs, but may reuse the inode of a deleted original.
+    pub(crate) fn of_original(&self) -> Option<[u64; 2]> {
+        match self.kind {
+            Kind::Inode((_, inode, _)) => self.persistent().or(Some([inode, 0])),
+            Kind::Memory(_, base) => base,
+        }
+    }
+
     /// The inode number and the birth time in ns, if known. Unlike the device number, they survive a reboot.
     pub(crate) fn persistent(&self) -> Option<[u64; 2]> {
         let Kind::Inode((_, inode, Some(born))) = self.kind else { return None };

@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use super::files::JournalFiles;
+use super::facts::Facts;
+use super::files::{JournalFiles, identity};
 use super::format::{Entry, Frame, HEADER_BYTES, Header, LogEnd, LogEntry, Origin, Salt};
 use crate::error::Error;
 use crate::io::storage::read_small;
@@ -33,6 +34,8 @@ pub(crate) struct Expected {
     pub(crate) tail: Vec<u8>,
     /// The end without the last frame, which may not have been acknowledged.
     pub(crate) confirmed: LogEnd,
+    /// The log's facts, if the journal has an [identity](Contents::identity).
+    pub(crate) facts: Facts,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +49,8 @@ pub(crate) struct Contents {
     pub(crate) markers_may_bypass: bool,
     /// Why frames are missing after those that were read.
     pub(crate) damage: Option<String>,
+    /// The identity that the newest file had when it was written. A journal without one has no facts either.
+    pub(crate) identity: Option<[u64; 2]>,
     /// The newest file.
     pub(crate) path: PathBuf,
     /// The position and bytes of the last frame.
@@ -119,6 +124,7 @@ impl Contents {
             _ => None,
         });
         contents.logs = listed.collect();
+        contents.logs.values_mut().for_each(|log| log.facts = Facts::default());
         for (index, frame) in frames.iter().enumerate() {
             let is_last = index + 1 == frames.len();
             if is_last {
@@ -126,7 +132,18 @@ impl Contents {
             }
             contents.apply(frame, if is_last { last_entries } else { usize::MAX })?;
         }
+        if contents.is_closed
+            && let Some(appendix) = Frame::at(newest, first.end(), header.salt.of_appendix())
+        {
+            contents.apply(&appendix, usize::MAX)?;
+        }
         Ok(contents)
+    }
+
+    /// Whether the newest file is known to be the one that the store wrote, and not a copy.
+    pub(crate) fn is_original(&self, files: &JournalFiles) -> Result<bool, Error> {
+        let id = files.storage().file_id(&self.path).map_err(Error::io("open", &self.path))?;
+        Ok(self.identity == Some(identity(id)))
     }
 
     /// Makes the last frame durable before any of it reaches a log. It is rewritten, because its sync may have failed.
@@ -154,7 +171,9 @@ impl Contents {
                         log.entry = entry;
                     }
                     None => {
-                        _ = self.logs.insert(slot, Expected { confirmed: entry.end, entry, tail: Vec::new() })
+                        let facts = Facts::default();
+                        self.logs
+                            .insert(slot, Expected { confirmed: entry.end, entry, tail: Vec::new(), facts });
                     }
                 },
                 Entry::Write(slot, end_offset, batches) => {
@@ -164,6 +183,10 @@ impl Contents {
                     entry.is_open_ended = false;
                     tail.extend_from_slice(batches);
                 }
+                Entry::Fact(slot, fact) => {
+                    _ = self.logs.get_mut(&slot).ok_or_else(malformed)?.facts.set(fact)
+                }
+                Entry::Identity(identity) => self.identity = Some(identity),
                 Entry::Deleted(slot) => _ = self.logs.remove(&slot),
                 Entry::Abandoned(_) => return Err(malformed()),
                 Entry::Continued => self.damage = Some("the file that follows it is missing".to_owned()),

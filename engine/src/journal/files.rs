@@ -5,11 +5,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::format::{FrameBuilder, HEADER_BYTES, Header, Origin, Salt};
+use super::format::{Entry, FrameBuilder, HEADER_BYTES, Header, Origin, Salt, Table};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, read_full_at, remove_if_there};
-use crate::io::{EntryKind, Storage, WritableFile};
+use crate::io::{EntryKind, FileId, Storage, WritableFile};
 use crate::threshold::Threshold;
 use crate::types::ProducerId;
 
@@ -42,6 +42,11 @@ pub(crate) fn create_witness(storage: &dyn Storage, partition: &Path) -> Result<
         }
         _ => storage.sync_directory(partition).map_err(Error::sync(partition)),
     }
+}
+
+/// The identity of a journal file as it is recorded: zeros if the storage knows none.
+pub(super) fn identity(id: Option<FileId>) -> [u64; 2] {
+    id.and_then(|id| id.of_original()).unwrap_or_default()
 }
 
 /// The journal files in a directory.
@@ -127,12 +132,12 @@ impl JournalFiles {
         Ok(file)
     }
 
-    /// Makes `file` the newest, with `table` as its first frame. It gets its name only once that is durable.
+    /// Makes `file` the newest, with `table` at its start. It gets its name only once that is durable.
     pub(super) fn start(
         &self,
         file: &mut JournalFile,
         (origin, number): (Origin, u64),
-        table: &mut FrameBuilder,
+        table: Table,
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
         // A closed journal gets no frame after its name, so none can be torn. As version 1, release 0.2.0 reads it too.
@@ -142,7 +147,15 @@ impl JournalFiles {
         file.salt = header.salt;
         file.position = HEADER_BYTES as u64;
         file.write(0, &header.encode())?;
-        file.append(table, next_producer_id)?;
+        let mut frame = table.logs;
+        if origin == Origin::Close {
+            file.append(&mut frame, next_producer_id)?;
+            frame.clear();
+            file.salt = salt.of_appendix();
+        }
+        frame.push(&Entry::Identity(identity(file.file.id())));
+        table.facts.iter().for_each(|fact| frame.push(fact));
+        file.append(&mut frame, next_producer_id)?;
         file.sync()?;
         let path = self.path(number);
         self.storage.rename(&file.path, &path).map_err(Error::io("rename", &file.path))?;

@@ -1,7 +1,8 @@
-//! The bytes of a journal file, versions 1 and 2. `docs/design/file-formats.md` has the layout.
+//! The bytes of a journal file, versions 1 to 3. `docs/design/file-formats.md` has the layout.
 
 use bytes::{Buf, BufMut};
 
+use super::facts::Fact;
 use crate::machine::crc::crc32c;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -17,6 +18,8 @@ const WRITE: u8 = 2;
 const DELETED: u8 = 3;
 const ABANDONED: u8 = 4;
 const CONTINUED: u8 = 5;
+const FACT: u8 = 6;
+const IDENTITY: u8 = 7;
 
 /// Why a file was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub(super) enum Origin {
     Open = 1,
     /// The previous file was full. Its appends may not be synced in their logs yet.
     Rotation = 2,
-    /// The store closed. The logs are synced, and no frame follows the first.
+    /// The store closed. The logs are synced, and only the [appendix](Salt::of_appendix) follows the first frame.
     Close = 3,
 }
 
@@ -47,6 +50,12 @@ pub(super) struct Salt {
 }
 
 impl Salt {
+    /// The salt of the frame with a closed journal's facts. Releases up to 0.5.0 would refuse those entries, but take a frame
+    /// with another salt for unused space.
+    pub(super) fn of_appendix(self) -> Self {
+        Self { value: !self.value, is_checksummed: true }
+    }
+
     /// Returns the checksum of a frame, from its bytes after that field.
     fn checksum(self, bytes: &[u8]) -> u32 {
         let mask = if self.is_checksummed { self.value as u32 } else { 0 };
@@ -57,7 +66,7 @@ impl Salt {
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
-        bytes.put_u32(if self.salt.is_checksummed { 2 } else { 1 });
+        bytes.put_u32(if self.salt.is_checksummed { 3 } else { 1 });
         bytes.put_u32(self.origin as u32);
         bytes.put_u64(self.number);
         bytes.put_u64(self.salt.value);
@@ -73,11 +82,11 @@ impl Header {
         let version = rest.get_u32();
         let origin = rest.get_u32();
         let number = rest.get_u64();
-        let salt = Salt { value: rest.get_u64(), is_checksummed: version == 2 };
+        let salt = Salt { value: rest.get_u64(), is_checksummed: version >= 2 };
         if rest[4..] != crc32c(&bytes[..HEADER_BYTES - 4]).to_be_bytes() {
             return Err(damaged());
         }
-        if !(1..=2).contains(&version) {
+        if !(1..=3).contains(&version) {
             return Err(format!("it has version {version}, which needs a newer release"));
         }
         let origin =
@@ -122,6 +131,9 @@ pub(super) enum Entry<'a> {
     Abandoned(u32),
     /// A newer file exists.
     Continued,
+    Fact(u32, Fact),
+    /// The inode number and birth time of this file, which a copy does not share. The facts of all logs are in the same frame.
+    Identity([u64; 2]),
 }
 
 impl<'a> Entry<'a> {
@@ -152,9 +164,18 @@ impl<'a> Entry<'a> {
             DELETED => Self::Deleted(number),
             ABANDONED => Self::Abandoned(number),
             CONTINUED => Self::Continued,
+            FACT => Self::Fact(number, Fact::parse(rest)?),
+            IDENTITY => Self::Identity([rest.try_get_u64().ok()?, rest.try_get_u64().ok()?]),
             _ => return None,
         })
     }
+}
+
+/// The entries with which a file starts.
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    pub(super) logs: FrameBuilder,
+    pub(super) facts: Vec<Entry<'static>>,
 }
 
 /// A frame that is being filled.
@@ -201,6 +222,8 @@ impl FrameBuilder {
             Entry::Deleted(slot) => (DELETED, slot),
             Entry::Abandoned(count) => (ABANDONED, count),
             Entry::Continued => (CONTINUED, 0),
+            Entry::Fact(slot, _) => (FACT, slot),
+            Entry::Identity(_) => (IDENTITY, 0),
         };
         let bytes = &mut self.bytes;
         let start = match self.last_write.take() {
@@ -236,6 +259,8 @@ impl FrameBuilder {
                 fields.put_u32(len);
                 self.last_write = Some((number, start));
             }
+            Entry::Fact(_, fact) => fact.encode(bytes),
+            Entry::Identity(numbers) => numbers.iter().for_each(|number| bytes.put_u64(*number)),
             Entry::Deleted(_) | Entry::Abandoned(_) | Entry::Continued => {}
         }
     }

@@ -10,8 +10,9 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use super::facts::{AbortDigest, Fact, Facts};
 use super::files::{JournalFile, JournalFiles};
-use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin};
+use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin, Table};
 use crate::error::Error;
 use crate::io::clone_error;
 use crate::machine::sync::{AtomicI64, AtomicU64, Mutex, OnceLock};
@@ -94,6 +95,7 @@ struct Write {
 #[derive(Debug)]
 struct Slot {
     entry: LogEntry,
+    facts: Facts,
     log: Weak<dyn SyncedLog>,
     /// Whether the current file has appends for it.
     is_dirty: bool,
@@ -149,7 +151,7 @@ impl Journal {
         queue.next_slot = slot.wrapping_add(1);
         queue.pending.frame.push(&Entry::Log(slot, entry.clone()));
         queue.pending.needs_sync = true;
-        queue.logs.insert(slot, Slot { entry, log, is_dirty: false });
+        queue.logs.insert(slot, Slot { entry, facts: Facts::default(), log, is_dirty: false });
         JournaledLog { journal: Arc::clone(self), slot, unsynced: Mutex::default() }
     }
 
@@ -160,12 +162,12 @@ impl Journal {
         self.guard(|| {
             let previous = (!writer.files.numbers.is_empty()).then(|| writer.files.take()).transpose()?;
             let mut file = writer.files.take()?;
-            let (mut table, _) = self.take(&mut writer, Queue::table);
+            let (table, _) = self.take(&mut writer, Queue::table);
             // The table replaces the queued entries, which must therefore have no bytes for a segment.
             debug_assert!(writer.pending.writes.is_empty());
             writer.pending.frame.clear();
             writer.flushed += 1;
-            self.start_file(&mut writer, &mut file, Origin::Open, &mut table)?;
+            self.start_file(&mut writer, &mut file, Origin::Open, table)?;
             let previous = previous.map_or_else(|| writer.files.take(), Ok)?;
             previous.invalidate()?;
             writer.file = Some(file);
@@ -298,9 +300,9 @@ impl Journal {
         let mut writer = self.writer.lock();
         // Under the lock, so that no frame follows a failure.
         let dirty = self.guard(|| {
-            let (mut table, dirty) = self.take(&mut writer, Queue::table);
+            let (table, dirty) = self.take(&mut writer, Queue::table);
             self.write(&mut writer)?;
-            self.start_file(&mut writer, spare, origin, &mut table)?;
+            self.start_file(&mut writer, spare, origin, table)?;
             std::mem::swap(writer.file.as_mut().ok_or_else(closed)?, spare);
             // Either way, the old file cannot pass for the newest if the new one is lost.
             if origin == Origin::Rotation {
@@ -326,7 +328,7 @@ impl Journal {
         writer: &mut Writer,
         file: &mut JournalFile,
         origin: Origin,
-        table: &mut FrameBuilder,
+        table: Table,
     ) -> Result<(), Error> {
         writer.files.start(file, (origin, writer.next_number), table, self.next_producer_id())?;
         writer.next_number += 1;
@@ -386,9 +388,12 @@ impl Journal {
 
 impl Queue {
     /// Lists every log, and takes those that are dirty.
-    fn table(&mut self) -> (FrameBuilder, Vec<Weak<dyn SyncedLog>>) {
-        let mut table = FrameBuilder::default();
-        self.logs.iter().for_each(|(number, slot)| table.push(&Entry::Log(*number, slot.entry.clone())));
+    fn table(&mut self) -> (Table, Vec<Weak<dyn SyncedLog>>) {
+        let mut table = Table::default();
+        for (number, slot) in &self.logs {
+            table.logs.push(&Entry::Log(*number, slot.entry.clone()));
+            table.facts.extend(slot.facts.list().into_iter().map(|fact| Entry::Fact(*number, fact)));
+        }
         (table, self.take_dirty())
     }
 
@@ -422,7 +427,7 @@ fn copy(error: &Error) -> Error {
 }
 
 /// One log's access to the journal. Except for [`has_bypassed`](Self::has_bypassed), [`covers`](Self::covers) and
-/// [`sync_bypassed`](Self::sync_bypassed), calls need the log's writer lock.
+/// [`sync_bypassed`](Self::sync_bypassed), calls that concern the segments need the log's writer lock.
 #[derive(Debug)]
 pub(crate) struct JournaledLog {
     pub(crate) journal: Arc<Journal>,
@@ -461,6 +466,30 @@ impl JournaledLog {
             }
         });
         self.journal.sync()
+    }
+
+    /// Queues a fact unless the journal has it, and returns whether it did.
+    pub(crate) fn vouch(&self, fact: Fact) -> bool {
+        let queue = &mut *self.journal.queue.lock();
+        let is_new = queue.logs.get_mut(&self.slot).is_some_and(|slot| slot.facts.set(fact.clone()));
+        if is_new {
+            queue.pending.frame.push(&Entry::Fact(self.slot, fact));
+        }
+        is_new
+    }
+
+    /// The recorded digest of a segment's transaction index.
+    pub(crate) fn aborts(&self, segment: Offset) -> AbortDigest {
+        let queue = self.journal.queue.lock();
+        queue
+            .logs
+            .get(&self.slot)
+            .and_then(|slot| slot.facts.aborts.get(&segment).copied())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn set_topic_id(&self, topic_id: [u8; 16]) {
+        self.change(|entry| entry.topic_id = topic_id);
     }
 
     /// Whether the records below `end` are queued or synced, so that no later entry can overtake them. It needs no lock of the

@@ -19,12 +19,14 @@
 //!
 //! | file | job |
 //! |---|---|
+//! | `facts` | the values of a log that have no checksum elsewhere |
 //! | `format` | encodes and parses frames |
 //! | `files` | names, grows and recycles the two files |
 //! | `journal` | the queue, flushes and checkpoints |
 //! | `contents` | what the logs must contain, according to the files |
 
 mod contents;
+mod facts;
 mod files;
 mod format;
 mod journal;
@@ -32,6 +34,7 @@ mod journal;
 mod tests;
 
 pub(crate) use contents::{Contents, Expected, StoredJournal};
+pub(crate) use facts::{AbortDigest, Fact, Facts};
 pub(crate) use files::{JournalFiles, WITNESS, create_witness};
 pub(crate) use format::{LogEnd, LogEntry};
 pub(crate) use journal::{Journal, JournaledLog, SegmentSink, SyncedLog};

@@ -376,7 +376,7 @@ impl Log {
         self.change(|writer| {
             let is_new = writer.epochs.assign(epoch, self.log_end_offset())?;
             if is_new || writer.are_epochs_dirty {
-                writer.write_epochs(&*self.core.storage)?;
+                self.store_epochs(writer)?;
             }
             Ok(is_new)
         })
@@ -504,8 +504,7 @@ impl Log {
         if is_epoch_new && may_defer {
             *writer.deferred_epochs.lock() = Some(writer.epochs.clone());
         } else if is_epoch_new {
-            writer
-                .write_epochs(&*self.core.storage)
+            self.store_epochs(writer)
                 .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
         }
         let Some(active) = &mut writer.active else { return Ok(()) };

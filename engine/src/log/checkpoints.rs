@@ -49,6 +49,7 @@ impl Log {
         let Some(point) = self.next_resume_point(&mut writer, min_bytes)? else { return Ok(false) };
         let is_file_intact = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
         let checkpoint = RecoveryCheckpoint { point, producers: writer.producers.clone() };
+        let has_new_aborts = self.vouch_for_aborts(&segment)?;
         segment.write_buffered()?;
         writer.recovery_checkpoint = CheckpointFile::At(point);
         // Keeps truncations out until the file is written.
@@ -64,6 +65,8 @@ impl Log {
         let mut file = self.written_checkpoint.lock();
         let earlier = file.take().filter(|_| is_file_intact);
         let written = flushed
+            // Recovery trusts the transaction index up to the checkpoint.
+            .and_then(|()| if has_new_aborts { self.sync_facts() } else { Ok(()) })
             // The log may have rolled since the start of this call.
             .and_then(|()| self.write_deferred_locked(&mut deferred))
             .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory(), earlier))

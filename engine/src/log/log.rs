@@ -547,7 +547,7 @@ impl Log {
             offsets.high_watermark = offsets.high_watermark.max(offset);
         });
         if writer.epochs.truncate_from_start(offset) {
-            writer.write_epochs(&*self.core.storage)?;
+            self.store_epochs(writer)?;
         }
         Ok(true)
     }
@@ -618,6 +618,7 @@ impl Log {
                 let _syncing = self.core.lock_syncs();
                 sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
             }
+            self.vouch_for_aborts(&sealed)?;
             writer.producers.set_map_end_offset(base_offset);
             // A log with a recovery checkpoint will get another, which writes the snapshot.
             defers_snapshot = matches!(writer.recovery_checkpoint, CheckpointFile::At(_))

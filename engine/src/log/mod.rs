@@ -90,6 +90,7 @@ mod truncate;
 mod upkeep;
 pub mod validate;
 mod view;
+mod vouch;
 mod writer;
 
 pub(crate) use addresses::Addresses;
@@ -99,7 +100,7 @@ pub(crate) use compaction_marker::{compacting_below, marker_path};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{Opener, RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecords;
-pub(crate) use state_files::{note_if_failed_sync, read_epochs};
+pub(crate) use state_files::{list_snapshots, note_if_failed_sync, read_epochs};
 pub(crate) use view::OffsetsWatch;
 
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};

@@ -201,6 +201,10 @@ impl Log {
         let view = self.core.view.load_full();
         let range = range_of(&view, old, &[]).expect("no sealed segment leaves the log during a swap");
         self.publish(writer, [&view.segments[..range.start], new, &view.segments[range.end..]].concat());
+        old.iter().for_each(|segment| self.forget_aborts(segment));
+        for segment in new {
+            self.vouch_for_aborts(segment)?;
+        }
         self.journal_segments()
     }
 

@@ -177,6 +177,7 @@ impl Log {
         drop(syncing);
         self.core.leaving_segments.lock().insert(first.base_offset());
         self.publish(writer, view.segments[1..].to_vec());
+        self.forget_aborts(first);
         self.journal_segments()?;
         Ok(Some(Arc::clone(first)))
     }

@@ -176,7 +176,7 @@ pub(crate) fn read_epochs(storage: &dyn Storage, directory: &Path) -> Result<Lea
 }
 
 /// Offsets of the snapshots in a directory, ascending.
-pub(super) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<Vec<Offset>, Error> {
+pub(crate) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<Vec<Offset>, Error> {
     let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
     let mut offsets: Vec<Offset> = entries
         .iter()

@@ -19,15 +19,15 @@ mod view;
 pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
 pub use journal_recovery::JournalStatus;
-pub(crate) use journal_recovery::{JournalRecovery, restore_witness};
+pub(crate) use journal_recovery::{AcknowledgedEnds, FileFault, JournalRecovery, restore_witness};
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
-pub(crate) use manager::{create_directory, discard_partition, remove_tree};
+pub(crate) use manager::{create_directory, discard_partition, remove_tree, sync_parent};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
-pub(crate) use view::Lengths;
 pub use view::{
     Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,
     PartitionDir, PinnedLog, Replica,
 };
+pub(crate) use view::{Lengths, lock_root, refuse_symlink};
 
 #[doc(hidden)]
 pub use compat::*;

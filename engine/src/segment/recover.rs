@@ -285,6 +285,11 @@ impl Rebuilt {
         self.reason.is_some()
     }
 
+    /// The position and cause of that truncation.
+    pub(crate) fn truncation(&self) -> Option<(u64, &TruncationReason)> {
+        self.reason.as_ref().map(|reason| (self.kept, reason))
+    }
+
     /// Gives a batch its entries.
     fn index(&mut self, found: &FrameAt<'_>) -> Result<(), IndexRefusal> {
         if self.offset_index.is_full() || self.time_index.is_full() {

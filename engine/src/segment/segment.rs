@@ -323,7 +323,7 @@ impl Segment {
             let path = self.path(SegmentFileKind::TransactionIndex);
             let stored = AbortedTransactions::stored(&*self.storage, &path, self.base_offset)?;
             // If the file was changed from outside, the entries in memory win.
-            if stored.len() == entries.len() {
+            if (0..=entries.len()).all(|number| stored.get(number) == entries.get(number)) {
                 self.transactions.store(Some(Arc::new(stored)));
             }
         }
@@ -349,6 +349,14 @@ impl Segment {
         let transactions = self.transactions()?;
         let first = transactions.first_from(offset);
         Ok(transactions.iter_from(first))
+    }
+
+    /// The aborted transactions after the first `count`.
+    pub(crate) fn aborted_after(
+        &self,
+        count: usize,
+    ) -> Result<impl Iterator<Item = AbortedTransaction>, Error> {
+        Ok(self.transactions()?.iter_from(count))
     }
 
     pub(super) fn last_aborted(&self) -> Result<Option<AbortedTransaction>, Error> {

@@ -3,7 +3,7 @@
 //! 1. With writes excluded, it takes a view of every log. Together they are a state that a crash could have left.
 //! 2. It copies the batches of those views, which retention and compaction cannot take away.
 //! 3. Crash recovery of the copy checks every CRC and builds the indexes and producer snapshots.
-//! 4. A closed journal records the logs' sizes, so that a loss in the copy shows as it does in a closed store.
+//! 4. A closed journal records the logs' sizes and facts, so that damage to the copy shows as it does in a closed store.
 //! 5. The store's producer state replaces the last snapshots, which lack what retention and compaction have removed.
 //! 6. The settings file replaces the placeholder that has kept stores from opening the copy.
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use super::broker::services::PRODUCER_IDS;
 use super::config::file::{self as config_file, ConfigFile};
 use super::error::{Result, StoreError};
-use super::recovery::create_directory;
+use super::recovery::{create_directory, policies};
 use super::store::Store;
 use super::topic::additions;
 use crate::cold::ColdCollect;
@@ -94,7 +94,7 @@ impl Store {
                 synced => synced?,
             }
         }
-        self.copy(&sources, target).map_err(failed)?;
+        self.copy(&settings, &sources, target).map_err(failed)?;
         write(storage, &target.join(config_file::NAME), settings.encode()).map_err(failed)
     }
 
@@ -135,7 +135,7 @@ impl Store {
         Ok((directory.file.clone(), sources))
     }
 
-    fn copy(&self, sources: &[Source], target: &Path) -> Result<(), Error> {
+    fn copy(&self, settings: &ConfigFile, sources: &[Source], target: &Path) -> Result<(), Error> {
         let context = self.0.context();
         let from = self.0.path.join(PRODUCER_IDS);
         let storage = FileCache::new(Arc::clone(&context.options.storage), OPEN_FILES_MAX);
@@ -171,19 +171,27 @@ impl Store {
         }
         let files = JournalFiles::list(&context.options.storage, root.path())?;
         let journal = Journal::new(files, true, context.settings.journal_file_bytes, next_producer_id);
-        record_sizes(&Arc::new(journal), &root, sources)?;
+        write_journal(&Arc::new(journal), &root, settings, sources)?;
         root.close(-1)?;
         sources.iter().try_for_each(|source| source.write_producers(&*context.options.storage, target))
     }
 }
 
 /// Opens and closes a journal, as a store does.
-fn record_sizes(journal: &Arc<Journal>, root: &LogManager, sources: &[Source]) -> Result<(), Error> {
+fn write_journal(
+    journal: &Arc<Journal>,
+    root: &LogManager,
+    settings: &ConfigFile,
+    sources: &[Source],
+) -> Result<(), Error> {
     for source in sources {
         if let Some(log) = root.log(source.name()) {
             log.attach(journal, source.topic_id.map_or([0; 16], |id| id.0))?;
+            additions::vouch(&log);
         }
     }
+    root.vouch()?;
+    policies::vouch(root, settings);
     journal.start()?;
     if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
     {

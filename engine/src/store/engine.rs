@@ -106,6 +106,10 @@ impl Engine {
             )?;
         }
         if let Some(journal) = &engine.context().journal {
+            let directory = engine.catalog().directory()?;
+            directory.root.vouch()?;
+            recovery::policies::vouch(&directory.root, &directory.file);
+            drop(directory);
             journal.start()?;
             let state = engine.catalog().state_partitions();
             state.first().map_or(Ok(()), |first| restore_witness(&*storage, &first.log().directory()))?;
@@ -314,12 +318,13 @@ impl Engine {
         let context = self.context();
         // Once the logs are synced, they and the journal can be closed in either order.
         let journal = context.journal.as_ref();
+        let vouched = journal.map_or(Ok(()), |_| root.vouch());
         let synced = journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
         let close_journal = || journal.map_or(Ok(()), |journal| journal.close());
         match Arc::into_inner(root) {
-            Some(root) if synced.is_ok() => root.close_beside(-1, &close_journal),
+            Some(root) if synced.is_ok() && vouched.is_ok() => root.close_beside(-1, &close_journal),
             // The journal's failure repeats that of the sync. The directory stays locked until it is closed.
-            _ => close_journal(),
+            _ => close_journal().and(vouched),
         }
     }
 

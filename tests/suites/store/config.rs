@@ -68,6 +68,8 @@ fn a_recreated_topic_loses_its_policy_and_a_lost_segment_is_refused() -> Outcome
     let dir = tempfile::tempdir()?;
     create(dir.path())?;
     fs::write(dir.path().join(FILE), FIXTURE.replace("id=AAEC", "id=BBEC"))?;
+    // The program that recreates a topic also deletes the witness file.
+    fs::remove_file(dir.path().join("__transaction_state-0/09223372036854775807.index.deleted"))?;
     assert!(!Store::open(&dir)?.broker().partition("orders", 0)?.log().config().cleanup_policy.compact);
     fs::write(dir.path().join("orders-1/00000000000000000000.log"), "")?;
     for _ in 0..2 {

@@ -29,13 +29,17 @@ pub(super) fn capture(storage: &CrashStorage) -> Image {
 /// Returns a new storage with the files, none of them synced.
 pub(super) fn restore(image: &Image) -> CrashStorage {
     let storage = CrashStorage::new(0);
+    restore_into(&storage, image);
+    storage
+}
+
+pub(super) fn restore_into(storage: &CrashStorage, image: &Image) {
     for (path, bytes) in image {
         let path = Path::new(DIR).join(path);
         let parents = Vec::from_iter(path.ancestors().skip(1));
         parents.iter().rev().for_each(|parent| _ = storage.create_dir(parent));
         storage.create_file(&path).and_then(|file| file.write_at(0, bytes)).expect("a file");
     }
-    storage
 }
 
 /// Kills a store. With a seed, the power fails too.

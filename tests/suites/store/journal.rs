@@ -117,7 +117,7 @@ fn assert_refused(image: &Image, place: &str) -> Outcome {
     check_refusal(&storage, image, &error)
 }
 
-fn open_manager(storage: &CrashStorage) -> Result<LogManager, redrive::Error> {
+pub(super) fn open_manager(storage: &CrashStorage) -> Result<LogManager, redrive::Error> {
     let config = &|_: &_| LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
@@ -693,24 +693,24 @@ fn version_2_is_read_and_a_later_one_is_refused() -> Outcome {
     let store = Store::options().storage(storage).open(dir.canonicalize()?)?;
     assert_eq!(read_orders(&store)?, [numbers(3), numbers(3)]);
 
-    bytes[11] = 3;
+    bytes[11] = 4;
     let crc = crc32c::crc32c(&bytes[..36]);
     bytes[36..40].copy_from_slice(&crc.to_be_bytes());
     assert_eq!(
         redrive::internals::parse_journal(&bytes),
-        Err("it has version 3, which needs a newer release".to_owned())
+        Err("it has version 4, which needs a newer release".to_owned())
     );
     Ok(())
 }
 
 #[test]
-fn a_running_store_writes_version_2_and_a_closed_one_version_1_which_the_last_release_reads() -> Outcome {
+fn a_running_store_writes_version_3_and_a_closed_one_version_1_which_the_last_release_reads() -> Outcome {
     let newest_version = |image: Image| {
         let valid =
             image.into_iter().filter(|(path, bytes)| is_journal(path) && bytes.starts_with(b"redriveJ"));
         Vec::from_iter(valid.map(|(_, bytes)| bytes[11]))
     };
-    assert_eq!(newest_version(crashed(1, None)?), [2]);
+    assert_eq!(newest_version(crashed(1, None)?), [3]);
     assert_eq!(newest_version(closed(1)?), [1]);
     Ok(())
 }

@@ -11,6 +11,7 @@ mod conflicts;
 mod copies;
 mod costs;
 mod crashes;
+mod damage;
 mod deleted_topics;
 mod disk_use;
 mod files;

@@ -17,7 +17,7 @@ use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{IdentityError, MetaProperties, OffsetCheckpoint};
-use crate::log_dir::{JournalStatus, LogDir, NoticeKind};
+use crate::log_dir::{FileFault, JournalStatus, LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
@@ -205,7 +205,22 @@ fn check_lookups(dir: &LogDir, findings: &mut Findings) {
 
 fn check_journal(dir: &LogDir, findings: &mut Findings) {
     let is_selected = |name: &TopicPartition| dir.partitions().iter().any(|one| one.topic_partition == *name);
-    match dir.journal_status() {
+    let compared = dir.compare_with_journal();
+    for repair in compared.iter().flat_map(|(_, repairs)| repairs) {
+        let severity = match repair.fault {
+            // The file's own check reports it.
+            FileFault::Malformed(_) => continue,
+            FileFault::Wrong(_) => Severity::Error,
+            FileFault::Outdated(_) => Severity::Note,
+        };
+        let is_in = |directory: &Path| repair.path.parent() == Some(directory);
+        if is_in(dir.root()) || dir.partitions().iter().any(|one| is_in(&one.path)) {
+            let text =
+                format!("{}; open the store, which rebuilds the file, before a broker uses it", repair.fault);
+            findings.push_as(severity, Location::file(&repair.path), FindingKind::Journal(text));
+        }
+    }
+    match compared.map(|(status, _)| status) {
         Ok(JournalStatus::Unapplied(partitions)) => {
             for name in partitions.iter().filter(|name| !dir.is_single_partition() || is_selected(name)) {
                 let text = "its last records are only in the store's journal, which a broker ignores; open the store or \

@@ -7,9 +7,11 @@
 //! 4. Overlapping segments are repaired.
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
+//!
+//! Lengths and base offsets have no checksum, so a flipped bit can look like a torn write, an overlap or an overflow. A store
+//! therefore refuses any repair of the bytes that its journal has acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,13 +30,12 @@ use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Storage};
-use crate::journal::WITNESS;
 use crate::log::abort_counts::AbortCounts;
 use crate::log::core::{Core, SegmentList};
 use crate::log::directory_storage::DirectoryStorage;
 use crate::log::state_files::{
-    forget_failed_sync, is_failed_sync_noted, note_if_failed_sync, read_epochs, remove_snapshot,
-    snapshot_crc, write_epochs, write_producers,
+    forget_failed_sync, is_failed_sync_noted, read_epochs, remove_snapshot, snapshot_crc, write_epochs,
+    write_producers,
 };
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
@@ -47,108 +48,16 @@ use crate::segment::recover::RecoveryError;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::segment::{
-    OPENING_WITNESS, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
-    Truncation,
+    NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, Truncation,
 };
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
 /// The state at the end of a longer segment may be large, and is not copied into a savepoint.
 const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
 
-impl Log {
-    /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
-    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
-    /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
-    ///
-    /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the end of
-    /// their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it first copies the
-    /// segment to `redrive-overlap-*`, which you must delete yourself.
-    ///
-    /// Cost: after a clean shutdown, the end of each segment and of its indexes, and the batches after the latest producer
-    /// snapshot. Otherwise also one scan of the segments from the recovery point on. Rebuilding lost indexes takes linear time,
-    /// even if the producer snapshots are lost too.
-    ///
-    /// # Errors
-    /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
-    /// [`Error::Checkpoint`] for malformed leader epochs; [`Error::EndsBelowLogStart`].
-    pub fn open(
-        storage: Arc<dyn Storage>,
-        directory: &Path,
-        topic_partition: TopicPartition,
-        config: LogConfig,
-        state: &LogState,
-    ) -> Result<(Self, LogRecovery), Error> {
-        config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        match storage.create_dir(directory) {
-            Ok(()) => {}
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
-            Err(e) => return Err(Error::io("create", directory)(e)),
-        }
-        Self::open_as(Opener::Standalone, storage, directory, topic_partition, config, state)
-    }
-
-    /// Like [`open`](Self::open), for any caller, and only for a directory that exists.
-    pub(crate) fn open_as(
-        opener: Opener,
-        storage: Arc<dyn Storage>,
-        directory: &Path,
-        topic_partition: TopicPartition,
-        config: LogConfig,
-        state: &LogState,
-    ) -> Result<(Self, LogRecovery), Error> {
-        let resumes = matches!(opener, Opener::Manager { resumes: true } | Opener::Store { resumes: true });
-        config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        // Kafka checkpoints the log start offset of every tiered partition.
-        let may_be_tiered =
-            state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        // The caller has removed the witness files that no longer hold. One in a data partition is from a topic's deletion.
-        let witnesses: &[&str] = match opener {
-            Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
-                &[OPENING_WITNESS, WITNESS]
-            }
-            _ => &[],
-        };
-        let note = |error| note_if_failed_sync(&*storage, directory, error);
-        let attempt = |checkpoint: Option<&Arc<CheckpointStatus>>| {
-            let config = config.clone();
-            let mut opening = LogLoader::new(
-                Arc::clone(&storage),
-                directory,
-                config,
-                *state,
-                may_be_tiered,
-                witnesses,
-                opener,
-            )
-            .map_err(note)?;
-            opening.load_segments()?;
-            // The first segment is created after this sync. Without one, the directory is new, or the call that created it
-            // has failed here. After a crash, the process that created it may have been another program.
-            let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
-            if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
-                storage.sync_directory(root).map_err(Error::sync(root))?;
-            }
-            if let Some(status) = checkpoint {
-                opening.load_recovery_checkpoint(status)?;
-            }
-            opening.recover().map_err(note)?;
-            opening.finish(topic_partition.clone()).map_err(note)
-        };
-        let status = CheckpointStatus::new();
-        match attempt(resumes.then_some(&status)) {
-            Err(error) if status.is_discarded() && !error.is_failed_sync() => {
-                // The second attempt does not know which names the first has changed.
-                storage.sync_directory(directory).map_err(Error::sync(directory)).map_err(note)?;
-                attempt(None)
-            }
-            opened => opened,
-        }
-    }
-}
-
 /// The state of a log while it is being opened.
-struct LogLoader {
+pub(super) struct LogLoader {
+    opener: Opener,
     storage: Arc<dyn Storage>,
     /// The same storage, with the state of the directory's syncs.
     directory_storage: Arc<DirectoryStorage>,
@@ -159,7 +68,7 @@ struct LogLoader {
     segment_config: SegmentConfig,
     state: LogState,
     report: LogRecovery,
-    segments: Vec<Arc<Segment>>,
+    pub(super) segments: Vec<Arc<Segment>>,
     /// Offsets of the producer snapshots in the directory. Listing them for each segment would take quadratic time.
     snapshots: BTreeSet<Offset>,
     /// Segments that cannot be used as they are.
@@ -184,7 +93,7 @@ struct LogLoader {
 }
 
 impl LogLoader {
-    fn new(
+    pub(super) fn new(
         storage: Arc<dyn Storage>,
         directory: &Path,
         config: LogConfig,
@@ -230,6 +139,7 @@ impl LogLoader {
         let abort_counts = AbortCounts::read(&*storage, directory)?;
         let directory = directory.to_path_buf();
         Ok(Self {
+            opener,
             storage,
             directory_storage,
             is_found_synced: is_managed && state.clean_shutdown,
@@ -254,7 +164,7 @@ impl LogLoader {
     }
 
     /// Opens every segment and finds those that need recovery.
-    fn load_segments(&mut self) -> Result<(), Error> {
+    pub(super) fn load_segments(&mut self) -> Result<(), Error> {
         let entries =
             list_names(&*self.storage, &self.directory).map_err(Error::io("list", &self.directory))?;
         let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
@@ -301,7 +211,15 @@ impl LogLoader {
                 SegmentFileState::Live,
             )?;
             let expected = self.abort_counts.get(base_offset);
-            if let Some(need) = segment.check(expected)? {
+            let need = match segment.check(expected) {
+                // A broker does not start with an entry of an unknown version, but a store can rebuild the index.
+                Err(error @ Error::Index { .. }) if matches!(self.opener, Opener::Store { .. }) => {
+                    tracing::warn!(%error, "rebuilding a damaged transaction index");
+                    Some(NeedsRecovery::AbortsMissing { found: 0, expected })
+                }
+                checked => checked?,
+            };
+            if let Some(need) = need {
                 self.needs.entry(base_offset).or_insert(need.into());
             } else if !kinds.contains(&SegmentFileKind::TimeIndex) {
                 self.needs.entry(base_offset).or_insert(RecoveryReason::NoTimeIndex);
@@ -312,7 +230,7 @@ impl LogLoader {
     }
 
     /// Adopts the recovery checkpoint if it matches the log.
-    fn load_recovery_checkpoint(&mut self, status: &Arc<CheckpointStatus>) -> Result<(), Error> {
+    pub(super) fn load_recovery_checkpoint(&mut self, status: &Arc<CheckpointStatus>) -> Result<(), Error> {
         if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
             return Ok(());
         }
@@ -367,7 +285,7 @@ impl LogLoader {
     }
 
     /// Recovers the segments that need it, starting over after a split or an overlap repair.
-    fn recover(&mut self) -> Result<(), Error> {
+    pub(super) fn recover(&mut self) -> Result<(), Error> {
         let mut unclean_from = self.state.recovery_point;
         loop {
             let first_unclean = if self.state.clean_shutdown {
@@ -399,6 +317,7 @@ impl LogLoader {
             else {
                 continue;
             };
+            self.check_may_change(earlier, 0, &format!("it ends at offset {end}, inside the next segment"))?;
             match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
                 Repair::Done => {
                     self.report.tidied.push(format!("{:020}.log", later.base_offset().0));
@@ -543,7 +462,10 @@ impl LogLoader {
         });
         let rebuilt = match walked {
             Ok(rebuilt) => rebuilt,
-            Err(RecoveryError::OffsetOverflow { .. }) => return Ok(None),
+            Err(RecoveryError::OffsetOverflow { position, fault }) => {
+                self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
+                return Ok(None);
+            }
             Err(RecoveryError::Other(error)) => return Err(error),
         };
         if rebuilt.is_truncated() && matches!(why, RecoveryReason::IndexMismatch(_)) {
@@ -551,6 +473,9 @@ impl LogLoader {
             tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
             segment.scan_max_timestamp()?;
             return Ok(Some(false));
+        }
+        if let Some((position, reason)) = rebuilt.truncation() {
+            self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
         }
         if rebuilt.is_truncated()
             && resume.is_none()
@@ -617,6 +542,20 @@ impl LogLoader {
         Ok(Some(is_truncated))
     }
 
+    /// Fails if a segment's bytes from `position` on include acknowledged ones. `fault` is the reason to change them.
+    fn check_may_change(&self, segment: &Segment, position: u64, fault: &str) -> Result<(), Error> {
+        let Opener::Store { acknowledged: Some(end), .. } = self.opener else { return Ok(()) };
+        if (segment.base_offset(), position) >= (end.segment, end.position) {
+            return Ok(());
+        }
+        Err(Error::Inconsistent {
+            path: segment.path(SegmentFileKind::Log),
+            reason: format!(
+                "{fault}, so recovery could not keep its acknowledged records and has left it unchanged"
+            ),
+        })
+    }
+
     /// Whether the scan of a short last segment has seen every marker above the high watermark. Its state then saves
     /// [`finish`](Self::finish) a second scan, which a snapshot cannot, because it omits those transactions.
     fn has_scanned_unreplicated(&self, number: usize) -> bool {
@@ -679,7 +618,7 @@ impl LogLoader {
         Ok(())
     }
 
-    fn finish(mut self, topic_partition: TopicPartition) -> Result<(Log, LogRecovery), Error> {
+    pub(super) fn finish(mut self, topic_partition: TopicPartition) -> Result<(Log, LogRecovery), Error> {
         let log_start = self.log_start();
         let mut end = match self.segments.last() {
             Some(last) => last.end()?.0,

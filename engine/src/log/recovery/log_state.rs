@@ -1,5 +1,6 @@
 //! What the caller knows about a log that it opens.
 
+use crate::journal::LogEnd;
 use crate::types::Offset;
 
 /// A partition's entries in the log directory's checkpoint files, and the current time.
@@ -29,5 +30,19 @@ pub(crate) enum Opener {
     /// A `LogManager`, which has applied and removed any journal.
     Manager { resumes: bool },
     /// The `LogManager` of a store, which keeps its witness file. Its closes may leave a few batches after the snapshot.
-    Store { resumes: bool },
+    Store {
+        resumes: bool,
+        /// The end of the batches that recovery must leave as they are.
+        acknowledged: Option<LogEnd>,
+    },
+}
+
+impl Opener {
+    /// The opener for a log whose acknowledged end may be known. Only a store uses that.
+    pub(crate) fn keeping(self, acknowledged: Option<LogEnd>) -> Self {
+        match self {
+            Self::Store { resumes, .. } => Self::Store { resumes, acknowledged },
+            other => other,
+        }
+    }
 }

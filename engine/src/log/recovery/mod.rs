@@ -5,6 +5,7 @@ mod cleaned_transactions;
 mod first_epochs;
 mod loader;
 mod log_state;
+mod open;
 mod overlap;
 mod producer_state;
 mod recovery_checkpoint;

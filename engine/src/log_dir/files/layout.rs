@@ -27,6 +27,8 @@ pub const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
 pub const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 /// A partition's topic id, in its directory.
 pub const PARTITION_METADATA: &str = "partition.metadata";
+/// A store writes this file to the first partition of each addition.
+pub(crate) const PARTITIONS_ADDED: &str = "redrive-partitions-added";
 /// Files that identify a log directory even if it has no partitions.
 pub(crate) const ROOT_FILES: [&str; 7] =
     [META_PROPERTIES, RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS, CLEAN_SHUTDOWN, LOCK];

@@ -7,14 +7,14 @@
 //!
 //! `docs/design/crash-recovery.md` lists the refusals for users.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use super::comparison::{Comparison, ExistingBytes, Patch, Scan, is_recreated};
 use super::witness::{SwappedSizes, Witness};
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::journal::{Contents, LogEntry, StoredJournal};
+use crate::journal::{Contents, LogEnd, LogEntry, StoredJournal};
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::view::LogDir;
 use crate::pool::map_on_threads;
@@ -60,14 +60,16 @@ struct Logs<'a> {
     markers_may_bypass: bool,
 }
 
+/// The ends that the logs must reach after crash recovery.
+pub(crate) type AcknowledgedEnds = BTreeMap<TopicPartition, LogEnd>;
+
 /// The result of [`examine`].
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// The first reason to refuse the directory. The rest is filled in anyway, because the loss may be accepted.
     pub(super) refusal: Option<Error>,
     pub(super) patches: Vec<Patch>,
-    /// The offsets that the logs must reach after crash recovery.
-    pub(super) ends: Vec<(TopicPartition, Offset)>,
+    pub(super) ends: AcknowledgedEnds,
     /// Whether the journal knows all that is in the logs, and so shows that they agree with each other.
     pub(super) is_vouched: bool,
     /// The sizes to record in the witness file, including those that it has.
@@ -246,7 +248,7 @@ impl Findings {
     /// Plans to add what the log lacks, and to check its end after crash recovery.
     fn complete(&mut self, log: &Comparison<'_>, existing: ExistingBytes) -> Result<(), Error> {
         self.patches.extend(log.patch(existing)?);
-        self.ends.push((log.listing.topic_partition.clone(), log.end().offset));
+        self.ends.insert(log.listing.topic_partition.clone(), log.end());
         Ok(())
     }
 

@@ -8,16 +8,19 @@ use crate::error::Error;
 use crate::io::storage::{file_exists, read_full_at};
 use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
 use crate::journal::{Expected, LogEnd};
-use crate::log::{LogListing, SegmentInfo, read_epochs, resume_point};
+use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::PARTITION_METADATA;
-use crate::log_dir::view::{Lengths, LogDir, PartitionDir};
+use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of};
 use crate::machine::mapping::prefetch_pages;
+use crate::segment::index::{OffsetIndex, OffsetIndexEntry};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, TopicPartition};
 
 /// A longer walk gains from the kernel's read-ahead.
 const SHORT_WALK_BYTES: usize = 1 << 20;
+/// More entries than the batches after a closed log's newest snapshot can have.
+const INDEX_TAIL_BYTES: usize = 512 * OffsetIndexEntry::BYTES;
 
 /// Which of a log's batches are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +84,8 @@ pub(super) struct Comparison<'a> {
     pub(super) listing: LogListing,
     /// The index of the journal's active segment, or of the first later one.
     active: usize,
+    /// The offset of the newest producer snapshot.
+    newest_snapshot: Option<Offset>,
 }
 
 impl<'a> Comparison<'a> {
@@ -89,10 +94,11 @@ impl<'a> Comparison<'a> {
         partition: &PartitionDir,
         expected: &'a Expected,
     ) -> Result<Self, Error> {
-        let (listing, ..) = dir.list_segments(partition, Lengths::OfLogs)?;
+        let (listing, _, files) = dir.list_segments(partition, Lengths::OfLogs)?;
+        let newest_snapshot = list_snapshots(&files, &partition.path)?.pop();
         let active =
             listing.segments.partition_point(|segment| segment.base_offset < expected.entry.end.segment);
-        Ok(Self { storage: &**dir.storage(), expected, listing, active })
+        Ok(Self { storage: &**dir.storage(), expected, listing, active, newest_snapshot })
     }
 
     pub(super) fn end(&self) -> LogEnd {
@@ -143,7 +149,7 @@ impl<'a> Comparison<'a> {
             if self.starts_after_end() {
                 return Ok(None);
             }
-            return self.check_active(self.active().map_or(0, |active| self.last_indexed(active)));
+            return self.check_active(self.active().map_or(0, |active| self.replay_position(active)));
         }
         let flushed = self.listing.recovery.recovery_point.as_broker();
         let flushed = flushed.max(checkpoint.map_or(Offset(0), |point| point.next_offset));
@@ -197,12 +203,31 @@ impl<'a> Comparison<'a> {
         }))
     }
 
-    /// The position in the last entry of a closed segment's offset index, or 0.
-    fn last_indexed(&self, segment: &SegmentInfo) -> u64 {
-        let mut position = [0; 4];
+    /// An indexed position of a closed segment before the batches from which an open rebuilds the producer state, or 0. That
+    /// replay checks no CRC, and a flipped producer id would leave a transaction open for good.
+    fn replay_position(&self, segment: &SegmentInfo) -> u64 {
+        let mut tail = [0; INDEX_TAIL_BYTES];
         let file = self.storage.open(&segment.path.with_extension("index"));
-        let _ = file.and_then(|file| read_full_at(&*file, file.size()?.saturating_sub(4), &mut position));
-        u32::from_be_bytes(position).into()
+        let read = file.and_then(|file| {
+            read_full_at(&*file, file.size()?.saturating_sub(INDEX_TAIL_BYTES as u64), &mut tail)
+        });
+        let from = self.newest_snapshot.unwrap_or_default().max(self.listing.log_start_offset());
+        let index = OffsetIndex::new(segment.base_offset, &tail[..read.unwrap_or(0)]);
+        let entry = index.entries_used(segment.len).take_while(|entry| entry.offset <= from).last();
+        entry.map_or(0, |entry| entry.position.cast_unsigned().into())
+    }
+
+    /// Whether the segments have exactly the sizes that the journal has recorded.
+    pub(super) fn has_recorded_sizes(&self) -> bool {
+        self.sealed_bytes() == self.expected.entry.sealed_bytes
+            && self.active().is_some_and(|active| active.len == self.end().position)
+            && !self.has_later_segment()
+    }
+
+    /// The offset after the last readable batch in the files.
+    pub(super) fn stored_end(&self) -> Result<Option<Offset>, Error> {
+        let Some(last) = self.listing.segments.last() else { return Ok(None) };
+        Ok(Some(end_of(self.storage, last)?.offset))
     }
 
     /// Checks that the log is not ahead of the journal, as it would be with an older journal or a newer segment.
@@ -289,7 +314,7 @@ impl<'a> Comparison<'a> {
     /// offset beforehand, which a lost segment does not.
     pub(super) fn is_trimmed(&self) -> bool {
         let Some(first) = self.listing.segments.first().map(|first| first.base_offset) else { return false };
-        // A malformed file is refused elsewhere.
+        // A malformed file is rebuilt or refused elsewhere.
         let epochs = read_epochs(self.storage, &self.listing.directory).unwrap_or_default();
         first > self.expected.entry.first
             && epochs.entries().first().is_none_or(|epoch| epoch.start_offset >= first)

@@ -4,12 +4,14 @@
 //! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
 //! bytes again, even those that a segment seems to have.
 
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::case::{Findings, examine};
+use super::case::{AcknowledgedEnds, Findings, examine};
 use super::comparison::{Patch, Scan};
+use super::repairs::{Repair, Repairs};
 use super::witness::{Witness, remove_durably};
 use crate::cold::ColdSort;
 use crate::error::Error;
@@ -46,6 +48,17 @@ pub(crate) struct JournalRecovery {
     /// Whether the directory has the marker of a clean shutdown.
     was_clean: bool,
     findings: Findings,
+    /// The repairs that are still to be made.
+    repairs: Repairs,
+}
+
+/// The program that examines a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Caller {
+    Reader,
+    /// A `LogManager`, which repairs files only where the witness file shows that they are a store's.
+    Manager,
+    Store,
 }
 
 impl LogDir {
@@ -56,18 +69,24 @@ impl LogDir {
     /// # Errors
     /// [`Error::Io`]
     pub fn journal_status(&self) -> Result<JournalStatus, Error> {
+        Ok(self.compare_with_journal()?.0)
+    }
+
+    /// Like [`journal_status`](Self::journal_status), with the small files that the next open replaces.
+    pub(crate) fn compare_with_journal(&self) -> Result<(JournalStatus, Vec<Repair>), Error> {
         if self.is_held() {
-            return Ok(JournalStatus::Complete);
+            return Ok((JournalStatus::Complete, Vec::new()));
         }
         let whole = Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?;
         let recovery = JournalRecovery::plan(&whole, true)?;
         let mut unapplied: Vec<_> = recovery.missing().map(|patch| patch.partition.clone()).collect();
         unapplied.cold_sort();
-        Ok(match recovery.findings.refusal {
+        let status = match recovery.findings.refusal {
             Some(error) => JournalStatus::Inconsistent(error),
             None if unapplied.is_empty() => JournalStatus::Complete,
             None => JournalStatus::Unapplied(unapplied),
-        })
+        };
+        Ok((status, recovery.repairs.list))
     }
 
     /// Adds what the journal of a crashed [`Store`](crate::Store) still can to the logs, and removes it, even if
@@ -87,12 +106,22 @@ impl LogDir {
 impl JournalRecovery {
     /// With `resumes`, crash recovery is going to start at the recovery checkpoints.
     pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
-        Self::plan_without(dir, resumes, &[], 1)
+        Self::plan_as(Caller::Reader, dir, resumes, &[], 1)
     }
 
-    /// Like [`plan`](Self::plan), but expects nothing of the `ignored` partitions, which are being deleted. It may
-    /// use so many threads.
+    /// Like [`plan`](Self::plan), for a store. It expects nothing of the `ignored` partitions, which are being
+    /// deleted, and may use so many threads.
     pub(crate) fn plan_without(
+        dir: &LogDir,
+        resumes: bool,
+        ignored: &[TopicPartition],
+        threads: usize,
+    ) -> Result<Self, Error> {
+        Self::plan_as(Caller::Store, dir, resumes, ignored, threads)
+    }
+
+    fn plan_as(
+        caller: Caller,
         dir: &LogDir,
         resumes: bool,
         ignored: &[TopicPartition],
@@ -107,7 +136,17 @@ impl JournalRecovery {
             contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
         }
         let scan = if resumes { Scan::FromCheckpoint } else { Scan::FromRecoveryPoint };
-        let findings = examine(dir, &journal, &witness, scan, threads)?;
+        let current = match &journal {
+            StoredJournal::Readable(contents) if is_current(contents, &witness) => Some(contents),
+            _ => None,
+        };
+        let repairs = match caller {
+            Caller::Reader if !witness.exists() => Repairs::default(),
+            Caller::Manager if !witness.exists() => Repairs::none(dir)?,
+            _ => Repairs::find(dir, current, ignored, threads)?,
+        };
+        let repaired = repairs.preview(dir)?;
+        let findings = examine(repaired.as_ref().unwrap_or(dir), &journal, &witness, scan, threads)?;
         let contents = match journal {
             StoredJournal::Readable(contents) => Some(contents),
             StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
@@ -122,7 +161,39 @@ impl JournalRecovery {
             keeps_witness,
             was_clean: dir.is_clean_shutdown(),
             findings,
+            repairs,
         })
+    }
+
+    /// The directory as it is after [`repair_files`](Self::repair_files), or `None` if that changes nothing.
+    pub(crate) fn repaired(&self, dir: &LogDir) -> Result<Option<LogDir>, Error> {
+        self.repairs.preview(dir)
+    }
+
+    /// Fails, once, for a malformed checkpoint that cannot be rebuilt.
+    pub(crate) fn check_repairable(&mut self) -> Result<(), Error> {
+        self.repairs.refusal.take().map_or(Ok(()), Err)
+    }
+
+    /// Replaces the damaged small files. It must precede the removal of the witness file, which voids the journal's facts.
+    pub(crate) fn repair_files(&mut self) -> Result<(), Error> {
+        std::mem::take(&mut self.repairs).apply(&*self.storage, &self.root)
+    }
+
+    /// The checksums of the topics' policies, by topic.
+    pub(crate) fn policies(&self) -> HashMap<&str, u32> {
+        let current = self.contents.iter().filter(|contents| is_current(contents, &self.witness));
+        let logs = current.flat_map(|contents| contents.logs.values());
+        logs.filter_map(|log| Some((&*log.entry.partition.topic, log.facts.policy?))).collect()
+    }
+
+    /// Whether the journal shows that the directory is not a copy.
+    pub(crate) fn is_original(&self) -> Result<bool, Error> {
+        self.contents.as_ref().map_or(Ok(false), |contents| contents.is_original(&self.files))
+    }
+
+    pub(crate) fn acknowledged_ends(&self) -> AcknowledgedEnds {
+        self.findings.ends.clone()
     }
 
     /// Returns the first reason to refuse the directory, once.
@@ -143,11 +214,33 @@ impl JournalRecovery {
 
     /// What any writer but a store does first: completes the logs of a crashed store and removes its journal.
     pub(crate) fn take_over(dir: &LogDir, accepts_loss: bool) -> Result<(), Error> {
-        let mut plan = Self::plan(dir, false)?;
+        Self::take_over_as(Caller::Manager, dir, &[], accepts_loss)
+    }
+
+    /// Like [`take_over`](Self::take_over), for a store with replicas, which is deleting the `ignored` partitions.
+    pub(crate) fn take_over_replica(
+        dir: &LogDir,
+        ignored: &[TopicPartition],
+        accepts_loss: bool,
+    ) -> Result<(), Error> {
+        Self::take_over_as(Caller::Store, dir, ignored, accepts_loss)
+    }
+
+    fn take_over_as(
+        caller: Caller,
+        dir: &LogDir,
+        ignored: &[TopicPartition],
+        accepts_loss: bool,
+    ) -> Result<(), Error> {
+        let mut plan = Self::plan_as(caller, dir, false, ignored, 1)?;
+        if !accepts_loss {
+            plan.check_repairable()?;
+        }
         plan.keeps_witness = false;
         // With a closed journal or none there is nothing to apply, and the directory is checked as a broker's would be.
         let is_plain = plan.contents.as_ref().map_or(!plan.files.exist(), |contents| contents.is_closed);
         if is_plain {
+            plan.repair_files()?;
             return plan.update_witness();
         }
         if let Some(error) = plan.take_refusal() {
@@ -175,12 +268,13 @@ impl JournalRecovery {
         &self,
         end_of: impl Fn(&TopicPartition) -> Option<Offset>,
     ) -> Result<(), Error> {
-        match self.findings.ends.iter().find(|(partition, end)| end_of(partition) < Some(*end)) {
+        match self.findings.ends.iter().find(|(partition, end)| end_of(partition) < Some(end.offset)) {
             None => Ok(()),
             Some((partition, end)) => Err(Error::Inconsistent {
                 path: self.root.join(partition.to_string()),
                 reason: format!(
-                    "records up to offset {end} were acknowledged, but recovery could not keep them"
+                    "records up to offset {} were acknowledged, but recovery could not keep them",
+                    end.offset
                 ),
             }),
         }
@@ -192,11 +286,12 @@ impl JournalRecovery {
     }
 
     /// Writes what the logs lack. Safe to interrupt and repeat. Crash recovery must follow, to index those batches.
-    pub(crate) fn apply(&self) -> Result<(), Error> {
+    pub(crate) fn apply(&mut self) -> Result<(), Error> {
         assert!(
             self.findings.refusal.is_none() || !self.keeps_witness,
             "a refusal was neither returned nor accepted"
         );
+        self.repair_files()?;
         if let Some(contents) = self.contents.as_ref().filter(|_| !self.is_applied()) {
             // A segment must never be ahead of the durable journal.
             contents.sync(&self.files)?;
@@ -244,6 +339,7 @@ impl JournalRecovery {
     /// Makes crash recovery scan every log from its start, truncate it at the first bad batch, and rebuild
     /// the files that would go on showing the loss.
     pub(crate) fn distrust_logs(&mut self, dir: &LogDir) -> Result<(), Error> {
+        self.repair_files()?;
         self.keeps_witness = false;
         let checkpoints = dir
             .partitions()
@@ -280,4 +376,9 @@ impl JournalRecovery {
             Ok(())
         }
     }
+}
+
+/// Whether a journal knows the latest values of the small files.
+fn is_current(contents: &Contents, witness: &Witness) -> bool {
+    witness.exists() && contents.damage.is_none()
 }

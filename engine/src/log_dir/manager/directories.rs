@@ -22,13 +22,21 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
         return Ok(());
     }
     let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
-    let Some(parent) = resolved.parent() else { return Ok(()) };
+    match resolved.parent() {
+        Some(parent) if is_new => storage.sync_directory(parent).map_err(Error::sync(parent)),
+        _ => sync_parent(storage, &resolved),
+    }
+}
+
+/// Makes the name of a directory durable that another program may have created.
+pub(crate) fn sync_parent(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+    let Some(parent) = directory.parent() else { return Ok(()) };
     // Then an administrator has created the directory, for example as a mount point.
     let is_out_of_reach = |kind| {
         matches!(kind, ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem)
     };
     match storage.sync_directory(parent) {
-        Err(error) if !is_new && is_out_of_reach(error.kind()) => Ok(()),
+        Err(error) if is_out_of_reach(error.kind()) => Ok(()),
         synced => synced.map_err(Error::sync(parent)),
     }
 }

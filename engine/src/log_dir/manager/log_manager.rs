@@ -17,15 +17,16 @@ use crate::io::Storage;
 use crate::io::storage::{
     exists, list_names, read_small, remove_if_there, replace_file, temporary_path, write_temporary,
 };
+use crate::journal::Fact;
 use crate::log::core::LogOwner;
 use crate::log::{Log, LogConfig, LogRecovery, LogState, Opener};
-use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{CleanShutdown, PartitionMetadata, Uuid, layout};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
+use crate::log_dir::{AcknowledgedEnds, JournalRecovery};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
 use crate::pool::map_on_threads;
@@ -164,9 +165,7 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, Opener::Manager { resumes: false }, &mut |dir| {
-            JournalRecovery::take_over(dir, false)
-        })
+        Self::open_with(storage, path, options, check, Opener::Manager { resumes: false }, &mut take_over)
     }
 
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
@@ -184,19 +183,17 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, Opener::Manager { resumes: true }, &mut |dir| {
-            JournalRecovery::take_over(dir, false)
-        })
+        Self::open_with(storage, path, options, check, Opener::Manager { resumes: true }, &mut take_over)
     }
 
-    /// `prepare` runs under the lock, before anything is changed.
+    /// `prepare` runs under the lock, before anything is changed. It must repair or refuse a malformed checkpoint.
     pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         path: &Path,
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
         opener: Opener,
-        prepare: &mut dyn FnMut(&LogDir) -> Result<(), Error>,
+        prepare: &mut dyn FnMut(&LogDir) -> Result<AcknowledgedEnds, Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
         create_directory(&*storage, path)?;
         let path = storage.resolve(path).map_err(Error::io("open", path))?;
@@ -207,11 +204,7 @@ impl LogManager {
         )?;
         let lock = lock_root(&*storage, &path)?;
         let read = |name| read_checkpoint(&*storage, &path.join(name));
-        // A malformed checkpoint is refused before anything changes. They are read again, because `prepare` may remove some.
-        for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
-            read(name)?;
-        }
-        prepare(&LogDir::open_root_for_writing(Arc::clone(&storage), &path)?)?;
+        let acknowledged = prepare(&LogDir::open_root_for_writing(Arc::clone(&storage), &path)?)?;
         let recovery_points = read(RECOVERY_POINTS)?;
         let log_starts = read(LOG_STARTS)?;
         let high_watermarks = read(HIGH_WATERMARKS)?;
@@ -236,6 +229,7 @@ impl LogManager {
             refuse_symlink(&*storage, path)?;
             check(partition)?;
             let config = (options.config)(name);
+            let opener = opener.keeping(acknowledged.get(name).copied());
             Log::open_as(opener, Arc::clone(&storage), path, name.clone(), config, &state_of(name))
         });
         let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
@@ -525,17 +519,36 @@ impl LogManager {
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
             let log_start = log.log_start_offset().min(log.recovery_point());
-            if log_start > log.first_stored_offset() {
-                files[1].insert(partition.clone(), log_start);
-            } else if let Some(&(start, local_start)) = self.remote_starts.lock().get(partition)
-                && local_start == log.log_start_offset()
-            {
+            // The journal may keep an entry that the file drops, because the first segment has then passed it.
+            if let Some(start) = self.log_start_entry(log, log_start) {
+                if log.vouch(Fact::LogStart(Some(start))) {
+                    log.sync_facts()?;
+                }
                 files[1].insert(partition.clone(), start);
             }
             files[2].insert(partition.clone(), log.high_watermark());
         }
         self.points.write_offsets(&mut recovery_file, files, threads)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));
+        Ok(())
+    }
+
+    /// The checkpoint entry of a log that starts at `log_start`. There is none if the first segment's name tells that offset.
+    fn log_start_entry(&self, log: &Log, log_start: Offset) -> Option<Offset> {
+        if log_start > log.first_stored_offset() {
+            return Some(log_start);
+        }
+        let (start, local_start) = *self.remote_starts.lock().get(log.topic_partition())?;
+        (local_start == log.log_start_offset()).then_some(start)
+    }
+
+    /// Queues the facts of every log in its journal, before that starts or closes.
+    pub(crate) fn vouch(&self) -> Result<(), Error> {
+        for log in self.logs() {
+            log.vouch(Fact::LogStart(self.log_start_entry(&log, log.log_start_offset())));
+            log.vouch(Fact::CleanerOffset(self.cleaner_offset(log.topic_partition())));
+            log.vouch_for_files()?;
+        }
         Ok(())
     }
 
@@ -556,6 +569,8 @@ impl LogManager {
         // A later truncation waits for this lock, then lowers the offset.
         let file = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
         let Some(mut file) = file else { return Ok(false) };
+        log.vouch(Fact::CleanerOffset(Some(offset)));
+        log.sync_facts()?;
         file.entries.insert(log.topic_partition().clone(), offset);
         file.is_outdated = true;
         self.points.update(CLEANER_OFFSETS, &mut file)?;
@@ -647,6 +662,12 @@ pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> 
         }
     }
     Ok(())
+}
+
+/// Prepares a directory for recovery by Kafka's rules, which may truncate a log anywhere.
+fn take_over(dir: &LogDir) -> Result<AcknowledgedEnds, Error> {
+    JournalRecovery::take_over(dir, false)?;
+    Ok(AcknowledgedEnds::new())
 }
 
 /// Recovers the inactive logs among `notices` in parallel, and puts the results there. A store removes its deleted logs soon,

@@ -320,6 +320,11 @@ impl LogDir {
         Self::with_root_files(Arc::clone(&self.storage), self.root.clone())
     }
 
+    /// The same log directory in a storage that has other small files.
+    pub(crate) fn seen_through(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
+        Ok(Self { is_held: self.is_held, ..Self::open_root_for_writing(storage, &self.root)? })
+    }
+
     /// Reads a file that only serves as evidence. Reporting damage in it is left to `verify`.
     pub(crate) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
         parse(&read_small(&*self.storage, path, SMALL_FILE_BYTES_MAX).ok()?).ok()

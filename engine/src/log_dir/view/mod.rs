@@ -13,5 +13,6 @@ pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
 pub use log_copy::LogCopy;
 pub(crate) use log_dir::Lengths;
 pub use log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
-pub(super) use log_dir::{lock_root, refuse_symlink};
+pub(crate) use log_dir::{lock_root, refuse_symlink};
 pub use pinned_log::PinnedLog;
+pub(super) use segments::end_of;

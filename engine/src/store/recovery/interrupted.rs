@@ -78,6 +78,11 @@ impl Interrupted {
         self.partitions.binary_search(partition).is_ok()
     }
 
+    /// The other partitions of a directory.
+    pub(super) fn remaining(&self, dir: &LogDir) -> Vec<PartitionDir> {
+        dir.partitions().iter().filter(|one| !self.has(&one.topic_partition)).cloned().collect()
+    }
+
     /// Removes what was found. Safe to interrupt and repeat.
     pub(crate) fn remove(&self, dir: &LogDir) -> Result<(), Error> {
         if !self.is_recorded {

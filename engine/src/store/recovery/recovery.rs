@@ -7,17 +7,19 @@
 //!
 //! | check | refuses | files are changed |
 //! |---|---|---|
+//! | [`JournalRecovery::check_repairable`] | malformed log start offsets, of which the journal has no copy | no |
+//! | [`policies::check`] | a topic's policy that the store has not written | no |
 //! | [`missing_partitions`] | a stored topic that lacks a partition | no |
 //! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
 //! | [`JournalRecovery::plan_without`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
-//! | [`LogManager::open_with`] | a log that crash recovery cannot read | yes |
+//! | [`LogManager::open_with`] | a log that crash recovery cannot read, or could repair only by changing acknowledged batches | yes |
 //! | [`JournalRecovery::check_recovered`] | a log that crash recovery has truncated below the journal's end | yes |
 //! | [`state_partitions`] | a partition count of `__transaction_state` other than the configured one | yes |
 //! | [`finish_transactions`] | a partition of `__transaction_state` that does not load, or a transaction that does not end | yes |
 //!
-//! So is a directory that is locked or has a malformed settings file, checkpoint or file of producer ids.
-//! `accept_data_loss` overrides the first four checks and `check_recovered`. The losses that no check can see are listed
+//! So is a directory that is locked or has a malformed settings file or file of producer ids.
+//! `accept_data_loss` overrides the first six checks and `check_recovered`. The losses that no check can see are listed
 //! in `docs/design/crash-recovery.md`.
 
 use std::collections::{BTreeMap, HashMap};
@@ -27,17 +29,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::consistency;
 use super::interrupted::{Interrupted, topic_id};
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
+use super::{consistency, copied, policies};
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Log, Opener, read_epochs};
-use crate::log_dir::{self, JournalRecovery, LogDir, LogManager, OpenOptions, PartitionDir};
+use crate::log::{Log, Opener};
+use crate::log_dir::{
+    self, AcknowledgedEnds, JournalRecovery, LogDir, LogManager, OpenOptions, PartitionDir,
+};
 use crate::pool::map_on_threads;
 use crate::store::broker::requests::Requests;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
@@ -109,7 +113,8 @@ pub(crate) fn open_root(
         prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, settings, file, phases)?;
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
-        Ok(())
+        let plan = prepared.plan.as_ref().filter(|_| !accepts_loss);
+        Ok(plan.map_or_else(AcknowledgedEnds::new, JournalRecovery::acknowledged_ends))
     };
     let open = OpenOptions {
         threads: settings.recovery_threads,
@@ -124,7 +129,7 @@ pub(crate) fn open_root(
         path,
         &open,
         &|_| Ok(()),
-        Opener::Store { resumes },
+        Opener::Store { resumes, acknowledged: None },
         &mut before_recovery,
     )?;
     let root = root.into_complete()?;
@@ -186,7 +191,7 @@ fn prepare(
     // A replica gets missing records from its leader.
     if options.is_replicated {
         phases.finish("check");
-        JournalRecovery::take_over(dir, options.accepts_data_loss)?;
+        JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
         return Ok(Prepared { interrupted, plan: None, unused_from: None });
     }
@@ -194,6 +199,12 @@ fn prepare(
         settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
     let mut plan =
         JournalRecovery::plan_without(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
+    if !options.accepts_data_loss {
+        plan.check_repairable()?;
+        policies::check(dir.root(), file, &plan)?;
+    }
+    let repaired = plan.repaired(unlocked)?;
+    let unlocked = repaired.as_ref().unwrap_or(unlocked);
     let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan, threads) {
         Ok(unused_from) => Some(unused_from),
         // These show no loss, and the directory may be whole once their cause is removed.
@@ -209,6 +220,9 @@ fn prepare(
     phases.finish("check");
     plan.apply()?;
     interrupted.remove(dir)?;
+    if !options.is_read_only && !dir.partitions().is_empty() && !plan.is_original()? {
+        copied::sync_all(dir, &interrupted.remaining(dir), settings.recovery_threads.get())?;
+    }
     Ok(Prepared { interrupted, plan: Some(plan), unused_from })
 }
 
@@ -234,18 +248,14 @@ fn check_directory(
         let error = if plan.lists(partition) { lost_partition } else { missing_partition };
         return Err(error(dir.root(), partition));
     }
-    let mut partitions = dir.partitions().to_vec();
-    partitions.retain(|partition| !interrupted.has(&partition.topic_partition));
+    let partitions = interrupted.remaining(dir);
     let check_partition = |partition: &PartitionDir| {
         match dir.missing_records(partition) {
-            Ok(Some(missing)) if !missing.may_be_unflushed => {
-                return Err(Error::MissingRecords(Box::new(missing)));
-            }
+            Ok(Some(missing)) if !missing.may_be_unflushed => Err(Error::MissingRecords(Box::new(missing))),
             // Recovery overwrites the evidence of a loss, so an error that may not recur must not skip this check.
-            Err(error @ Error::Io { .. }) => return Err(error),
-            _ => {}
+            Err(error @ Error::Io { .. }) => Err(error),
+            _ => Ok(()),
         }
-        read_epochs(&**dir.storage(), &partition.path).map(drop)
     };
     map_on_threads(&partitions, threads, check_partition).into_iter().collect::<Result<(), Error>>()?;
     if let Some(refusal) = plan.take_refusal() {
@@ -266,7 +276,7 @@ fn check_directory(
 }
 
 /// The partitions of stored topics that have no directory, unless the topic was recreated elsewhere.
-fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
+pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
     let found: HashMap<_, _> = dir.partitions().iter().map(|one| (&one.topic_partition, &one.path)).collect();
     let mut missing = Vec::new();
     for (name, stored) in &file.topics {

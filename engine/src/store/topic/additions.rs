@@ -10,13 +10,14 @@ use std::io::{self, ErrorKind};
 use super::partition::Partition;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file};
+use crate::journal::Fact;
 use crate::log::Log;
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::store::context::Context;
 use crate::store::error::Result;
 use crate::types::Offset;
 
-pub(crate) const FILE: &str = crate::compaction::grown_topic::PARTITIONS_ADDED;
+pub(crate) const FILE: &str = crate::log_dir::files::layout::PARTITIONS_ADDED;
 const BYTES_MAX: usize = 64 << 20;
 
 /// For each addition, the log end offsets of the partitions that existed before it.
@@ -64,6 +65,15 @@ pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -
     let text = OffsetCheckpoint { entries, repeated: Vec::new() }.encode();
     Ok(replace_file(&*first_new.directory_storage(), &path, text.as_bytes())
         .map_err(Error::replace(&path))?)
+}
+
+/// Gives the journal a copy of the addition that began with this log. An unreadable file refuses only the topic's tables.
+pub(crate) fn vouch(log: &Log) {
+    if log.topic_partition().partition > 0
+        && let Ok(Some(ends)) = read(log)
+    {
+        log.vouch(Fact::Addition(ends.entries.iter().map(|(name, end)| (name.partition, *end)).collect()));
+    }
 }
 
 /// The offsets of the addition that began with this log, if one did.

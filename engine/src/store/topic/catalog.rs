@@ -12,7 +12,7 @@ use super::additions;
 use super::clock::TopicClock;
 use super::partition::Partition;
 use crate::durability::Syncer;
-use crate::journal::{JournalFiles, create_witness};
+use crate::journal::{Fact, JournalFiles, create_witness};
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
@@ -26,7 +26,7 @@ use crate::store::config::file::ConfigFile;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::job::{Job, Work};
-use crate::store::recovery::reserve;
+use crate::store::recovery::{policies, reserve};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
@@ -267,6 +267,14 @@ impl Catalog {
             let earlier = Vec::from_iter(known.partitions.read().values().cloned());
             logs.get(count).map_or(Ok(()), |first_new| additions::write(context, &earlier, first_new))?;
         }
+        let first = Arc::clone(&logs[0]);
+        let policy = Some(policies::checksum(&config));
+        // A crash may leave either version of the settings file, so the journal must require neither.
+        if directory.file.topics.get(name).map(policies::checksum) != policy
+            && first.vouch(Fact::Policy(None))
+        {
+            first.sync_facts()?;
+        }
         directory.file.set_topic(&**storage, root.path(), name, Some(&config))?;
         directory.end_change(context, name)?;
 
@@ -279,7 +287,9 @@ impl Catalog {
         if directory.root.next_removal_ms().is_some() {
             context.scheduler.schedule(&Job::RemoveTopics, Due::Now);
         }
-        self.publish(name, config, logs, &directory.syncer)
+        let topic = self.publish(name, config, logs, &directory.syncer)?;
+        first.vouch(Fact::Policy(policy));
+        Ok(topic)
     }
 
     /// Makes a topic and its logs available.
@@ -309,10 +319,12 @@ impl Catalog {
         if logs.iter().skip(1).any(has_moved_keys) {
             topic.clock.make_monotonic(logs.iter().map(|log| &**log))?;
         }
+        let topic_id = config.id.map_or([0; 16], |id| id.0);
         for log in logs {
             let number = log.topic_partition().partition;
             log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_broker()));
             if let Ok(partition) = topic.partition(number) {
+                log.vouch_for_topic_id(topic_id);
                 partition.config_changed();
                 continue;
             }
@@ -328,7 +340,8 @@ impl Catalog {
                 log.defer_epochs();
             }
             if let Some(journal) = &self.context.journal {
-                log.attach(journal, config.id.map_or([0; 16], |id| id.0))?;
+                log.attach(journal, topic_id)?;
+                additions::vouch(&log);
             }
             let partition =
                 Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));

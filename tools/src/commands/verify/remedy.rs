@@ -78,7 +78,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
         )],
         (Kind::UncertainEnd { .. }, _) => Vec::new(),
         (Kind::Journal(_), _) => vec![Step::run(
-            "copy the directory, then add the journal's records to the logs; this refuses if any are lost",
+            "copy the directory, then restore its logs and small files from the journal; this refuses if records are lost",
             format!("redrive recover {} --in-place", word(dir.root())),
         )],
         (Kind::MaxTimestamp { .. }, _) => vec![Step::run(

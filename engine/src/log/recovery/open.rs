@@ -1,0 +1,110 @@
+//! The entry points that open a log. `loader` has the steps.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::checkpoint_source::CheckpointStatus;
+use super::loader::LogLoader;
+use super::log_state::{LogState, Opener};
+use super::report::LogRecovery;
+use crate::error::Error;
+use crate::io::Storage;
+use crate::journal::WITNESS;
+use crate::log::state_files::note_if_failed_sync;
+use crate::log::{Log, LogConfig};
+use crate::segment::OPENING_WITNESS;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
+
+impl Log {
+    /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
+    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
+    /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
+    ///
+    /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the end of
+    /// their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it first copies the
+    /// segment to `redrive-overlap-*`, which you must delete yourself.
+    ///
+    /// Cost: after a clean shutdown, the end of each segment and of its indexes, and the batches after the latest producer
+    /// snapshot. Otherwise also one scan of the segments from the recovery point on. Rebuilding lost indexes takes linear time,
+    /// even if the producer snapshots are lost too.
+    ///
+    /// # Errors
+    /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
+    /// [`Error::Checkpoint`] for malformed leader epochs; [`Error::EndsBelowLogStart`].
+    pub fn open(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+    ) -> Result<(Self, LogRecovery), Error> {
+        config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        match storage.create_dir(directory) {
+            Ok(()) => {}
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
+            Err(e) => return Err(Error::io("create", directory)(e)),
+        }
+        Self::open_as(Opener::Standalone, storage, directory, topic_partition, config, state)
+    }
+
+    /// Like [`open`](Self::open), for any caller, and only for a directory that exists.
+    pub(crate) fn open_as(
+        opener: Opener,
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+    ) -> Result<(Self, LogRecovery), Error> {
+        let resumes =
+            matches!(opener, Opener::Manager { resumes: true } | Opener::Store { resumes: true, .. });
+        config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        // Kafka checkpoints the log start offset of every tiered partition.
+        let may_be_tiered =
+            state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
+        // The caller has removed the witness files that no longer hold. One in a data partition is from a topic's deletion.
+        let witnesses: &[&str] = match opener {
+            Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
+                &[OPENING_WITNESS, WITNESS]
+            }
+            _ => &[],
+        };
+        let note = |error| note_if_failed_sync(&*storage, directory, error);
+        let attempt = |checkpoint: Option<&Arc<CheckpointStatus>>| {
+            let config = config.clone();
+            let mut opening = LogLoader::new(
+                Arc::clone(&storage),
+                directory,
+                config,
+                *state,
+                may_be_tiered,
+                witnesses,
+                opener,
+            )
+            .map_err(note)?;
+            opening.load_segments()?;
+            // The first segment is created after this sync. Without one, the directory is new, or the call that created it
+            // has failed here. After a crash, the process that created it may have been another program.
+            let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
+            if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
+                storage.sync_directory(root).map_err(Error::sync(root))?;
+            }
+            if let Some(status) = checkpoint {
+                opening.load_recovery_checkpoint(status)?;
+            }
+            opening.recover().map_err(note)?;
+            opening.finish(topic_partition.clone()).map_err(note)
+        };
+        let status = CheckpointStatus::new();
+        match attempt(resumes.then_some(&status)) {
+            Err(error) if status.is_discarded() && !error.is_failed_sync() => {
+                // The second attempt does not know which names the first has changed.
+                storage.sync_directory(directory).map_err(Error::sync(directory)).map_err(note)?;
+                attempt(None)
+            }
+            opened => opened,
+        }
+    }
+}

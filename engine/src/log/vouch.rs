@@ -1,0 +1,69 @@
+//! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
+//!
+//! Recovery prefers the journal to the files. So each fact must be durable there before anything depends on it:
+//!
+//! | fact | is durable |
+//! |---|---|
+//! | log start offset, cleaner offset | before its checkpoint file changes |
+//! | leader epochs | with the epoch's first batch, or with the deletion of a segment |
+//! | transaction index | before recovery would stop rebuilding it: at a roll, a swap, a recovery checkpoint and a close |
+
+use super::log::Log;
+use super::writer::Writer;
+use crate::error::Error;
+use crate::journal::{AbortDigest, Fact};
+use crate::segment::segment::Segment;
+
+impl Log {
+    /// Queues a fact for the journal's next frame, and returns whether it is new.
+    pub(crate) fn vouch(&self, fact: Fact) -> bool {
+        self.core.journal.get().is_some_and(|log| log.vouch(fact))
+    }
+
+    /// Makes the queued facts durable.
+    pub(crate) fn sync_facts(&self) -> Result<(), Error> {
+        self.core.journal.get().map_or(Ok(()), |log| log.journal.sync())
+    }
+
+    /// Records the id of a topic that had none when the log joined the journal.
+    pub(crate) fn vouch_for_topic_id(&self, topic_id: [u8; 16]) {
+        if let Some(log) = self.core.journal.get() {
+            log.set_topic_id(topic_id);
+        }
+    }
+
+    /// Queues the leader epochs and the digests of all transaction indexes.
+    pub(crate) fn vouch_for_files(&self) -> Result<(), Error> {
+        let writer = self.lock();
+        self.vouch_for_epochs(&writer);
+        for segment in &self.core.view.load_full().segments {
+            self.vouch_for_aborts(segment)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the leader epochs after a change. They are queued even after a failure, because they stay changed in memory.
+    pub(super) fn store_epochs(&self, writer: &mut Writer) -> Result<(), Error> {
+        let written = writer.write_epochs(&*self.core.storage);
+        self.vouch_for_epochs(writer);
+        written
+    }
+
+    fn vouch_for_epochs(&self, writer: &Writer) {
+        let epochs = writer.epochs.entries().iter().map(|entry| (entry.epoch, entry.start_offset));
+        self.vouch(Fact::Epochs(epochs.collect()));
+    }
+
+    /// Extends the digest of a segment's transaction index, and returns whether it has grown. The caller holds the writer lock.
+    pub(super) fn vouch_for_aborts(&self, segment: &Segment) -> Result<bool, Error> {
+        let Some(log) = self.core.journal.get() else { return Ok(false) };
+        let known = log.aborts(segment.base_offset());
+        let digest = segment.aborted_after(known.count as usize)?.fold(known, AbortDigest::with);
+        Ok(log.vouch(Fact::Aborts(segment.base_offset(), digest)))
+    }
+
+    /// Drops the digest of a segment that is being deleted or replaced.
+    pub(super) fn forget_aborts(&self, segment: &Segment) {
+        self.vouch(Fact::Aborts(segment.base_offset(), AbortDigest::default()));
+    }
+}

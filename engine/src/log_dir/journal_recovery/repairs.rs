@@ -1,0 +1,462 @@
+//! Finds the damaged ones among the small files that have no checksum, and replaces them.
+//!
+//! | file | with the journal's [facts](Facts) | without them, if it is malformed |
+//! |---|---|---|
+//! | log start offsets | restored | refused, because deleted records would return |
+//! | cleaner offsets | restored | removed, so the next pass reads the whole log |
+//! | recovery points, high watermarks | an entry after the log end is corrected | removed |
+//! | leader epochs | restored | rebuilt from the batches |
+//! | topic id, `redrive-partitions-added` | restored | left |
+//! | `.txnindex` | removed with its offset index, so that any recovery rebuilds both | left to the log's recovery |
+//!
+//! The facts count only while the witness file exists. Even then a program may have changed single partitions of a closed
+//! store, so the files of a partition are replaced only if it has the segments that the journal knows.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::comparison::Comparison;
+use super::witness::remove_durably;
+use crate::batch::cursor::{BatchCursor, Frame};
+use crate::cold::ColdCollect;
+use crate::error::Error;
+use crate::io::storage::{file_exists, read_small, replace_file};
+use crate::io::{Overlay, Region, Storage};
+use crate::journal::{AbortDigest, Contents, Expected, Facts};
+use crate::log::{LeaderEpochFileCache, note_if_failed_sync, read_epochs};
+use crate::log_dir::files::layout::{
+    CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
+    PARTITIONS_ADDED, RECOVERY_POINTS,
+};
+use crate::log_dir::files::{CheckpointError, OffsetCheckpoint, PartitionMetadata, Uuid};
+use crate::log_dir::view::{Lengths, LogDir, PartitionDir, refuse_symlink};
+use crate::pool::map_on_threads;
+use crate::segment::index::TransactionIndex;
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::types::{Offset, TopicPartition};
+
+const CHECKPOINTS: [&str; 4] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
+
+/// A file that must be replaced.
+#[derive(Debug)]
+pub(crate) struct Repair {
+    pub(crate) path: PathBuf,
+    pub(crate) fault: FileFault,
+    action: Action,
+}
+
+/// The reason for a [`Repair`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FileFault {
+    #[error("{0}")]
+    Malformed(String),
+    /// A difference from the journal that only damage explains.
+    #[error("{0}")]
+    Wrong(String),
+    /// A difference that a crash or a failed write can leave too.
+    #[error("{0}")]
+    Outdated(String),
+}
+
+#[derive(Debug)]
+enum Action {
+    Write(String),
+    Remove,
+    /// Removes a transaction index, and first the offset index, whose absence makes recovery scan the segment.
+    RemoveIndexes,
+}
+
+/// The repairs of a directory.
+#[derive(Debug, Default)]
+pub(super) struct Repairs {
+    pub(super) list: Vec<Repair>,
+    /// The error for a checkpoint that may be removed only if the caller accepts a loss.
+    pub(super) refusal: Option<Error>,
+}
+
+/// A partition, and the journal's record of it.
+type Listed<'a> = (&'a PartitionDir, Option<&'a Expected>);
+
+impl Repairs {
+    /// Examines a store's directory, and only reads. `journal` is `None` unless it knows every write.
+    pub(super) fn find(
+        dir: &LogDir,
+        journal: Option<&Contents>,
+        ignored: &[TopicPartition],
+        threads: usize,
+    ) -> Result<Self, Error> {
+        let logs = journal.iter().flat_map(|journal| journal.logs.values());
+        let logs: HashMap<_, _> = logs.map(|expected| (&expected.entry.partition, expected)).collect();
+        let mut partitions = Vec::new();
+        for partition in dir.partitions().iter().filter(|one| !ignored.contains(&one.topic_partition)) {
+            partitions.push((partition, logs.get(&partition.topic_partition).copied()));
+        }
+        let search = Search {
+            dir,
+            storage: &**dir.storage(),
+            has_facts: journal.is_some_and(|journal| journal.identity.is_some()),
+            is_closed: journal.is_some_and(|journal| journal.is_closed),
+        };
+        let mut repairs = Self::default();
+        let found = map_on_threads(&partitions, threads, |listed| search.partition(*listed));
+        let mut known = Vec::new();
+        for (found, (partition, _)) in found.into_iter().zip(partitions) {
+            let (list, expected) = found?;
+            repairs.list.extend(list);
+            known.extend(expected.map(|expected| (partition, expected)));
+        }
+        for name in CHECKPOINTS {
+            let Some(repair) = search.checkpoint(name, &known)? else { continue };
+            if name == LOG_STARTS && !search.has_facts {
+                let reason = format!(
+                    "{}; restore the file, or remove it and then repeat any delete_records, because deleted records may return",
+                    repair.fault
+                );
+                repairs.refusal = Some(Error::Checkpoint { path: repair.path.clone(), reason });
+            }
+            repairs.list.push(repair);
+        }
+        Ok(repairs)
+    }
+
+    /// Nothing is repaired in a broker's directory, so any malformed checkpoint is a refusal.
+    pub(super) fn none(dir: &LogDir) -> Result<Self, Error> {
+        for name in CHECKPOINTS {
+            let path = dir.root().join(name);
+            if let Err(fault) = read_offsets(&**dir.storage(), &path)? {
+                let refusal = Some(Error::Checkpoint { path, reason: fault.to_string() });
+                return Ok(Self { list: Vec::new(), refusal });
+            }
+        }
+        Ok(Self::default())
+    }
+
+    /// The directory with the repairs made in memory, or `None` if it needs none. A refusal must leave the files unchanged.
+    pub(super) fn preview(&self, dir: &LogDir) -> Result<Option<LogDir>, Error> {
+        if self.list.is_empty() {
+            return Ok(None);
+        }
+        let overlay = Overlay::new(Arc::clone(dir.storage()));
+        self.list.iter().try_for_each(|repair| repair.apply(&overlay))?;
+        dir.seen_through(Arc::new(overlay)).map(Some)
+    }
+
+    /// Replaces the files durably. Safe to interrupt and repeat.
+    pub(super) fn apply(self, storage: &dyn Storage, root: &Path) -> Result<(), Error> {
+        for repair in self.list {
+            tracing::warn!(path = ?repair.path, reason = %repair.fault, "rebuilding a damaged or outdated file");
+            match repair.path.parent().filter(|parent| *parent != root) {
+                Some(partition) => {
+                    refuse_symlink(storage, partition)?;
+                    repair.apply(storage).map_err(|error| note_if_failed_sync(storage, partition, error))?;
+                }
+                None => repair.apply(storage)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Repair {
+    fn apply(&self, storage: &dyn Storage) -> Result<(), Error> {
+        let path = &self.path;
+        match &self.action {
+            Action::Write(text) => replace_file(storage, path, text.as_bytes()).map_err(Error::replace(path)),
+            Action::Remove => remove_durably(storage, path),
+            Action::RemoveIndexes => {
+                remove_durably(storage, &path.with_extension("index"))?;
+                remove_durably(storage, path)
+            }
+        }
+    }
+}
+
+struct Search<'a> {
+    dir: &'a LogDir,
+    storage: &'a dyn Storage,
+    /// Whether the journal has facts. That of a release up to 0.5.0 has only topic ids and the ends of the logs.
+    has_facts: bool,
+    is_closed: bool,
+}
+
+impl Search<'_> {
+    /// Returns the repairs of a partition's files, and the journal's record unless that is of an earlier topic.
+    fn partition<'e>(
+        &self,
+        (partition, mut expected): Listed<'e>,
+    ) -> Result<(Vec<Repair>, Option<&'e Expected>), Error> {
+        let mut repairs = Vec::new();
+        if let Some(known) = expected
+            && let Some(repair) = self.topic_id(partition, known)?
+        {
+            if self.is_as_recorded(partition, known)? {
+                repairs.push(repair);
+            } else {
+                expected = None;
+            }
+        }
+        let vouched = expected.filter(|_| self.has_facts);
+        repairs.extend(self.epochs(partition, vouched)?);
+        if let Some(Expected { facts, .. }) = vouched {
+            repairs.extend(self.addition(partition, facts)?);
+            for (segment, digest) in &facts.aborts {
+                repairs.extend(self.transaction_index(partition, *segment, *digest)?);
+            }
+        }
+        Ok((repairs, expected))
+    }
+
+    /// Whether no program has written to a log since the journal's last frame. It lists the partition, so it is called only
+    /// after a difference was found.
+    fn is_as_recorded(&self, partition: &PartitionDir, expected: &Expected) -> Result<bool, Error> {
+        let log = Comparison::new(self.dir, partition, expected)?;
+        if self.is_closed {
+            return Ok(log.has_recorded_sizes());
+        }
+        Ok(expected.entry.is_open_ended || !log.has_more()?)
+    }
+
+    fn topic_id(&self, partition: &PartitionDir, expected: &Expected) -> Result<Option<Repair>, Error> {
+        let topic_id = Uuid(expected.entry.topic_id);
+        if topic_id.0 == [0; 16] {
+            return Ok(None);
+        }
+        let path = partition.path.join(PARTITION_METADATA);
+        let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?);
+        let right = PartitionMetadata { version: 0, topic_id };
+        if found.is_ok_and(|found| found == right) {
+            return Ok(None);
+        }
+        let fault = FileFault::Wrong(format!("it does not match topic id {topic_id} in the store's journal"));
+        let action = Action::Write(right.encode());
+        Ok(Some(Repair { path, fault, action }))
+    }
+
+    fn epochs(&self, partition: &PartitionDir, vouched: Option<&Expected>) -> Result<Option<Repair>, Error> {
+        let path = partition.path.join(LEADER_EPOCHS);
+        let found = self.stored_epochs(partition)?;
+        if let Some(expected) = vouched {
+            let mut epochs = LeaderEpochFileCache::default();
+            for (epoch, start_offset) in &expected.facts.epochs {
+                // The journal's epochs come from such a cache, so none is refused.
+                let _ = epochs.assign(*epoch, *start_offset);
+            }
+            if let Some(start) = self.later_log_start(partition, expected)? {
+                epochs.truncate_from_start(start);
+            }
+            let is_right = found.as_ref().is_ok_and(|found| found.entries() == epochs.entries());
+            if !is_right && self.is_as_recorded(partition, expected)? {
+                let reason = "its leader epochs differ from those in the store's journal".to_owned();
+                let fault = match found {
+                    Err(fault) => fault,
+                    Ok(_) if self.dir.is_clean_shutdown() => FileFault::Wrong(reason),
+                    Ok(_) => FileFault::Outdated(reason),
+                };
+                return Ok(Some(Repair { path, fault, action: Action::Write(epochs.encode()) }));
+            }
+        }
+        let Err(fault) = found else { return Ok(None) };
+        Ok(Some(Repair { path, fault, action: Action::Write(self.epochs_of_batches(partition)?.encode()) }))
+    }
+
+    fn stored_epochs(
+        &self,
+        partition: &PartitionDir,
+    ) -> Result<Result<LeaderEpochFileCache, FileFault>, Error> {
+        match read_epochs(self.storage, &partition.path) {
+            Err(Error::Checkpoint { reason, .. }) => Ok(Err(FileFault::Malformed(reason))),
+            read => read.map(Ok),
+        }
+    }
+
+    /// The epochs that a new follower would derive from the log. Cost: reads every batch.
+    fn epochs_of_batches(&self, partition: &PartitionDir) -> Result<LeaderEpochFileCache, Error> {
+        let (log, ..) = self.dir.list_segments(partition, Lengths::OfLogs)?;
+        let mut epochs = LeaderEpochFileCache::default();
+        for segment in &log.segments {
+            let mapped = self.storage.open(&segment.path).and_then(|file| file.map());
+            let bytes = mapped.map_err(Error::io("read", &segment.path))?;
+            let mut cursor = BatchCursor::new(&bytes, 0);
+            while let Ok(Some(found)) = cursor.next()
+                && found.frame.verify().is_ok()
+            {
+                if let Frame::Batch(batch) = found.frame
+                    && epochs.latest_epoch() < Some(batch.partition_leader_epoch())
+                {
+                    // A batch without an epoch has -1, which is refused.
+                    let _ = epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
+                }
+            }
+        }
+        Ok(epochs)
+    }
+
+    /// A log start offset above the journal's, on which the checkpoint and the leader epochs agree. The journal has then lost its
+    /// last frame, which looks like a torn write.
+    fn later_log_start(
+        &self,
+        partition: &PartitionDir,
+        expected: &Expected,
+    ) -> Result<Option<Offset>, Error> {
+        let start = self.dir.log_starts.get(&partition.topic_partition);
+        if start <= expected.facts.log_start {
+            return Ok(None);
+        }
+        let epochs = self.stored_epochs(partition)?.unwrap_or_default();
+        let first = epochs.entries().first().map(|first| first.start_offset);
+        Ok(start.filter(|_| first == start))
+    }
+
+    fn addition(&self, partition: &PartitionDir, facts: &Facts) -> Result<Option<Repair>, Error> {
+        if facts.addition.is_empty() {
+            return Ok(None);
+        }
+        let mut ends = OffsetCheckpoint::default();
+        for (number, end) in &facts.addition {
+            ends.entries.push((TopicPartition::new(&*partition.topic_partition.topic, *number), *end));
+        }
+        let path = partition.path.join(PARTITIONS_ADDED);
+        if read_offsets(self.storage, &path)?.is_ok_and(|found| found == ends) {
+            return Ok(None);
+        }
+        let fault = FileFault::Wrong("its offsets differ from those in the store's journal".to_owned());
+        Ok(Some(Repair { path, fault, action: Action::Write(ends.encode()) }))
+    }
+
+    /// Checks the entries that the digest covers. Crash recovery rebuilds any later ones.
+    fn transaction_index(
+        &self,
+        partition: &PartitionDir,
+        segment: Offset,
+        digest: AbortDigest,
+    ) -> Result<Option<Repair>, Error> {
+        let path_of =
+            |kind, state| partition.path.join(SegmentFileName { offset: segment, kind, state }.to_string());
+        let path = path_of(SegmentFileKind::TransactionIndex, SegmentFileState::Live);
+        let bytes = match self.storage.open(&path).and_then(|file| file.map()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Region::from(Vec::new()),
+            mapped => mapped.map_err(Error::io("read", &path))?,
+        };
+        let entries = TransactionIndex::new(segment, &bytes).entries().map_while(Result::ok);
+        if entries.take(digest.count as usize).fold(AbortDigest::default(), AbortDigest::with) == digest {
+            return Ok(None);
+        }
+        let has = |kind, state| {
+            let path = path_of(kind, state);
+            file_exists(self.storage, &path).map_err(Error::io("read", path))
+        };
+        // During a compaction swap, the digest is that of the new index.
+        if has(SegmentFileKind::TransactionIndex, SegmentFileState::Swap)?
+            || !has(SegmentFileKind::Log, SegmentFileState::Live)?
+        {
+            return Ok(None);
+        }
+        // Another program's rebuild of a compacted segment's index has fewer entries, and is right too.
+        let fault = FileFault::Outdated("it does not match its checksum in the store's journal".to_owned());
+        Ok(Some(Repair { path, fault, action: Action::RemoveIndexes }))
+    }
+
+    /// Checks one of the four checkpoints of the log directory.
+    fn checkpoint(&self, name: &str, logs: &[(&PartitionDir, &Expected)]) -> Result<Option<Repair>, Error> {
+        let path = self.dir.root().join(name);
+        let parsed = read_offsets(self.storage, &path)?;
+        let mut fault = parsed.as_ref().err().map(|fault| FileFault::Malformed(fault.to_string()));
+        let mut entries: BTreeMap<_, _> = parsed.unwrap_or_default().entries.into_iter().cold_collect();
+        for (partition, expected) in logs {
+            let log = &partition.topic_partition;
+            let found = entries.get(log).copied();
+            let right = self.right_entry(name, found, partition, expected)?;
+            if found == right {
+                continue;
+            }
+            match right {
+                Some(offset) => entries.insert(log.clone(), offset),
+                None => entries.remove(log),
+            };
+            if matches!(fault, None | Some(FileFault::Outdated(_))) {
+                fault = Some(self.entry_fault(name, log, found, right));
+            }
+        }
+        let Some(fault) = fault else { return Ok(None) };
+        // An empty file of cleaner offsets would say that no gap is from compaction.
+        let action = if entries.is_empty() && name == CLEANER_OFFSETS {
+            Action::Remove
+        } else {
+            let entries = entries.into_iter().collect();
+            Action::Write(OffsetCheckpoint { entries, repeated: Vec::new() }.encode())
+        };
+        Ok(Some(Repair { path, fault, action }))
+    }
+
+    /// The entry that a checkpoint must have in place of `found`.
+    fn right_entry(
+        &self,
+        name: &str,
+        found: Option<Offset>,
+        partition: &PartitionDir,
+        expected: &Expected,
+    ) -> Result<Option<Offset>, Error> {
+        let Expected { entry, facts, .. } = expected;
+        match name {
+            LOG_STARTS if self.has_facts => {
+                // An entry at or below the first segment has no effect.
+                let first = Some(entry.first);
+                if found.max(first) == facts.log_start.max(first) {
+                    return Ok(found);
+                }
+                Ok(self.later_log_start(partition, expected)?.or(facts.log_start))
+            }
+            CLEANER_OFFSETS if self.has_facts => Ok(facts.cleaner_offset),
+            RECOVERY_POINTS | HIGH_WATERMARKS if found > Some(entry.end.offset) => {
+                // Batches that have bypassed the journal may follow its end.
+                if found <= Comparison::new(self.dir, partition, expected)?.stored_end()? {
+                    return Ok(found);
+                }
+                // Without a recovery point, no segment counts as flushed.
+                Ok((name == HIGH_WATERMARKS).then_some(entry.end.offset))
+            }
+            _ => Ok(found),
+        }
+    }
+
+    fn entry_fault(
+        &self,
+        name: &str,
+        log: &TopicPartition,
+        found: Option<Offset>,
+        right: Option<Offset>,
+    ) -> FileFault {
+        let text = |offset: Option<Offset>| {
+            offset.map_or("no offset".to_owned(), |offset| format!("offset {offset}"))
+        };
+        if name == RECOVERY_POINTS || name == HIGH_WATERMARKS {
+            return FileFault::Outdated(format!(
+                "it has {} for {log}, after the end of that log",
+                text(found)
+            ));
+        }
+        let reason = format!("it has {} for {log}, but the store's journal has {}", text(found), text(right));
+        // The journal is written first, so the file may lag. A close brings the log start offsets up to date.
+        if found > right || name == LOG_STARTS && self.dir.is_clean_shutdown() {
+            FileFault::Wrong(reason)
+        } else {
+            FileFault::Outdated(reason)
+        }
+    }
+}
+
+fn read_offsets(
+    storage: &dyn Storage,
+    path: &Path,
+) -> Result<Result<OffsetCheckpoint, CheckpointError>, Error> {
+    Ok(OffsetCheckpoint::parse(&read_or_empty(storage, path)?))
+}
+
+fn read_or_empty(storage: &dyn Storage, path: &Path) -> Result<Vec<u8>, Error> {
+    match read_small(storage, path, CHECKPOINT_BYTES_MAX) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.map_err(Error::io("read", path)),
+    }
+}

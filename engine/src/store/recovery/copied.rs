@@ -1,0 +1,47 @@
+//! Makes a copied directory durable.
+//!
+//! Recovery trusts the clean shutdown marker and the recovery points to say which files are synced. A copy has the same marker
+//! and checkpoints, but `cp` and `tar` sync nothing. A power loss could then take the files on which new commits depend.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::reserve;
+use crate::error::Error;
+use crate::io::storage::list_names;
+use crate::io::{EntryKind, Storage};
+use crate::log::note_if_failed_sync;
+use crate::log_dir::files::layout::LOCK;
+use crate::log_dir::{LogDir, PartitionDir, sync_parent};
+use crate::pool::map_on_threads;
+
+/// Syncs the files and names of a log directory and of its partitions.
+pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize) -> Result<(), Error> {
+    let storage = &**dir.storage();
+    let sync_partition = |PartitionDir { path, .. }: &PartitionDir| {
+        sync_contents(storage, path).map_err(|error| note_if_failed_sync(storage, path, error))
+    };
+    map_on_threads(partitions, threads, sync_partition).into_iter().collect::<Result<(), Error>>()?;
+    sync_contents(storage, dir.root())?;
+    // The copy may have created any of these directories.
+    dir.root().ancestors().try_for_each(|directory| sync_parent(storage, directory))
+}
+
+fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+    for entry in list_names(storage, directory).map_err(Error::io("list", directory))? {
+        // Closing any descriptor of the lock file can release its lock.
+        let is_skipped = entry.name == LOCK || entry.name == reserve::NAME;
+        if is_skipped || !matches!(entry.kind, EntryKind::File { .. }) {
+            continue;
+        }
+        let path = directory.join(entry.name);
+        match storage.open_writable(&path) {
+            Ok(file) => file.sync_data().map_err(Error::sync(path))?,
+            // Such a file belongs to another program.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {}
+            Err(error) => return Err(Error::io("open", path)(error)),
+        }
+    }
+    storage.sync_directory(directory).map_err(Error::sync(directory))
+}

@@ -1,0 +1,320 @@
+//! Bytes without a checksum decide neither what a store shows nor what it deletes.
+
+use std::path::{Path, PathBuf};
+
+use redrive::io::Storage;
+use redrive::testing::{CrashStorage, Operation};
+use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
+
+use super::image::{Image, capture, crash, restore, restore_into, without_journal};
+use super::journal::{open_manager, quiet};
+use super::support::{DIR, Outcome, assert_verifies, batch, commit, init, text, values};
+
+const LOG_STARTS: &str = "log-start-offset-checkpoint";
+const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
+const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
+const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+const EPOCHS: &str = "events-0/leader-epoch-checkpoint";
+const TOPIC_ID: &str = "events-0/partition.metadata";
+const ADDITION: &str = "prices-1/redrive-partitions-added";
+const SETTINGS: &str = "redrive-store.conf";
+const SEALED: &str = "events-0/00000000000000000000.log";
+const ACTIVE: &str = "events-0/00000000000000000008.log";
+const SEALED_ABORTS: &str = "events-0/00000000000000000000.txnindex";
+const ACTIVE_ABORTS: &str = "events-0/00000000000000000008.txnindex";
+const MARKER_BYTES: usize = 78;
+
+#[derive(Clone, Copy, Debug)]
+enum Ending {
+    Closed,
+    Killed,
+}
+
+fn options(storage: &CrashStorage) -> StoreOptions {
+    quiet(storage).set("log.cleaner.threads", 0)
+}
+
+/// `events` starts at offset 2, and has an aborted transaction in each of its two segments. `prices` is compacted up to
+/// offset 2, and has then got a second partition.
+fn directory(ending: Ending) -> Outcome<Image> {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    let config = TopicConfig::partitions(1).set("retention.ms", -1).set("retention.bytes", 100_000);
+    let events = store.topic("events", config)?;
+    let partition = events.partition(0)?;
+    let producer = store.producer("p")?;
+    let abort = || -> Outcome {
+        let broker = store.broker();
+        let doomed = init(&broker, b"doomed")?;
+        let transaction = Some((&b"doomed"[..], TransactionVersion::V2));
+        block_on(block_on(broker.append(&partition, &mut batch(doomed, "key", "aborted"), transaction))?)?;
+        block_on(broker.end_transaction(b"doomed", doomed, false, TransactionVersion::V2))?;
+        // This waits for the marker.
+        init(&broker, b"doomed")?;
+        Ok(())
+    };
+    commit(&producer, &events, "deleted")?;
+    commit(&producer, &events, "a")?;
+    abort()?;
+    commit(&producer, &events, "b")?;
+    partition.log().roll(super::support::START_MS)?;
+    commit(&producer, &events, "c")?;
+    abort()?;
+    partition.log().checkpoint_recovery(0)?;
+
+    let prices = store.topic("prices", TopicConfig::partitions(1).compacted())?;
+    prices.append(0, "key", "old")?;
+    prices.append(0, "key", "new")?;
+    prices.compact()?;
+    prices.append(0, "other", "dirty")?;
+    store.topic("prices", TopicConfig::partitions(2))?;
+    let mut txn = producer.begin()?;
+    txn.set_position("reader", &events, 0, 3)?;
+    txn.commit()?;
+    events.delete_records(0, 2)?;
+    match ending {
+        Ending::Closed => store.close()?,
+        Ending::Killed => crash(&storage, &store, None),
+    }
+    let mut image = capture(&storage);
+    image.remove(Path::new("redrive-reserve"));
+    Ok(image)
+}
+
+fn changed(image: &Image, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> Image {
+    let mut image = image.clone();
+    change(image.get_mut(Path::new(name)).expect(name));
+    image
+}
+
+fn replaced(image: &Image, name: &str, old: &str, new: &str) -> Image {
+    changed(image, name, |bytes| {
+        let content = text(Some(bytes));
+        assert!(content.contains(old), "{name} has {content:?}");
+        *bytes = content.replace(old, new).into_bytes();
+    })
+}
+
+fn content(storage: &CrashStorage, name: &str) -> Option<Vec<u8>> {
+    storage.content(Path::new(DIR).join(name))
+}
+
+fn open_whole(storage: &CrashStorage, case: &str) -> Outcome<Store> {
+    let store = options(storage).open(DIR).map_err(|error| format!("{case}: {error}"))?;
+    let events = store.get_topic("events").ok_or("a topic")?;
+    assert_eq!(values(&events, 0), ["a", "b", "c"], "{case}");
+    assert_eq!(store.position("reader", &events, 0)?, Some(3), "{case}");
+    Ok(store)
+}
+
+/// The directory without a file, with an empty one, and with a flipped bit in each of the file's last 34 bytes.
+fn faults(image: &Image, name: &str) -> Vec<(String, Image)> {
+    let mut without = image.clone();
+    let len = without.remove(Path::new(name)).expect(name).len();
+    let mut faults =
+        vec![(format!("no {name}"), without), (format!("empty {name}"), changed(image, name, Vec::clear))];
+    for position in len.saturating_sub(34)..len {
+        faults
+            .push((format!("byte {position} of {name}"), changed(image, name, |bytes| bytes[position] ^= 1)));
+    }
+    faults
+}
+
+#[test]
+fn a_damaged_small_file_is_restored() -> Outcome {
+    let files = [
+        (LOG_STARTS, "\nevents 0 2"),
+        (CLEANER_OFFSETS, "\nprices 0 2"),
+        (EPOCHS, "\n0 2"),
+        (ADDITION, "\nprices 0 3"),
+    ];
+    for ending in [Ending::Closed, Ending::Killed] {
+        let image = directory(ending)?;
+        for (name, line) in files {
+            for (case, damaged) in faults(&image, name) {
+                let storage = restore(&damaged);
+                let _store = open_whole(&storage, &format!("{ending:?}, {case}"))?;
+                assert!(text(content(&storage, name).as_deref()).contains(line), "{ending:?}, {case}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_damaged_transaction_index_or_topic_id_gets_its_bytes_back() -> Outcome {
+    for ending in [Ending::Closed, Ending::Killed] {
+        let image = directory(ending)?;
+        for name in [SEALED_ABORTS, ACTIVE_ABORTS, TOPIC_ID] {
+            // The last character of an id has unused bits.
+            for (case, damaged) in faults(&image, name).iter().rev().skip(1) {
+                let storage = restore(damaged);
+                let _store = open_whole(&storage, &format!("{ending:?}, {case}"))?;
+                assert_eq!(
+                    content(&storage, name).as_ref(),
+                    image.get(Path::new(name)),
+                    "{ending:?}, {case}"
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_recovery_point_or_high_watermark_after_the_log_end_is_no_loss() -> Outcome {
+    for ending in [Ending::Closed, Ending::Killed] {
+        let image = directory(ending)?;
+        for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
+            open_whole(&restore(&replaced(&image, name, "events 0 12", "events 0 92")), name)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn malformed_checkpoints_are_rebuilt_without_a_journal_and_with_replicas() -> Outcome {
+    let image = without_journal(directory(Ending::Closed)?);
+    for name in [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS, EPOCHS, SEALED_ABORTS] {
+        let damaged = changed(&image, name, |bytes| bytes[0] = b'x');
+        open_whole(&restore(&damaged), name)?;
+        let storage = restore(&damaged);
+        options(&storage).replicated().open(DIR)?.close()?;
+        assert_eq!(text(content(&storage, EPOCHS).as_deref()), "0\n1\n0 2\n", "{name}");
+        open_whole(&storage, name)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn malformed_log_starts_without_a_journal_are_refused_with_a_remedy_that_works() -> Outcome {
+    let image = changed(&without_journal(directory(Ending::Closed)?), LOG_STARTS, |bytes| bytes[0] = b'x');
+    let storage = restore(&image);
+    let error = options(&storage).open(DIR).err().ok_or("the directory opened")?;
+    assert!(error.to_string().contains("remove it and then repeat any delete_records"), "{error}");
+    assert!(capture(&storage) == image);
+    storage.remove_file(&Path::new(DIR).join(LOG_STARTS))?;
+    for options in [options(&storage), options(&restore(&image)).accept_data_loss()] {
+        let events = options.open(DIR)?.get_topic("events").ok_or("a topic")?;
+        events.delete_records(0, 2)?;
+        assert_eq!(values(&events, 0), ["a", "b", "c"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn verify_reports_a_wrong_value_and_a_log_manager_restores_it() -> Outcome {
+    for ending in [Ending::Closed, Ending::Killed] {
+        let image = directory(ending)?;
+        for (name, damaged) in [
+            (LOG_STARTS, replaced(&image, LOG_STARTS, "events 0 2", "events 0 6")),
+            (CLEANER_OFFSETS, replaced(&image, CLEANER_OFFSETS, "prices 0 2", "prices 0 3")),
+            (ADDITION, replaced(&image, ADDITION, "prices 0 3", "prices 0 1")),
+            (TOPIC_ID, changed(&image, TOPIC_ID, |bytes| bytes[24..34].fill(b'A'))),
+        ] {
+            let storage = restore(&damaged);
+            assert!(
+                assert_verifies(&storage, DIR).is_err_and(|error| error.to_string().contains(name)),
+                "{name}"
+            );
+            open_manager(&storage)?.close(-1)?;
+            assert_eq!(content(&storage, name).as_ref(), image.get(Path::new(name)), "{name}");
+            assert_verifies(&storage, DIR)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_log_start_that_another_program_has_raised_is_kept() -> Outcome {
+    let mut image = replaced(&directory(Ending::Closed)?, LOG_STARTS, "events 0 2", "events 0 6");
+    image.remove(Path::new("__transaction_state-0/09223372036854775807.index.deleted")).ok_or("a witness")?;
+    let events = options(&restore(&image)).open(DIR)?.get_topic("events").ok_or("a topic")?;
+    assert_eq!(values(&events, 0), ["b", "c"]);
+    Ok(())
+}
+
+#[test]
+fn a_deletion_in_the_journals_damaged_last_frame_is_kept() -> Outcome {
+    let damaged = changed(&directory(Ending::Killed)?, "redrive-journal-0", |bytes| {
+        let last = bytes.iter().rposition(|byte| *byte != 0).expect("a frame");
+        bytes[last] ^= 1;
+    });
+    open_whole(&restore(&damaged), "the last frame").map(drop)
+}
+
+#[test]
+fn a_flipped_base_offset_or_length_never_makes_open_change_a_segment() -> Outcome {
+    let image = directory(Ending::Closed)?;
+    let last_batch = image[Path::new(SEALED)].len() - MARKER_BYTES;
+    for position in last_batch..last_batch + 12 {
+        let damaged = changed(&image, SEALED, |bytes| bytes[position] ^= 8);
+        let storage = restore(&damaged);
+        // The second attempt finds no clean shutdown marker.
+        for _ in 0..2 {
+            let read = || -> Outcome<Vec<_>> {
+                let events = options(&storage).open(DIR)?.get_topic("events").ok_or("a topic")?;
+                Ok(events.read_committed(0, ..)?.collect::<Result<_, _>>()?)
+            };
+            assert!(read().ok().is_none_or(|records| records.len() == 3), "byte {position}");
+            assert_eq!(content(&storage, SEALED).as_ref(), damaged.get(Path::new(SEALED)), "byte {position}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_flipped_producer_id_after_the_last_snapshot_is_refused() -> Outcome {
+    let storage = restore(&directory(Ending::Closed)?);
+    let store = options(&storage).open(DIR)?;
+    let events = store.get_topic("events").ok_or("a topic")?;
+    let position = content(&storage, ACTIVE).ok_or("a segment")?.len();
+    // The marker gets the last entry of the offset index.
+    commit(&store.producer("p")?, &events, &"d".repeat(5000))?;
+    store.close()?;
+    let damaged = changed(&capture(&storage), ACTIVE, |bytes| bytes[position + 49] ^= 1);
+    let error = options(&restore(&damaged)).open(DIR).err().ok_or("the directory opened")?;
+    assert!(error.to_string().contains(&format!("intact only up to byte {position}")), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_changed_retention_in_the_settings_file_is_refused_with_a_remedy_that_works() -> Outcome {
+    for ending in [Ending::Closed, Ending::Killed] {
+        let image = replaced(&directory(ending)?, SETTINGS, "bytes=100000", "bytes=000000");
+        let storage = restore(&image);
+        let error = options(&storage).open(DIR).err().ok_or("the directory opened")?;
+        assert!(error.to_string().contains("retention of [events]"), "{error}");
+        assert!(capture(&storage) == image);
+        let settings = text(Some(&image[Path::new(SETTINGS)]));
+        let section =
+            settings.split("\n\n").find(|section| section.starts_with("[events]")).ok_or("a section")?;
+        open_whole(&restore(&replaced(&image, SETTINGS, section, "")), "without the section")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_copy_that_was_never_synced_survives_a_power_loss_after_its_first_commit() -> Outcome {
+    for ending in [Ending::Closed, Ending::Killed] {
+        let image = directory(ending)?;
+        for seed in 0..4 {
+            let storage = CrashStorage::new(seed);
+            storage.keep_birth_times();
+            restore_into(&storage, &image);
+            let store = options(&storage).open(DIR)?;
+            commit(&store.producer("p")?, &store.get_topic("prices").ok_or("a topic")?, "restored")?;
+            crash(&storage, &store, Some(seed));
+            let store = open_whole(&storage, "after the power loss")?;
+            assert_eq!(values(&store.get_topic("prices").ok_or("a topic")?, 1), ["restored"]);
+
+            // Only the first open pays for it.
+            store.close()?;
+            let start = storage.operations();
+            let _store = options(&storage).open(DIR)?;
+            let settings = PathBuf::from(DIR).join(SETTINGS);
+            assert!(!storage.trace()[start..].contains(&Operation::SyncData(settings)));
+        }
+    }
+    Ok(())
+}
