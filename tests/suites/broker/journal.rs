@@ -2,8 +2,12 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
-use redrive::Store;
+use redrive::inspect::verify::{Finding, Severity, Verify};
+use redrive::io::FileSystem;
+use redrive::{Clock, Store, SystemClock, TopicConfig};
 
 use crate::harness::{Driver, Run};
 use crate::logs::{copy, parse_served};
@@ -53,6 +57,77 @@ fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
         assert_eq!(served, ours);
         assert_ne!(resumed, ours);
         assert_eq!(committed(&Store::open(dir.join("data"))?)?, resumed);
+    }
+    Ok(())
+}
+
+/// Fails for an error, and for any file that the journal would replace.
+fn assert_no_alarm(log_dir: &Path) -> Outcome {
+    let report = Verify::open(Arc::new(FileSystem), [log_dir])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    let is_alarm =
+        |finding: &&Finding| finding.severity == Severity::Error || finding.kind.name() == "journal";
+    assert_eq!(report.all_findings().find(is_alarm), None);
+    Ok(())
+}
+
+/// Lets a broker delete `money-0` below offset 12, and compact `compacted-0`.
+fn trim_and_compact(run: &Run, dir: &Path) -> Outcome {
+    let settings = ["log.cleaner.backoff.ms=100", "log.cleaner.min.cleanable.ratio=0"];
+    let broker = run.kafka.start_with(dir, "", &settings);
+    let request = dir.join("delete.json");
+    std::fs::write(&request, r#"{"version":1,"partitions":[{"topic":"money","partition":0,"offset":12}]}"#)?;
+    let address = format!("127.0.0.1:{}", broker.port);
+    let arguments = ["--bootstrap-server", &address, "--offset-json-file", &request.to_string_lossy()];
+    run.kafka.run_tool("DeleteRecordsCommand", &arguments);
+    broker.await_lines("cleaned log compacted-0 ", 1);
+    broker.stop();
+    Ok(())
+}
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
+fn what_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Outcome {
+    let run = Run::begin();
+    let log_dir = shared::empty_topics(&run);
+    let store = Store::options().set("log.cleaner.threads", 0).open(&log_dir)?;
+    let money = store.get_topic("money").ok_or("a topic")?;
+    let compacted = store.topic("compacted", TopicConfig::partitions(1).compacted())?;
+    let producer = store.producer("teller")?;
+    for number in 0..8 {
+        let mut txn = producer.begin()?;
+        txn.send(&money, 0, "key", "value")?;
+        txn.send(&compacted, 0, "key", number.to_string())?;
+        txn.commit()?;
+        // The journal gets offsets that the broker is going to outdate.
+        if number == 2 {
+            money.delete_records(0, 2)?;
+            compacted.compact()?;
+        }
+    }
+    compacted.partition(0)?.log().roll(SystemClock.now_ms())?;
+    store.sync()?;
+    let killed = run.dir.path().join("killed");
+    std::fs::create_dir(&killed)?;
+    copy(&log_dir, &killed.join("data"));
+    store.close()?;
+
+    for dir in [run.dir.path(), &killed] {
+        trim_and_compact(&run, dir)?;
+        let log_dir = dir.join("data");
+        // The second open finds the journal of the first.
+        for _ in 0..2 {
+            assert_no_alarm(&log_dir)?;
+            let store = Store::open(&log_dir)?;
+            assert_eq!(committed(&store)?, [vec![12, 14], vec![]]);
+            let records = store.get_topic("compacted").ok_or("a topic")?.read_committed(0, ..)?;
+            let offsets = records.map(|record| Ok(record?.offset())).collect::<redrive::Result<Vec<_>>>()?;
+            assert_eq!(offsets, [14]);
+            store.close()?;
+            assert!(
+                std::fs::read_to_string(log_dir.join("cleaner-offset-checkpoint"))?
+                    .contains("compacted 0 16\n")
+            );
+        }
     }
     Ok(())
 }
