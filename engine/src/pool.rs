@@ -83,7 +83,7 @@ pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(u
 }
 
 /// Maps `items` on other threads, starting them in order. `progress` receives the number of finished items,
-/// periodically and once at the end.
+/// periodically and once at the end. If no thread can start, this thread does the work, so the call never fails.
 pub fn parallel_map<'a, I: Sync, T: Send>(
     items: &'a [I],
     threads: NonZero<usize>,
@@ -93,7 +93,7 @@ pub fn parallel_map<'a, I: Sync, T: Send>(
     let results = Results::new(items.len());
     run_with_progress(items.len(), threads, &mut progress, &|number| {
         results.set(number, work(&items[number]))
-    })?;
+    });
     Ok(results.into_vec())
 }
 
@@ -103,7 +103,7 @@ fn run_with_progress(
     threads: NonZero<usize>,
     progress: &mut dyn FnMut(usize),
     task: &(dyn Fn(usize) + Sync),
-) -> Result<(), Error> {
+) {
     let threads = threads.get().min(count);
     let finished = AtomicUsize::new(0);
     let counted_task = |number| {
@@ -123,22 +123,22 @@ fn run_with_progress(
             };
             match worker(number).spawn_scoped(scope, run) {
                 Ok(worker) => workers.push(worker),
-                Err(source) if workers.is_empty() => return Err(Error::Threads { threads, source }),
                 // The threads that have started do all the work.
                 Err(_) => break,
             }
         }
         drop(running);
+        if workers.is_empty() {
+            take_turns();
+        }
         while all_ended.recv_deadline(Instant::now() + PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             progress(finished.load(Ordering::Relaxed));
         }
         for worker in workers {
             worker.join().unwrap_or_else(|panic| resume_unwind(panic));
         }
-        Ok(())
-    })?;
+    });
     progress(count);
-    Ok(())
 }
 
 fn worker(number: usize) -> thread::Builder {

@@ -1,4 +1,4 @@
-//! A seccomp filter that is equivalent to systemd's `SystemCallFilter=@system-service`.
+//! Seccomp filters: the equivalent of systemd's `SystemCallFilter=@system-service`, and a process at its thread limit.
 
 use std::collections::BTreeMap;
 use std::{env, thread};
@@ -68,4 +68,15 @@ pub fn as_system_service<T: Send>(work: impl FnOnce() -> T + Send) -> T {
         });
         filtered.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+/// Fails every later start of a thread in this process, as a full `pids.max` does. Call it only in a test's child process.
+pub fn refuse_new_threads() {
+    let refused = BTreeMap::from([Sysno::clone, Sysno::clone3].map(|call| (call.id().into(), Vec::new())));
+    let refusal = SeccompAction::Errno(nix::errno::Errno::EAGAIN as u32);
+    let architecture = env::consts::ARCH.try_into().expect("a supported architecture");
+    let filter = SeccompFilter::new(refused, SeccompAction::Allow, refusal, architecture);
+    let program: BpfProgram = filter.and_then(TryInto::try_into).expect("a valid filter");
+    seccompiler::apply_filter_all_threads(&program).expect("a kernel with seccomp");
+    assert!(thread::Builder::new().spawn(|| {}).is_err());
 }

@@ -44,14 +44,41 @@ pub(super) struct Executed<O> {
 /// Loads or refuses every partition of a plan. `preparing` is ended when the threads have work.
 ///
 /// # Errors
-/// [`Error::Threads`], [`Error::Cancelled`].
+/// [`Error::Cancelled`].
 pub(super) fn execute<K: LogKind>(
     kind: &K,
     plan: &Plan<'_>,
-    callbacks: Callbacks<'_, K::Outcome>,
+    mut callbacks: Callbacks<'_, K::Outcome>,
     cancel: &Cancel,
     preparing: EnteredSpan,
 ) -> Result<Executed<K::Outcome>, Error> {
+    match execute_on(Workers::Planned { preparing }, kind, plan, &mut callbacks, cancel) {
+        // A pool that cannot start has taken no job.
+        Err(error @ Error::Threads { .. }) => {
+            tracing::warn!(%error, "loading on the calling thread");
+            execute_on(Workers::Caller, kind, plan, &mut callbacks, cancel)
+        }
+        executed => executed,
+    }
+}
+
+/// The threads that run a load.
+enum Workers {
+    Planned { preparing: EnteredSpan },
+    Caller,
+}
+
+fn execute_on<K: LogKind>(
+    workers: Workers,
+    kind: &K,
+    plan: &Plan<'_>,
+    callbacks: &mut Callbacks<'_, K::Outcome>,
+    cancel: &Cancel,
+) -> Result<Executed<K::Outcome>, Error> {
+    let threads = match workers {
+        Workers::Planned { .. } => plan.threads,
+        Workers::Caller => 1,
+    };
     let settings = plan.settings;
     let bytes_total = plan.bytes();
     let budget = &Budget::new(settings.memory_budget);
@@ -66,7 +93,7 @@ pub(super) fn execute<K: LogKind>(
             keeps_sizes,
         },
         hasher: &Arc::new(IdHasher::new(settings.identity == Identity::Hash, plan.cpu)),
-        threads: plan.threads,
+        threads,
         segments: plan.jobs.iter().map(|job| job.segments().count()).sum(),
         bytes: bytes_total,
         chunk_bytes: settings.chunk_bytes,
@@ -81,7 +108,7 @@ pub(super) fn execute<K: LogKind>(
     let is_open_log = settings.open_log.is_some();
     if !is_open_log {
         let partitions = plan.jobs.len();
-        tracing::info!(partitions, bytes = bytes_total, threads = plan.threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
+        tracing::info!(partitions, bytes = bytes_total, threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
     }
     // Starting a pool takes longer than scanning a short tail.
     let is_short = plan.threads == 1 && (is_open_log || plan.is_covered) && callbacks.revisit.is_none();
@@ -96,11 +123,11 @@ pub(super) fn execute<K: LogKind>(
         published: Vec::with_capacity(plan.jobs.len()),
         elapsed: Duration::ZERO,
     };
-    if is_short {
-        collector.run_without_pool()?;
-    } else {
-        collector.run_with_pool(preparing)?;
+    match workers {
+        Workers::Planned { preparing } if !is_short => collector.run_with_pool(preparing)?,
+        _ => collector.run_without_pool()?,
     }
+    collector.revisit()?;
 
     let Collector { mut published, elapsed, .. } = collector;
     scheduler.release();
@@ -115,7 +142,7 @@ struct Collector<'a, 's, 'c, K: LogKind> {
     plan: &'a Plan<'a>,
     context: &'a Context<'a>,
     scheduler: &'a Scheduler<'s, K>,
-    callbacks: Callbacks<'c, K::Outcome>,
+    callbacks: &'a mut Callbacks<'c, K::Outcome>,
     bytes_total: u64,
     logs_outcomes: bool,
     published: Vec<Published<K::Outcome>>,
@@ -149,11 +176,15 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         })?;
         self.check_not_cancelled()?;
         self.report_progress();
+        Ok(())
+    }
 
+    fn revisit(&self) -> Result<(), Error> {
         if let Some(revisit) = self.callbacks.revisit {
+            let scheduler = self.scheduler;
             let published = &self.published;
             let cancel = self.context.cancel;
-            for_each_on_threads(published.len(), threads, &|number| {
+            for_each_on_threads(published.len(), self.context.threads, &|number| {
                 let published = &published[number];
                 revisit(&published.outcome, scheduler.mappings(published), cancel);
             });

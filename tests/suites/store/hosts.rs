@@ -20,7 +20,7 @@ use redrive::store::{Store, StoreError, TableOptions, Topic, TopicConfig};
 use redrive::{TransactionFilter, block_on};
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::kernel_probe::{require_eviction, require_uring};
-use redrive_tests::seccomp::as_system_service;
+use redrive_tests::seccomp::{as_system_service, refuse_new_threads};
 
 use super::support::{DIR, Outcome, eventually, in_memory};
 
@@ -123,6 +123,33 @@ fn calls_leave_no_thread_and_never_start_the_global_rayon_pool() -> Outcome {
     eventually(|| threads() == before);
     // This fails if the pool was started.
     ThreadPoolBuilder::new().num_threads(1).build_global()?;
+    Ok(())
+}
+
+#[test]
+fn every_parallel_step_runs_on_the_calling_thread_if_no_thread_can_start() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("store");
+    let store = Store::open(&path)?;
+    refuse_new_threads();
+    let stock = store.topic("stock", TopicConfig::partitions(2).compacted())?;
+    let table = stock.table_with(on_two_threads())?;
+    for byte in 0..2 {
+        commit_keys(&store, &stock, byte)?;
+        assert_eq!(table.get("7")?.as_deref(), Some(&[byte; 4000][..]));
+    }
+    stock.compact()?;
+    table.checkpoint()?;
+    assert_eq!(stock.table_with(on_two_threads().checkpoints(false))?.len()?, KEYS);
+    store.backup(directory.path().join("backup"))?;
+    store.close()?;
+
+    assert_eq!(redrive::replay(&path)?.threads(TWO).run()?.maps().count(), 1);
+    let report = Verify::open(Arc::new(FileSystem), [&path])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    assert_eq!(report.errors(), 0);
     Ok(())
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn scan_partition<B: MapBuilder, T>(
     scan.finish(publish)
 }
 
-/// Like [`scan_partition`], on the context's threads. They end before this returns.
+/// Like [`scan_partition`], on the context's threads. They end before this returns. If they cannot start, this thread scans.
 pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     range: LogRange<'_>,
     input: &B::Input,
@@ -68,7 +68,12 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
         scan.finish(Ok)
     };
     let mut finished = None;
-    run_on_pool(context.threads, Box::new(|| finished = Some(scan_on_all_threads())), &mut || {})?;
+    let work = Box::new(|| finished = Some(scan_on_all_threads()));
+    if let Err(error) = run_on_pool(context.threads, work, &mut || {}) {
+        tracing::debug!(%error, "scanning on the calling thread");
+        let alone = Context { threads: 1, rules: context.rules.clone(), ..*context };
+        return scan_partition::<B, _>(range, input, &alone, Ok);
+    }
     finished.expect("the pool has run the scan")
 }
 
