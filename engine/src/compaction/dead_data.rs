@@ -17,9 +17,10 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 use super::estimate::{Estimate, Knowledge, bytes_below};
 use super::live_sample::LiveSample;
 use super::{CleaningRange, CleaningReport, Pace};
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::{Log, LogView};
-use crate::machine::sync::Mutex;
+use crate::machine::sync::{Mutex, OnceLock};
 use crate::scheduler::{Occasion, Payoff};
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
@@ -43,6 +44,8 @@ const SAVED_MINIMUMS: u64 = 8;
 #[derive(Debug, Default)]
 pub(super) struct DeadData {
     logs: Mutex<BTreeMap<TopicPartition, Arc<Watched>>>,
+    /// Set once the logs that earlier runs have left were counted as sharing.
+    has_counted: OnceLock<()>,
 }
 
 #[derive(Debug)]
@@ -62,6 +65,8 @@ struct Progress {
     /// The last stable offset at the latest look. `None` before the first.
     examined: Option<Offset>,
     rolled: Option<Roll>,
+    /// Whether the log takes a share of `SHARED_MINIMUMS`.
+    is_sharing: bool,
 }
 
 /// A roll for dead data, whose records wait for a pass.
@@ -102,6 +107,41 @@ impl DeadData {
         self.logs
             .lock()
             .retain(|_, watched| watched.log.upgrade().is_some_and(|log| !log.compaction.is_closed()));
+    }
+
+    /// Gives a share to a log that the rule covers, and returns whether it had none. The first call also gives one to each such log
+    /// of `all_logs`, because a short run does not look at the logs that it has not changed.
+    pub(super) fn add_share(&self, log: &Arc<Log>, all_logs: impl FnOnce() -> Vec<Arc<Log>>) -> bool {
+        let is_new = !std::mem::replace(&mut self.watch(log).progress.lock().is_sharing, true);
+        if self.has_counted.set(()).is_ok() {
+            for other in all_logs() {
+                if Self::covers(&other) && other.config().cleanup_policy.compact {
+                    self.watch(&other).progress.lock().is_sharing = true;
+                }
+            }
+        }
+        is_new
+    }
+
+    /// The logs whose pass may have waited only for a larger share than they have now. It does no I/O.
+    pub(super) fn larger_than_share(&self) -> Vec<Arc<Log>> {
+        // A larger log that is mostly dead exceeds any share.
+        let sizes = self.dead_bytes_min()..2 * SHARED_MINIMUMS.get() * BYTES_MIN.get();
+        let mut found = Vec::new();
+        for watched in self.logs.lock().values().filter(|watched| watched.is_sharing()) {
+            found.extend(watched.log.upgrade().map(|log| (written_bytes(&log.view()), log)));
+        }
+        found.retain(|(bytes, _)| sizes.contains(bytes));
+        found.cold_sort_by(|one, other| other.0.cmp(&one.0));
+        // No more logs can have had more than the minimum.
+        found.into_iter().take(SHARED_MINIMUMS.get() as usize).map(|(_, log)| log).collect()
+    }
+
+    /// Whether a pass is due by a log's latest estimate. It does not read the log.
+    pub(super) fn is_known_to_be_due(&self, log: &Arc<Log>, now_ms: i64) -> bool {
+        let retention_ms = log.config().delete_retention_ms;
+        let forecast = self.forecast(&self.watch(log).learned(log).knowledge, retention_ms);
+        matches!(forecast, Forecast::From(from_ms) if from_ms <= now_ms)
     }
 
     /// Reads the new records of a log that the rule covers.
@@ -157,8 +197,8 @@ impl DeadData {
     /// The dead bytes that justify a pass at any time.
     fn dead_bytes_min(&self) -> u64 {
         let logs = self.logs.lock();
-        let examined = logs.values().filter(|watched| watched.progress.lock().examined.is_some());
-        let count = examined.take(SHARED_MINIMUMS.get() as usize).count().max(1);
+        let sharing = logs.values().filter(|watched| watched.is_sharing());
+        let count = sharing.take(SHARED_MINIMUMS.get() as usize).count().max(1);
         BYTES_MIN.get() * SHARED_MINIMUMS.get() / count as u64
     }
 
@@ -259,6 +299,10 @@ impl DeadData {
 }
 
 impl Watched {
+    fn is_sharing(&self) -> bool {
+        self.progress.lock().is_sharing
+    }
+
     fn learned(&self, log: &Log) -> MappedMutexGuard<'_, Learned> {
         let read = || {
             let stored = Knowledge::read(log);

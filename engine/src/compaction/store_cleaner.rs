@@ -8,7 +8,6 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,6 +44,8 @@ pub(crate) struct StoreCleaner {
     dead_data: DeadData,
     /// Whether [`after_crash`](Self::after_crash) has yet to run.
     awaits_catch_up: AtomicBool,
+    /// Whether a log has taken a share of the allowed dead bytes since [`take_crowded`](Self::take_crowded) last ran.
+    have_shares_shrunk: AtomicBool,
 }
 
 /// The result of looking at a log.
@@ -110,7 +111,13 @@ impl StoreCleaner {
         before_pass: BeforePass,
     ) -> Result<Self, Error> {
         let passes = Passes::new(Vec::new(), config, clock, Some(before_pass))?;
-        Ok(Self { passes, method, dead_data: DeadData::default(), awaits_catch_up: AtomicBool::new(false) })
+        Ok(Self {
+            passes,
+            method,
+            dead_data: DeadData::default(),
+            awaits_catch_up: AtomicBool::new(false),
+            have_shares_shrunk: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn add_root(&self, root: Arc<LogManager>) {
@@ -136,6 +143,21 @@ impl StoreCleaner {
             return Step::Blocked;
         }
         self.step_within(log, &Allowance::unlimited(), Occasion::Running)
+    }
+
+    /// The logs that need a [`step`](Self::step) even without a change, because another log has reduced their share of dead bytes.
+    pub(crate) fn take_crowded(&self) -> Vec<Arc<Log>> {
+        match self.have_shares_shrunk.swap(false, Ordering::AcqRel) {
+            true => self.dead_data.larger_than_share(),
+            false => Vec::new(),
+        }
+    }
+
+    fn add_share(&self, log: &Arc<Log>) {
+        let all_logs = || self.passes.logs().into_iter().map(|(_, log)| log).collect();
+        if self.dead_data.add_share(log, all_logs) {
+            self.have_shares_shrunk.store(true, Ordering::Release);
+        }
     }
 
     fn step_within(&self, log: &Arc<Log>, allowance: &Allowance, occasion: Occasion) -> Step {
@@ -209,6 +231,7 @@ impl StoreCleaner {
         if !DeadData::covers(log) {
             return Ok(Forecast::Never);
         }
+        self.add_share(log);
         let ask = |bytes| {
             allowance.take_read(bytes)?;
             self.passes.pace(log, busy, bytes)
@@ -259,12 +282,10 @@ impl StoreCleaner {
         Some(work())
     }
 
-    /// Forgets the logs that were deleted.
-    pub(crate) fn prune(&self) {
+    /// Forgets the logs of a topic that was deleted.
+    pub(crate) fn prune(&self, topic: &str) {
         self.dead_data.prune();
-        let open =
-            BTreeSet::from_iter(self.passes.logs().iter().map(|(_, log)| log.topic_partition().clone()));
-        self.passes.retain_ratios(|partition| open.contains(partition));
+        self.passes.retain_ratios(|partition| partition.topic != topic);
     }
 
     // ---- short runs ----
@@ -283,6 +304,17 @@ impl StoreCleaner {
         let pass_bytes = QUICK_PASS_BYTES.get().min(throttled_bytes);
         let quick = Allowance::new(QUICK_READ_BYTES.min(throttled_bytes), pass_bytes, QUICK_PASSES);
         logs.retain(|log| self.has_work(log));
+        logs.iter().filter(|log| DeadData::covers(log)).for_each(|log| self.add_share(log));
+        // The changed logs may have reduced the shares of the others.
+        for other in self.dead_data.larger_than_share() {
+            let is_listed = logs.iter().any(|log| Arc::ptr_eq(log, &other));
+            if !is_listed
+                && self.has_work(&other)
+                && self.dead_data.is_known_to_be_due(&other, (self.passes.clock)())
+            {
+                logs.push(other);
+            }
+        }
         // Large logs come first, so that many small ones take turns.
         let mut logs = Vec::from_iter(logs.into_iter().map(|log| (Reverse(log.size()), log)));
         logs.cold_sort_by(|one, other| one.0.cmp(&other.0));

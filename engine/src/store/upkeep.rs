@@ -163,12 +163,7 @@ impl Upkeep {
             Work::RebuildTables | Work::MergeTables | Work::CheckPlacement | Work::CheckpointTables => {
                 self.tables.work(work, partition, occasion)?
             }
-            Work::Compact => match self.cleaner.step(log) {
-                Step::Compacted => Some(Due::Now),
-                Step::Idle(next_ms) => next_ms.map(Due::WallClock),
-                Step::Blocked => Some(context.next_tick()),
-                Step::Postponed => None,
-            },
+            Work::Compact => self.compact(partition),
             Work::Retention | Work::DeleteSegments => {
                 let next = maintenance::apply_retention(context, &self.cleaner, log)?;
                 if let Some(tick @ Due::At(_)) = next {
@@ -183,6 +178,21 @@ impl Upkeep {
             Work::CheckpointLog => maintenance::checkpoint_log(context, log, occasion).map(|()| None)?,
             Work::WriteEpochs => log.write_deferred_epochs().map(|()| None)?,
         })
+    }
+
+    fn compact(&self, partition: &Partition) -> Option<Due> {
+        let context = self.context();
+        let step = self.cleaner.step(partition.log());
+        for log in self.cleaner.take_crowded() {
+            let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
+            context.scheduler.schedule(&job, Due::Now);
+        }
+        match step {
+            Step::Compacted => Some(Due::Now),
+            Step::Idle(next_ms) => next_ms.map(Due::WallClock),
+            Step::Blocked => Some(context.next_tick()),
+            Step::Postponed => None,
+        }
     }
 
     // ---- following ----

@@ -74,6 +74,44 @@ fn updates_are_compacted_and_freed_by_default_while_a_reader_keeps_its_snapshot(
     assert_verifies(&disk, DIR)
 }
 
+/// The megabytes that four topics get in turn. Each amount is below the share of its topic at that time.
+const SHRINKING_SHARES: [(&str, u32); 4] = [("a", 15), ("b", 7), ("c", 5), ("d", 3)];
+
+/// Leaves one live byte.
+fn write_dead_data(store: &Store, name: &str, megabytes: u32) -> Outcome {
+    let topic = store.topic(name, compacted())?;
+    (0..2 * megabytes).try_for_each(|_| write(store, &topic, 0..1, Some(500_000)))?;
+    write(store, &topic, 0..1, Some(1))
+}
+
+#[test]
+fn short_runs_that_each_write_one_of_four_topics_leave_at_most_16_mib() -> Outcome {
+    let in_turns = SHRINKING_SHARES.map(|(name, _)| (name, 3)).repeat(2);
+    for runs in [&in_turns[..], &SHRINKING_SHARES] {
+        let disk = CrashStorage::new(0);
+        for (name, megabytes) in runs {
+            let store = defaults(&disk).open(DIR)?;
+            write_dead_data(&store, name, *megabytes)?;
+            store.close()?;
+        }
+        let sizes = SHRINKING_SHARES.map(|(name, _)| log_bytes(&disk, name));
+        assert!(sizes.iter().sum::<u64>() <= 16 << 20, "{sizes:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_idle_topic_is_compacted_once_other_topics_have_reduced_its_share() -> Outcome {
+    let disk = CrashStorage::new(0);
+    write_dead_data(&on(&disk).open(DIR)?, "a", 10)?;
+    let store = on(&disk).open(DIR)?;
+    wait_for_cleaner(&store);
+    assert!(log_bytes(&disk, "a") > 10 * MB);
+    write_dead_data(&store, "b", 2)?;
+    eventually(|| log_bytes(&disk, "a") < MB);
+    Ok(())
+}
+
 #[test]
 fn new_keys_cause_no_pass_and_a_few_tombstones_for_large_values_do() -> Outcome {
     let disk = CrashStorage::new(0);

@@ -46,7 +46,7 @@ impl Store {
         let _changing = catalog.changing.lock();
         let topic = catalog.delete(name)?;
         self.0.tables.release(&topic);
-        self.0.cleaner.prune();
+        self.0.cleaner.prune(name);
         self.0.requests.offsets.forget_deleted(catalog);
         // A replica's commits wait for its caller.
         if !catalog.context.options.is_replicated {
