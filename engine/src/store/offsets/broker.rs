@@ -112,7 +112,7 @@ impl Broker {
     pub async fn delete_topic_offsets(&self, topic: &str) -> Result<()> {
         for partition in self.group_partitions().await? {
             partition.0.acknowledged().await?;
-            if let Some(ack) = partition.delete_offsets(None, |name| name.topic == topic)? {
+            if let Some(ack) = partition.delete_topic(topic)? {
                 ack.await?;
             }
         }

@@ -167,11 +167,29 @@ impl GroupPartition {
             Some(group) => vec![group.to_owned()],
             None => Vec::from_iter(self.0.listing()?.ids()),
         };
+        self.delete_in_groups(&groups, &is_deleted)
+    }
+
+    /// Deletes every group's offsets for a topic. Returns `None` if there were none.
+    pub(super) fn delete_topic(&self, topic: &str) -> Result<Option<Ack>> {
+        let indexed = self.0.lock()?.groups.ids_for(topic);
+        let groups = match indexed {
+            Some(groups) => groups,
+            None => self.0.listing()?.ids_for(topic),
+        };
+        self.delete_in_groups(&Vec::from_iter(groups), &|name| name.topic == topic)
+    }
+
+    fn delete_in_groups(
+        &self,
+        groups: &[String],
+        is_deleted: &dyn Fn(&TopicPartition) -> bool,
+    ) -> Result<Option<Ack>> {
         let mut last = None;
         for groups in groups.chunks(GROUPS_PER_LOCK.get()) {
             let state = self.0.lock_with(&Vec::from_iter(groups.iter().map(|id| whole(id))))?;
             let keys = groups.iter().flat_map(|id| {
-                state.groups.partitions(id, &is_deleted).into_iter().map(move |name| offset_key(id, &name))
+                state.groups.partitions(id, is_deleted).into_iter().map(move |name| offset_key(id, &name))
             });
             last = self.delete(keys)?.or(last);
         }

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 use super::layer::{Layer, OFFSET_BYTES};
+use super::topic_groups::TopicGroups;
 use super::user_records::is_untyped;
 use crate::batch::ControlRecord;
 use crate::cold::ColdCollect;
@@ -35,6 +36,8 @@ type Entries = BTreeMap<TopicPartition, StoredOffset>;
 /// A group exists while it has metadata or an offset. A query needs a successful [`read`](Self::read) of its part.
 pub(super) struct Groups {
     pub(super) committed: Layer,
+    /// The index of `committed` by topic.
+    by_topic: Arc<TopicGroups>,
     /// The size of the keys and values of the committed offsets.
     live_bytes: u64,
     /// The offsets of open transactions, by group. No map in it is empty.
@@ -48,6 +51,7 @@ pub(super) struct Groups {
 /// The groups at one moment, which can be listed without the partition's lock.
 pub(super) struct GroupListing {
     committed: Layer,
+    by_topic: Arc<TopicGroups>,
     pending: BTreeSet<String>,
 }
 
@@ -61,6 +65,17 @@ impl GroupListing {
     pub(super) fn ids(&self) -> BTreeSet<String> {
         let committed = self.committed.ids().into_iter().map(|id| decode_utf8(id).into_owned());
         committed.chain(self.pending.iter().cloned()).cold_collect()
+    }
+
+    /// Like [`ids`](Self::ids), but may leave out groups that have no offset for a topic.
+    pub(super) fn ids_for(&self, topic: &str) -> BTreeSet<String> {
+        if !self.by_topic.is_complete() {
+            self.by_topic.complete(&self.committed);
+        }
+        match self.by_topic.get(topic) {
+            Some(committed) => &committed | &self.pending,
+            None => self.ids(),
+        }
     }
 
     pub(super) fn groups(&self) -> Vec<(String, Option<ClassicGroup>)> {
@@ -78,7 +93,9 @@ impl Groups {
         live_bytes: u64,
         pending: Vec<StoredPending>,
     ) -> Self {
+        let by_topic = if live_bytes == 0 { TopicGroups::of_nothing() } else { TopicGroups::default() };
         let mut groups = Self {
+            by_topic: Arc::new(by_topic),
             committed: Layer::above(committed),
             live_bytes,
             pending: HashMap::new(),
@@ -103,8 +120,25 @@ impl Groups {
     pub(super) fn listing(&self) -> GroupListing {
         GroupListing {
             committed: self.committed.clone(),
+            by_topic: Arc::clone(&self.by_topic),
             pending: self.pending.keys().cloned().cold_collect(),
         }
+    }
+
+    /// The groups that may have a committed or pending offset for a topic. `None` if that takes a [listing](Self::listing).
+    pub(super) fn ids_for(&self, topic: &str) -> Option<BTreeSet<String>> {
+        let mut ids = self.by_topic.get(topic)?;
+        ids.extend(self.pending.keys().cloned());
+        Some(ids)
+    }
+
+    /// Starts a new index by topic if one is due. The caller [completes](TopicGroups::complete) it from the current state.
+    pub(super) fn restart_topic_index(&mut self) -> Option<Arc<TopicGroups>> {
+        if !self.by_topic.needs_rebuild() {
+            return None;
+        }
+        self.by_topic = Arc::default();
+        Some(Arc::clone(&self.by_topic))
     }
 
     /// Returns a group's metadata if the group exists.
@@ -222,6 +256,9 @@ impl Groups {
         if old.is_some_and(|old| old.log_offset > offset.log_offset) {
             return;
         }
+        if old.is_none() {
+            self.by_topic.add(name.topic.as_bytes(), group.as_bytes());
+        }
         let old_bytes = old.map_or(0, |old| record_bytes(group, &name, old.value_len()));
         self.live_bytes =
             self.live_bytes.saturating_sub(old_bytes) + record_bytes(group, &name, offset.value.len());
@@ -251,6 +288,7 @@ impl Groups {
         {
             self.live_bytes = self.live_bytes.saturating_sub(record_bytes(group, &name, old.value_len()));
             self.committed.set_offset(group.as_bytes(), name, None);
+            self.by_topic.note_deletion();
         }
     }
 

@@ -100,10 +100,15 @@ impl Followed {
 
     /// Merges the changes if that is due now, and otherwise returns when it will be.
     pub(super) fn merge(&self) -> Option<Due> {
-        let applied = self.warm()?;
+        let mut applied = self.warm()?;
         match self.merge_due(&applied)? {
-            Due::Now => drop(self.pack(applied)),
+            Due::Now => {}
             later => return Some(later),
+        }
+        let by_topic = applied.groups.restart_topic_index();
+        let (_, packed) = self.pack(applied)?;
+        if let Some(by_topic) = by_topic {
+            by_topic.complete(&*packed);
         }
         None
     }

@@ -1,0 +1,87 @@
+//! The groups that have committed offsets for each topic, so that deleting a topic does not visit the groups of all others.
+//!
+//! A load does not build this index. It has the offsets that were added since, until the first merge or deletion adds the others.
+//! After many deletions, a merge builds it again.
+
+use std::collections::{BTreeSet, HashMap};
+
+use crate::machine::sync::Mutex;
+use crate::replay::CommittedGroups;
+use crate::threshold::Threshold;
+use crate::transaction_log::decode_utf8;
+
+/// A topic with more groups gets no list, which bounds the memory. Its deletion visits all groups.
+const LISTED_GROUPS_MAX: Threshold<usize> = Threshold::new(32, &[1]);
+
+type GroupIds = BTreeSet<Box<[u8]>>;
+
+/// It may name groups whose offsets are gone. The lock lets a scan add groups while requests go on.
+#[derive(Default)]
+pub(super) struct TopicGroups(Mutex<Index>);
+
+#[derive(Default)]
+struct Index {
+    /// The group ids for each topic name. `None` if there were too many.
+    topics: HashMap<Box<[u8]>, Option<GroupIds>>,
+    /// Whether the offsets from before the index was created were added.
+    is_complete: bool,
+    /// The number of offsets that were deleted since then.
+    deletions: usize,
+}
+
+impl TopicGroups {
+    /// The index of a state without offsets.
+    pub(super) fn of_nothing() -> Self {
+        Self(Mutex::new(Index { is_complete: true, ..Index::default() }))
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.lock().is_complete
+    }
+
+    /// Returns `None` if only a visit to all groups can tell.
+    pub(super) fn get(&self, topic: &str) -> Option<BTreeSet<String>> {
+        let index = self.0.lock();
+        if !index.is_complete {
+            return None;
+        }
+        let Some(groups) = index.topics.get(topic.as_bytes()) else { return Some(BTreeSet::new()) };
+        Some(groups.as_ref()?.iter().map(|group| decode_utf8(group).into_owned()).collect())
+    }
+
+    pub(super) fn add(&self, topic: &[u8], group: &[u8]) {
+        let mut index = self.0.lock();
+        let Some(listed) = index.topics.get_mut(topic) else {
+            index.topics.insert(topic.into(), Some(BTreeSet::from([group.into()])));
+            return;
+        };
+        if let Some(groups) = listed.as_mut().filter(|groups| !groups.contains(group)) {
+            groups.insert(group.into());
+        }
+        listed.take_if(|groups| groups.len() > LISTED_GROUPS_MAX.get());
+    }
+
+    /// Notes that an offset was deleted. The index keeps its group, which may have other offsets for the topic.
+    pub(super) fn note_deletion(&self) {
+        self.0.lock().deletions += 1;
+    }
+
+    /// Whether a new index is worth a visit to all groups.
+    pub(super) fn needs_rebuild(&self) -> bool {
+        let index = self.0.lock();
+        !index.is_complete || index.deletions > index.topics.len() / 2
+    }
+
+    /// Adds a state that is no older than the index, and was read whole.
+    pub(super) fn complete(&self, committed: &dyn CommittedGroups) {
+        for group in committed.ids() {
+            let mut previous = None;
+            for offset in committed.offsets(group) {
+                if previous.replace(offset.topic) != Some(offset.topic) {
+                    self.add(offset.topic, group);
+                }
+            }
+        }
+        self.0.lock().is_complete = true;
+    }
+}
