@@ -1,4 +1,4 @@
-//! The memory of a buffered transaction, and of committed offsets.
+//! The memory of a buffered transaction, of committed offsets, and of calls beside much other data.
 
 use std::time::{Duration, Instant};
 
@@ -64,5 +64,68 @@ fn committed_offsets_are_packed_and_deleted_ones_are_freed() -> Result<(), Box<d
     ids.iter().try_for_each(|id| block_on(groups.delete_group(id)?).map(drop))?;
     assert_eq!(groups.offset_bytes()?, 0);
     wait_for_bytes_per_offset(12);
+    Ok(())
+}
+
+/// The lowest peak of several calls, because background work allocates too.
+fn least_peak(mut call: impl FnMut(usize) -> redrive::Result<()>) -> redrive::Result<usize> {
+    let mut least = usize::MAX;
+    for number in 0..10 {
+        let before = ALLOCATOR.current_usage();
+        ALLOCATOR.reset_peak_usage();
+        call(number)?;
+        least = least.min(ALLOCATOR.peak_usage().saturating_sub(before));
+    }
+    Ok(least)
+}
+
+#[test]
+fn deleting_a_topic_does_not_list_the_readers_of_other_topics() -> Result<(), Box<dyn std::error::Error>> {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let dir = redrive_tests::scale::scratch_dir()?;
+    let store = Store::open(&dir)?;
+    let topic = |number: usize| store.topic(&format!("t{number}"), TopicConfig::partitions(1));
+    let popular = topic(10)?;
+    let mut txn = store.producer("p")?.begin()?;
+    (0..20_000).try_for_each(|reader| txn.set_position(&reader.to_string(), &popular, 0, 0))?;
+    (0..10).try_for_each(|number| txn.set_position("7", &topic(number)?, 0, 0))?;
+    txn.commit()?;
+    store.close()?;
+
+    let store = Store::open(&dir)?;
+    let peak = least_peak(|number| store.delete_topic(&format!("t{number}")))?;
+    assert!(peak < 400_000, "{peak} bytes");
+    let offsets = |group| block_on(store.broker().fetch_offsets(group, None, true));
+    assert_eq!(offsets("7")?.len(), 1);
+    store.delete_topic("t10")?;
+    assert_eq!([offsets("7")?, offsets("19999")?], [[], []]);
+    Ok(())
+}
+
+#[test]
+fn counting_beside_a_snapshot_does_not_copy_the_moved_keys() -> Result<(), Box<dyn std::error::Error>> {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let dir = redrive_tests::scale::scratch_dir()?;
+    let store = Store::open(&dir)?;
+    let topic = store.topic("t", TopicConfig::partitions(2))?;
+    let producer = store.producer("p")?;
+    let mut txn = producer.begin()?;
+    (0..40_000).try_for_each(|number| txn.send(&topic, number % 2, (number / 2).to_string(), ""))?;
+    txn.commit()?;
+    let table = topic.table()?;
+    let peak = least_peak(|number| {
+        let before = table.snapshot_all()?;
+        let mut txn = producer.begin()?;
+        txn.delete(&topic, topic.partition_for(number.to_string()), number.to_string())?;
+        txn.commit()?;
+        assert_eq!((before.len()?, table.len()?), (20_000 - number, 19_999 - number));
+        Ok(())
+    })?;
+    assert!(peak < 400_000, "{peak} bytes");
+    assert_eq!(table.iter()?.count(), 19_990);
     Ok(())
 }

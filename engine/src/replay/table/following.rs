@@ -157,7 +157,11 @@ impl TableSnapshot {
     }
 
     /// Whether `accepts` holds for every key with a record at or above an offset, including deleted keys.
-    pub(crate) fn all_keys_from(&self, from: Offset, accepts: impl Fn(&[u8]) -> bool) -> Result<bool, Error> {
+    pub(crate) fn all_keys_from(
+        &self,
+        from: Offset,
+        mut accepts: impl FnMut(&[u8]) -> bool,
+    ) -> Result<bool, Error> {
         let mut cursor = Cursor::default();
         for location in self.0.locations_from(from)? {
             if !accepts(cursor.key(&self.0.segments, None, location)?) {

@@ -9,6 +9,7 @@
 //! | `upkeep` | merges, rebuilds and checkpoints its index |
 //! | `budget` | the memory limit |
 //! | `shared_keys` | decides between partitions that have the same key |
+//! | `hidden_keys` | holds those decisions for counting and iterating |
 //! | `state` | one table, with all its partitions |
 //! | `skip` | tells which partitions cannot have a key |
 //! | `tombstones` | finds those that compaction must keep |
@@ -17,6 +18,7 @@
 //! | `table`, `snapshot`, `options` | the public types |
 
 mod budget;
+mod hidden_keys;
 mod options;
 mod partition;
 mod reader;

@@ -2,22 +2,35 @@
 //!
 //! Each partition has a latest record for such a key, and the newest of those decides: see [`Newest`]. A lookup asks
 //! those that may have it. Counting and iterating need the keys whose live records are hidden by another partition's, so
-//! [`SharedKeys`] finds them in one pass, and then keeps up by checking only the keys of new records.
+//! [`SharedKeys`] finds them by reading the partitions in order, and then keeps up by checking only the keys of new records.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
+use hashbrown::HashTable;
+
+use super::hidden_keys::{Hidden, HiddenKeys};
 use super::partition::Version;
 use crate::io::Region;
 use crate::replay::{Placement, TableRecord};
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
 use crate::store::topic::partitioner::partition_for;
+use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// The memory for a shared key besides its bytes: its slot in a map that may be half full, and its allocation.
 const ENTRY_BYTES: u64 = 64;
+/// The shared keys that are decided in one read of the partitions. Their copies are outside the budget. A large table has at most
+/// [`ROUNDS_MAX`] such reads.
+const ROUND_KEYS: Threshold<usize> = Threshold::new(1 << 18, &[1]);
+const ROUNDS_MAX: usize = 8;
+/// Looking up and ranking one key takes about as long as reading this many entries in order.
+const ENTRIES_PER_CHECK: Threshold<usize> = Threshold::new(16, &[0]);
+
+/// Orders the records of one key in different partitions: the additions of partitions before the record, its timestamp, and whether
+/// it is in the default partition of that time.
+type Rank = (usize, i64, bool);
 
 /// What orders the records of different partitions, besides their timestamps.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +40,14 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
+    /// Offsets of two partitions can be compared only if partitions were added between them. Otherwise the timestamp decides.
+    /// In a tie, the partition that the key went to at that time was most likely written last, and after it the one that was added last.
+    fn rank(&self, key: &[u8], partition: i32, record: &TableRecord) -> Rank {
+        let additions = self.additions.count_before(partition, record.offset());
+        let count = self.additions.partition_count_after(additions).unwrap_or(self.partition_count);
+        (additions, record.consumed().timestamp, partition == partition_for(key, count))
+    }
+
     /// The value of a key and its partition. `found` has the versions with a record of the key in ascending order, each with the
     /// value of that record.
     pub(super) fn live_value(
@@ -70,16 +91,8 @@ impl<'a> Newest<'a> {
         Self { key, ranking, best: None }
     }
 
-    /// Offsets of two partitions can be compared only if partitions were added between them. Otherwise the timestamp decides.
-    /// In a tie, the partition that the key went to at that time was most likely written last, and after it the one that was added last.
     pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
-        let rank = |partition: i32, record: &TableRecord| {
-            let additions = self.ranking.additions.count_before(partition, record.offset());
-            let count = self.ranking.additions.partition_count_after(additions);
-            let is_default =
-                partition == partition_for(self.key, count.unwrap_or(self.ranking.partition_count));
-            (additions, record.consumed().timestamp, is_default)
-        };
+        let rank = |partition: i32, record: &TableRecord| self.ranking.rank(self.key, partition, record);
         if self.best.as_ref().is_none_or(|(other, best)| rank(partition, &record) >= rank(*other, best)) {
             self.best = Some((partition, record));
         }
@@ -91,15 +104,44 @@ impl<'a> Newest<'a> {
     }
 }
 
-/// A key with live records that do not count.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Hidden {
-    /// The partition whose record counts. `None` if a tombstone decides.
-    pub(super) except: Option<i32>,
-    count: u32,
+/// A key's latest record in one partition. The greatest decides the key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    rank: Rank,
+    partition: i32,
+    is_live: bool,
 }
 
-pub(super) type HiddenKeys = HashMap<Box<[u8]>, Hidden>;
+/// Like [`Newest`], but keeps no record, and also counts the live ones.
+#[derive(Default)]
+struct Tally {
+    /// The greatest candidate of the partitions before that of `latest`.
+    best: Option<Candidate>,
+    latest: Option<Candidate>,
+    /// The number of partitions whose candidate is live.
+    live_count: u32,
+}
+
+impl Tally {
+    /// Takes a key's records in the order of their partitions and offsets.
+    fn add(&mut self, key: &[u8], partition: i32, record: &TableRecord, ranking: &Ranking) {
+        let rank = ranking.rank(key, partition, record);
+        let is_live = !record.is_tombstone();
+        self.live_count += u32::from(is_live);
+        match self.latest.replace(Candidate { rank, partition, is_live }) {
+            Some(superseded) if superseded.partition == partition => {
+                self.live_count -= u32::from(superseded.is_live)
+            }
+            earlier => self.best = self.best.max(earlier),
+        }
+    }
+
+    fn hidden(&self) -> Option<Hidden> {
+        let newest = self.best.max(self.latest)?;
+        let count = self.live_count - u32::from(newest.is_live);
+        (count > 0).then_some(Hidden { except: newest.is_live.then_some(newest.partition), count })
+    }
+}
 
 /// How far a partition is covered. No snapshot is kept, as it pins segments.
 #[derive(Clone, Debug)]
@@ -148,13 +190,17 @@ impl SharedKeys {
         let covered = std::mem::take(&mut self.covered);
         let has_same_loads = covered.len() == versions.len()
             && covered.iter().zip(versions).all(|(covered, version)| covered.loads == version.loads);
+        let may_have_lost_keys =
+            covered.iter().zip(versions).any(|(covered, version)| covered.may_have_lost_keys(version));
+        let entries = || versions.iter().map(|version| version.snapshot.entries()).sum();
+        let is_search_faster = may_have_lost_keys && self.hidden_count * ENTRIES_PER_CHECK.get() > entries();
         let default = Some(Placement { partition_count: ranking.partition_count, is_default: true });
         if versions.iter().all(|version| version.placement == default) {
             self = Self::default();
             reserve(&self)?;
-        } else if has_same_loads {
+        } else if has_same_loads && !is_search_faster {
             // The loss of a record can reveal another, but hides none.
-            if covered.iter().zip(versions).any(|(covered, version)| covered.may_have_lost_keys(version)) {
+            if may_have_lost_keys {
                 for key in Arc::clone(&self.hidden).keys() {
                     self.check(key, versions, ranking)?;
                 }
@@ -178,8 +224,8 @@ impl SharedKeys {
         Ok(self)
     }
 
-    /// Asking every partition for every key would multiply the cost by their number. A filter of the keys so far leaves
-    /// only those that occur twice, and a few others.
+    /// It looks up no key: asking every partition would multiply the cost by their number, and ranking a single record costs a search
+    /// for its batch.
     fn find_all(
         &mut self,
         versions: &[Arc<Version>],
@@ -189,16 +235,12 @@ impl SharedKeys {
         if versions.iter().filter(|version| version.snapshot.entries() > 0).count() < 2 {
             return Ok(());
         }
-        // A fifth of the indexes' size is about 16 bits for each key.
-        let index_bytes: u64 = versions.iter().map(|version| version.snapshot.memory_bytes()).sum();
-        let mut seen = BloomFilter::new(index_bytes as usize / 5);
-        for Version { snapshot, .. } in versions.iter().map(|version| &**version) {
-            for record in snapshot.changes(snapshot.log_start_offset())? {
-                let key = record?.key();
-                if seen.insert(&key) {
-                    self.check(&key, versions, ranking)?;
-                    reserve(self)?;
-                }
+        let hasher = RandomState::new();
+        let shared = shared_hashes(versions, &hasher)?;
+        for hashes in shared.chunks(ROUND_KEYS.get().max(shared.len().div_ceil(ROUNDS_MAX))) {
+            for (key, tally) in tally_keys(versions, ranking, hashes, &hasher)? {
+                self.replace(key, None, tally.hidden());
+                reserve(self)?;
             }
         }
         Ok(())
@@ -210,55 +252,84 @@ impl SharedKeys {
         for version in versions {
             holders += usize::from(version.snapshot.lookup(key)?.is_some());
         }
-        if holders < 2 && !self.hidden.contains_key(key) {
-            return Ok(());
-        }
-        let mut newest = Newest::new(key, ranking);
-        let mut live_count = 0;
-        for version in versions {
-            if let Some(record) = version.snapshot.latest_alone(key)? {
-                live_count += u32::from(!record.is_tombstone());
-                newest.offer(version.number, record);
+        let mut tally = Tally::default();
+        if holders > 1 {
+            for version in versions {
+                if let Some(record) = version.snapshot.latest_alone(key)? {
+                    tally.add(key, version.number, &record, ranking);
+                }
             }
         }
-        let except = newest.live().map(|(partition, _)| partition);
-        let count = live_count - u32::from(except.is_some());
-        if count == 0 && !self.hidden.contains_key(key) {
-            return Ok(());
+        self.replace(key, self.hidden.get(key).copied(), tally.hidden());
+        Ok(())
+    }
+
+    fn replace(&mut self, key: impl Into<Box<[u8]>>, old: Option<Hidden>, new: Option<Hidden>) {
+        if old == new {
+            return;
         }
-        let hidden = Arc::make_mut(&mut self.hidden);
+        let key = key.into();
         let entry_bytes = ENTRY_BYTES + key.len() as u64;
-        if let Some(old) = hidden.remove(key) {
+        if let Some(old) = old {
             self.hidden_count -= old.count as usize;
             self.memory_bytes -= entry_bytes;
         }
-        if count > 0 {
-            hidden.insert(key.into(), Hidden { except, count });
-            self.hidden_count += count as usize;
+        if let Some(new) = new {
+            self.hidden_count += new.count as usize;
             self.memory_bytes += entry_bytes;
         }
-        Ok(())
+        Arc::make_mut(&mut self.hidden).set(key, new);
     }
 }
 
-/// A Bloom filter that sets three bits of one word for each key.
-struct BloomFilter {
-    words: Vec<u64>,
-    hasher: RandomState,
+/// The hashes that keys of several partitions have. It needs 8 bytes for each entry of the indexes.
+fn shared_hashes(versions: &[Arc<Version>], hasher: &RandomState) -> Result<Vec<u64>> {
+    let mut all = Vec::with_capacity(versions.iter().map(|version| version.snapshot.entries()).sum());
+    for Version { snapshot, .. } in versions.iter().map(|version| &**version) {
+        let mut hashes = Vec::with_capacity(snapshot.entries());
+        snapshot.all_keys_from(snapshot.log_start_offset(), |key| {
+            hashes.push(hasher.hash_one(key));
+            true
+        })?;
+        // An updated key is in several layers.
+        hashes.sort_unstable();
+        hashes.dedup();
+        all.append(&mut hashes);
+    }
+    all.sort_unstable();
+    Ok(all.chunk_by(u64::eq).filter(|equal| equal.len() > 1).map(|equal| equal[0]).collect())
 }
 
-impl BloomFilter {
-    fn new(bytes: usize) -> Self {
-        Self { words: vec![0; bytes / 8 + 1], hasher: RandomState::new() }
+/// Reads all partitions, and tallies the records of each key that has one of these hashes.
+fn tally_keys(
+    versions: &[Arc<Version>],
+    ranking: &Ranking,
+    hashes: &[u64],
+    hasher: &RandomState,
+) -> Result<Vec<(Box<[u8]>, Tally)>> {
+    let mut wanted = HashTable::with_capacity(hashes.len());
+    for hash in hashes {
+        wanted.insert_unique(*hash, *hash, |hash| *hash);
     }
-
-    /// Adds a key, and returns whether it may have been there.
-    fn insert(&mut self, key: &[u8]) -> bool {
-        let hash = self.hasher.hash_one(key);
-        let bits = 1 << (hash & 63) | 1 << (hash >> 6 & 63) | 1 << (hash >> 12 & 63);
-        let index = (hash >> 18) as usize % self.words.len();
-        let was_there = self.words[index] & bits == bits;
-        self.words[index] |= bits;
-        was_there
+    let mut tallies: Vec<(Box<[u8]>, Tally)> = Vec::with_capacity(hashes.len());
+    let mut indexes: HashTable<usize> = HashTable::with_capacity(hashes.len());
+    for Version { number, snapshot, .. } in versions.iter().map(|version| &**version) {
+        for record in snapshot.changes(snapshot.log_start_offset())? {
+            let record = record?;
+            let key = &*record.key();
+            let hash = hasher.hash_one(key);
+            if wanted.find(hash, |other| *other == hash).is_none() {
+                continue;
+            }
+            let key_at = |index: &usize| &*tallies[*index].0;
+            let entry =
+                indexes.entry(hash, |index| key_at(index) == key, |index| hasher.hash_one(key_at(index)));
+            let index = *entry.or_insert(tallies.len()).get();
+            if index == tallies.len() {
+                tallies.push((key.into(), Tally::default()));
+            }
+            tallies[index].1.add(key, *number, &record, ranking);
+        }
     }
+    Ok(tallies)
 }

@@ -1,4 +1,5 @@
 //! Lets a lookup skip the partitions whose keys are all where the default partitioner puts them, except for that of its key.
+//! Likewise, a commit's check skips the partitions whose table can show every record.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -14,13 +15,20 @@ pub(super) struct Skip {
     offsets: OffsetsWatch,
     /// The log's offsets stamp when every visible key was last found in its default partition.
     stamp: AtomicU64,
-    /// A version, and the byte position up to which the keys after it do.
+    /// The same when the log was last found [settled](Self::is_settled).
+    settled_stamp: AtomicU64,
+    /// A table version, and the byte position up to which later keys were checked.
     checked: Mutex<(Weak<Version>, u64)>,
 }
 
 impl Skip {
     pub(super) fn new(log: &Log) -> Self {
-        Self { offsets: log.watch_offsets(), stamp: AtomicU64::new(u64::MAX), checked: Mutex::default() }
+        Self {
+            offsets: log.watch_offsets(),
+            stamp: AtomicU64::new(u64::MAX),
+            settled_stamp: AtomicU64::new(u64::MAX),
+            checked: Mutex::default(),
+        }
     }
 
     /// Whether every key that was visible before this call is known to belong in the partition.
@@ -33,6 +41,23 @@ impl Skip {
                 return false;
             }
             self.stamp.store(stamp, Ordering::Relaxed);
+        }
+        true
+    }
+
+    /// Whether all records of the log are visible, and all deletions durable. No deletion of records may be running.
+    #[inline]
+    pub(super) fn is_settled(&self, partition: &TablePartition) -> bool {
+        let stamp = self.offsets.stamp();
+        if stamp != self.settled_stamp.load(Ordering::Relaxed) {
+            let partition = &partition.partition;
+            let offsets = partition.offsets();
+            if offsets.last_stable_offset < offsets.log_end_offset
+                || partition.check_deletions_are_durable().is_err()
+            {
+                return false;
+            }
+            self.settled_stamp.store(stamp, Ordering::Relaxed);
         }
         true
     }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::hidden_keys::HiddenKeys;
 use super::partition::Version;
-use super::shared_keys::HiddenKeys;
 use super::state::Contents;
 use crate::io::Region;
 use crate::replay::{Placement, TableRecord, TableRecords};

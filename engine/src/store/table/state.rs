@@ -115,6 +115,12 @@ impl Partitions {
         index.ok().map(|index| &self.list[index])
     }
 
+    /// The partitions that are not [settled](Skip::is_settled).
+    pub(super) fn unsettled(&self) -> Vec<Partition> {
+        let unsettled = self.list.iter().zip(&self.skips).filter(|(one, skip)| !skip.is_settled(one));
+        unsettled.map(|(one, _)| one.partition.clone()).collect()
+    }
+
     /// Calls `visit` with each partition that may have a key, in ascending order. None of the topic's may be absent.
     #[inline]
     pub(super) fn for_key(
@@ -332,7 +338,7 @@ impl TableState {
         if versions.len() > 1 {
             let reserve = |keys: &SharedKeys| {
                 self.budget
-                    .resize(held, keys.memory_bytes, &partitions.list[0].partition, || keys.hidden.len())
+                    .resize(held, keys.memory_bytes, &partitions.list[0].partition, || keys.hidden_count)
             };
             // After an error it is empty, and the next update starts over.
             let updated = std::mem::take(shared_keys).update(&versions, &partitions.ranking, reserve);
