@@ -17,7 +17,7 @@ use crate::{jobs, trace};
 pub(crate) const OFFSETS_MERGES: &str = "offsets merges";
 /// A part of an event's text, and the name under which it is counted. Each has a floor.
 pub(crate) const COUNTED: &[(&str, &str)] = &[
-    ("abandoned the checkpoint of the committed offsets", "offsets checkpoints found damaged late"),
+    ("abandoned redrive-offsets-checkpoint", "offsets checkpoints found damaged late"),
     ("aborting timed-out transactions", "timeouts"),
     ("batched several commits", "batches of several commits"),
     ("completed a log from the journal", "logs completed from the journal"),
@@ -29,9 +29,9 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("loading from the id offsets", "loads from id offsets"),
     ("merged runs of the id offsets", "merges of id offsets"),
     ("merged layers of a table", "table merges"),
-    ("rebuilding idle producers", "rebuilds of idle producers"),
+    ("abandoned redrive-recovery-checkpoint", "rebuilds of idle producers"),
     ("rebuilt the index of a table", "table rebuilds"),
-    ("cannot use the table's checkpoint any longer", "table checkpoints rejected late"),
+    ("abandoned redrive-table-checkpoint", "table checkpoints rejected late"),
     ("applying updates of a table in log order", "sweeps of table updates"),
     ("holding leftover files", "held leftovers"),
     ("merging committed offsets", OFFSETS_MERGES),
@@ -41,7 +41,9 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
 ];
 /// The same for the rounds of [`serializable`](crate::serializable).
 pub(crate) const OF_CONFLICTS: &[(&str, &str)] = &[
-    ("read a pending write", "reads of pending writes"),
+    ("waited for the other markers of a commit", "reads between two markers"),
+    ("an offer of priority has expired", "expired offers of priority"),
+    ("widened a claim", "widened claims"),
     ("gave priority to a transaction", "attempts with priority"),
     ("flushed appends for a reader", "appends flushed for readers"),
     ("stopped the writers for a snapshot", "writers stopped for snapshots"),

@@ -32,7 +32,7 @@ const SIMULATED: [(&str, &str); 16] = [
     (
         "Transaction",
         "send delete send_record set_position commit commit_with_offsets commit_async commit_with_offsets_async abort \
-         get expect_no_records_from",
+         get put remove expect_no_records_from",
     ),
     ("CommittedOffsets", "get"),
     (

@@ -32,8 +32,8 @@ pub enum StoreError {
     /// The store has no such partition.
     #[error("this store has no partition {} of topic {:?}; create or grow the topic", .0.partition, .0.topic)]
     UnknownPartition(TopicPartition),
-    /// A reader's offset is beyond the end of the log. Only a store with
-    /// [`strict_offsets`](super::StoreOptions::strict_offsets) reports this.
+    /// A reader's offset is beyond the end of the log. Reads and waits report this only with
+    /// [`strict_offsets`](super::StoreOptions::strict_offsets), and an [expected offset](super::Transaction::expect_no_records_from) always.
     #[error(
         "offset {offset} is beyond the end of {partition}, which is {end}; the topic was recreated, restored or truncated, so read it from the start"
     )]
@@ -68,7 +68,7 @@ pub enum StoreError {
         key: Vec<u8>,
     },
     /// A partition has records where the transaction [expected none](super::Transaction::expect_no_records_from), or may have
-    /// had them before a deletion. Nothing was committed.
+    /// had them before a deletion or compaction. Nothing was committed.
     #[error(
         "{partition} has changed at or after offset {offset}; read it from there and run the transaction again"
     )]

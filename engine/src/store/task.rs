@@ -46,6 +46,17 @@ pub(crate) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>
     }
 }
 
+/// Runs `work` until `interruption` is ready, and then returns `None`.
+pub(crate) async fn unless<T>(interruption: impl Future, work: impl Future<Output = T>) -> Option<T> {
+    let mut interruption = pin!(interruption);
+    let mut work = pin!(work);
+    std::future::poll_fn(|context| match interruption.as_mut().poll(context) {
+        Poll::Ready(_) => Poll::Ready(None),
+        Poll::Pending => work.as_mut().poll(context).map(Some),
+    })
+    .await
+}
+
 /// Lets the other tasks of an executor run.
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;

@@ -16,6 +16,8 @@ use redrive::{
 use redrive_tests::logs::Rng;
 
 use super::checker::{Call, Fate, KEYS, State, Step};
+use super::guarded::Inventory;
+use super::unpolled::poll_between_commits;
 use crate::scheduler::{hold_back, lock};
 
 /// A compacted topic with two partitions has the keys below this, and a topic that loses old records has the next two.
@@ -33,6 +35,9 @@ pub(super) enum Operation {
     Commit,
     /// The same with retries.
     Transact,
+    /// The same as a future that is polled late, and may be dropped.
+    Unpolled,
+    GuardedScan,
     /// Writes without reading.
     BlindCommit,
     Snapshot,
@@ -65,6 +70,7 @@ pub(super) struct Session {
     pub(super) store: Store,
     topics: [Topic; 3],
     tables: [Table; 2],
+    inventory: Inventory,
     /// Fewer than there are threads, so that some are shared.
     producers: Vec<Producer>,
 }
@@ -88,6 +94,7 @@ pub(super) struct Round<'a> {
     pub(super) client: Mutex<()>,
     pub(super) calls: Mutex<Vec<Call>>,
     pub(super) torn_snapshots: Mutex<Vec<String>>,
+    pub(super) wrong_scans: Mutex<Vec<String>>,
 }
 
 fn name(key: usize) -> [u8; 1] {
@@ -108,7 +115,7 @@ impl Session {
         ];
         let tables = [topics[0].table()?, topics[1].table()?];
         let producers = ["a", "b", "c"].iter().map(|id| store.producer(id)).collect::<Result<_>>()?;
-        Ok(Self { store, topics, tables, producers })
+        Ok(Self { inventory: Inventory::new(&store)?, store, topics, tables, producers })
     }
 
     /// The values, while no call runs.
@@ -153,6 +160,12 @@ impl Round<'_> {
         let result = match operation {
             Operation::Commit => self.commit(producer, &mut steps, random),
             Operation::Transact => self.transact(producer, &mut steps, random),
+            Operation::Unpolled => self.transact_unpolled(producer, &mut steps, random),
+            Operation::GuardedScan => {
+                let mismatch = self.session.inventory.add_item(producer, random)?;
+                lock(&self.wrong_scans).extend(mismatch);
+                return Ok(());
+            }
             Operation::BlindCommit => self.commit_blindly(producer, &mut steps, random),
             Operation::Snapshot => self.snapshot(&mut steps),
             Operation::Compact => self.session.topics[0].compact().map(|()| Fate::Committed),
@@ -209,11 +222,14 @@ impl Round<'_> {
     }
 
     fn transact(&self, producer: &Producer, steps: &mut Vec<Step>, random: &mut Rng) -> Result<Fate> {
-        let seed = random.draw();
+        let mut seed = random.draw();
+        // Each run may use other keys, and so other topics.
+        let seed_step = random.below(2);
         let gives_up = random.once_in(8);
         // The error is `None` if the closure gives up.
         let body = |transaction: &mut Transaction| {
             steps.clear();
+            seed = seed.wrapping_add(seed_step);
             self.read_and_write(transaction, steps, &mut Rng::new(seed))?;
             if gives_up { Err(None) } else { Ok(()) }
         };
@@ -225,6 +241,23 @@ impl Round<'_> {
                 Vec::from_iter(steps.iter().copied().take_while(|step| matches!(step, Step::Read { .. })));
         }
         result.or_else(|error| error.map_or(Ok(()), Err)).map(|()| Fate::Committed)
+    }
+
+    fn transact_unpolled(
+        &self,
+        producer: &Producer,
+        steps: &mut Vec<Step>,
+        random: &mut Rng,
+    ) -> Result<Fate> {
+        let seed = random.draw();
+        let future = producer.transact_async(|transaction| {
+            steps.clear();
+            self.read_and_write(transaction, steps, &mut Rng::new(seed))
+        });
+        match poll_between_commits(producer, future, 1 + random.below(12))? {
+            (Some(result), _) => result.map(|()| Fate::Committed),
+            (None, _) => Ok(Fate::Unknown),
+        }
     }
 
     fn read_and_write(
@@ -281,7 +314,12 @@ impl Round<'_> {
         let value =
             if key != STREAM && self.is_in_style(Style::Tombstones, random) { 0 } else { self.next() };
         steps.push(Step::Write { key, value });
+        let is_default = key != STREAM && partition == topic.partition_for(name(key));
         match value {
+            0 if is_default => transaction.remove(self.session.table(key), name(key)),
+            _ if is_default => {
+                transaction.put(self.session.table(key), name(key), self.encode(value, random))
+            }
             0 => transaction.delete(topic, partition, name(key)),
             _ => transaction.send(topic, partition, name(key), self.encode(value, random)),
         }

@@ -7,10 +7,14 @@
 //! |---|---|
 //! | `checker` | searches for that order; it knows nothing of the engine |
 //! | `calls` | the operations, which record what they read and write |
+//! | `guarded` | scans that a guard key protects, outside the history |
+//! | `unpolled` | futures that are polled late or dropped |
 //! | `rounds` | runs the rounds of one seed |
 //! | `search` | the tests |
 
 mod calls;
 mod checker;
+mod guarded;
 mod rounds;
 mod search;
+mod unpolled;

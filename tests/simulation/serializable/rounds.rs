@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Duration;
 
 use redrive::internals::vary_thresholds;
 use redrive::{Durability, GroupCommit, Store, StoreError};
@@ -13,6 +14,7 @@ use redrive_tests::logs::Rng;
 
 use super::calls::{Omission, Operation, Round, Session, Style};
 use super::checker::{History, KEYS};
+use super::unpolled::{SLOW_RUN, longest_delay};
 use crate::disk::Disk;
 use crate::faults::{Fault, FaultKind};
 use crate::history::FileSystem;
@@ -22,10 +24,12 @@ use crate::trace;
 
 const ROUNDS: usize = 12;
 
-/// The first five use only `Producer`s.
-pub(super) const OPERATIONS: [(Operation, usize); 8] = [
+/// The first seven use only `Producer`s.
+pub(super) const OPERATIONS: [(Operation, usize); 10] = [
     (Operation::Commit, 6),
     (Operation::Transact, 8),
+    (Operation::Unpolled, 3),
+    (Operation::GuardedScan, 6),
     (Operation::BlindCommit, 4),
     (Operation::Snapshot, 4),
     (Operation::Compact, 1),
@@ -42,6 +46,9 @@ pub(super) enum Finding {
     NoSerialOrder(String),
     FalseConflict(String),
     TornSnapshot(String),
+    WrongScan(String),
+    /// A future that was not polled has delayed a commit for this long.
+    HeldUp(Duration),
     /// A call has failed without a fault, hung or panicked.
     Failure(String),
 }
@@ -77,6 +84,11 @@ pub(super) fn run(seed: u64, scheduler: &Scheduler, omission: Option<Omission>) 
     let mut session = run.open()?;
     for _ in 0..ROUNDS {
         session = run.round(session)?;
+    }
+    scheduler.reseed(seed);
+    let delay = longest_delay(&session.store)?;
+    if delay > 2 * SLOW_RUN {
+        return Err(Finding::HeldUp(delay));
     }
     session.store.close()?;
     Ok(run.counts)
@@ -125,6 +137,7 @@ impl Run<'_> {
             client: Mutex::default(),
             calls: Mutex::default(),
             torn_snapshots: Mutex::default(),
+            wrong_scans: Mutex::default(),
         };
         let crash = if self.is_synced { FaultKind::PowerLoss } else { FaultKind::Kill };
         if has_fault {
@@ -136,6 +149,9 @@ impl Run<'_> {
         let calls = std::mem::take(&mut *lock(&round.calls));
         if let Some(records) = lock(&round.torn_snapshots).pop() {
             return Err(Finding::TornSnapshot(records));
+        }
+        if let Some(mismatch) = lock(&round.wrong_scans).pop() {
+            return Err(Finding::WrongScan(mismatch));
         }
         for (operation, result) in results {
             match result {
@@ -166,7 +182,7 @@ impl Run<'_> {
 
     /// The operations of each thread.
     fn plan(&mut self, has_only_producers: bool) -> Vec<Vec<Operation>> {
-        let allowed = if has_only_producers { &OPERATIONS[..5] } else { &OPERATIONS };
+        let allowed = if has_only_producers { &OPERATIONS[..7] } else { &OPERATIONS };
         let choices =
             Vec::from_iter(allowed.iter().flat_map(|(operation, weight)| vec![*operation; *weight]));
         let random = &mut self.random;

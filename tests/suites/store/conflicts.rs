@@ -287,10 +287,32 @@ fn a_transaction_sees_its_own_records_and_tombstones_and_does_not_conflict_on_th
     shop.put(&mut txn, "y", "")?;
     assert!(txn.get(&shop.table, "x")?.is_none());
     assert_eq!(txn.get(&shop.table, "y")?.as_deref(), Some(&b""[..]));
-    txn.expect_no_records_from(&shop.stock, 1, 3)?;
+    txn.expect_no_records_from(&shop.stock, 1, 2)?;
     shop.stock.append(0, "x", "11")?;
     txn.commit()?;
     assert_eq!(shop.table.len()?, 52);
+    Ok(())
+}
+
+#[test]
+fn put_and_remove_choose_the_partition_of_their_key_also_after_the_topic_has_grown() -> Outcome {
+    let shop = Shop::with(in_memory().clock(clock()))?;
+    let producer = shop.producer()?;
+    let keys = Vec::from_iter((0..20).map(|number| number.to_string()));
+    for (partitions, value) in [(2, "old"), (5, "new")] {
+        shop.store.topic("stock", TopicConfig::partitions(partitions))?;
+        producer.transact(|txn| keys.iter().try_for_each(|key| txn.put(&shop.table, key, value)))?;
+        for key in &keys {
+            assert_eq!(text(shop.table.snapshot(shop.stock.partition_for(key))?.get(key)?.as_deref()), value);
+        }
+    }
+    let mut txn = producer.begin()?;
+    keys.iter().try_for_each(|key| txn.remove(&shop.table, key))?;
+    assert!(txn.get(&shop.table, "7")?.is_none());
+    let foreign = txn.put(&Shop::new()?.table, "x", "1");
+    assert!(foreign.is_err_and(|error| error.to_string().contains("different stores")));
+    txn.commit()?;
+    assert_eq!(shop.table.len()?, 2);
     Ok(())
 }
 
@@ -343,6 +365,43 @@ fn markers_aborted_records_and_other_partitions_leave_the_expected_end_alone() -
     for (name, change) in changes {
         let errors = errors_after(expect_end, change)?;
         assert!(errors.iter().all(Option::is_none), "{name}: {errors:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_expected_offset_beyond_the_end_is_refused_without_strict_offsets() -> Outcome {
+    let shop = Shop::new()?;
+    let mut txn = shop.begin()?;
+    let result = txn.expect_no_records_from(&results(&shop)?, 0, 20);
+    assert!(matches!(result, Err(StoreError::OffsetBeyondEnd { offset: 20, end: 0, .. })), "{result:?}");
+    let result = txn.expect_no_records_from(&shop.stock, 0, 3);
+    assert!(matches!(result, Err(StoreError::OffsetBeyondEnd { offset: 3, end: 2, .. })), "{result:?}");
+    txn.expect_no_records_from(&shop.stock, 0, 2)?;
+    Ok(txn.commit()?)
+}
+
+#[test]
+fn an_expected_offset_conflicts_once_compaction_has_removed_the_later_records() -> Outcome {
+    let clock = clock();
+    let shop = Shop::with(in_memory().clock(clock.clone()))?;
+    shop.set(&[("b", "1")])?;
+    delete(&shop, 0, "b")?;
+    for _ in 0..2 {
+        // A pass needs something new in the log.
+        shop.end_as_client(shop.open_as_client("d", "1")?, false)?;
+        shop.stock.compact()?;
+        clock.advance(2 * DAY_MS);
+    }
+    let mut history = shop.stock.read_committed(0, ..)?;
+    assert_eq!(history.by_ref().count(), 1);
+    for (name, commit) in COMMITS {
+        let mut outdated = shop.begin()?;
+        outdated.expect_no_records_from(&shop.stock, 0, 2)?;
+        assert!(commit(&shop, outdated).is_err_and(|error| error.is_conflict()), "{name}");
+        let mut current = shop.begin()?;
+        current.expect_no_records_from(&shop.stock, 0, history.next_offset())?;
+        commit(&shop, current)?;
     }
     Ok(())
 }

@@ -1,23 +1,21 @@
-//! `Producer::transact`: retries, their bound, shared syncs and priority.
+//! `Producer::transact`: guarded scans, retries, their bound, and priority.
 
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
 
-use redrive::batch::{EndTransactionMarker, NewRecord, TransactionMarker};
+use futures_util::{FutureExt, StreamExt, stream};
 use redrive::testing::CrashStorage;
-use redrive::{
-    Clock, EndedTransaction, Result, StoreError, SystemClock, TopicConfig, TopicPartition, Transaction,
-    block_on,
-};
+use redrive::{Result, StoreError, Topic, TopicConfig, Transaction, block_on};
 
 use super::hooked::hooked;
 use super::shop::{JournalSyncs, Shop, assert_conflict};
-use super::support::{Outcome, eventually};
+use super::support::{Outcome, eventually, in_memory, text, values};
 
 /// Runs a future's closure and starts its commit.
 fn start<F: Future>(future: F) -> std::pin::Pin<Box<F>> {
@@ -82,88 +80,70 @@ fn a_closure_that_commits_against_itself_ends_with_the_conflict_and_blocks_no_co
 }
 
 #[test]
-fn updates_of_one_key_share_a_batch() -> Outcome {
+fn every_read_after_a_guard_has_the_commit_that_wrote_the_guard() -> Outcome {
     let (shop, syncs) = JournalSyncs::shop()?;
-    let producers = (0..9).map(|_| shop.producer()).collect::<Result<Vec<_>>>()?;
-    let increment = |index: usize| start(producers[index].transact_async(|txn| shop.add(txn, "x", 1)));
-    let gate = syncs.gate.lock().expect("a gate");
-    let first = syncs.after_next(|| increment(0));
-    let others = Vec::from_iter((1..9).map(increment));
-    // Only `transact` sees them.
-    assert_eq!(shop.get(&mut producers[0].begin()?, "x")?, "10");
-    drop(gate);
-    let sums = [first].into_iter().chain(others).map(block_on).collect::<Result<Vec<_>>>()?;
-    assert_eq!(sums, [11, 12, 13, 14, 15, 16, 17, 18, 19]);
-    // The records of one batch of commits precede all its markers.
-    let offsets = shop.stock.read_committed(0, ..)?.map(|record| Ok(record?.offset()));
-    assert_eq!(offsets.collect::<Result<Vec<_>>>()?, [0, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
-    Ok(())
-}
-
-#[test]
-fn a_run_that_has_read_from_a_commit_which_then_conflicts_is_repeated() -> Outcome {
-    let (shop, syncs) = JournalSyncs::shop()?;
-    let (writer, reader) = (shop.producer()?, shop.producer()?);
-    let mut blind = shop.begin()?;
-    shop.put(&mut blind, "x", "50")?;
-    let mut seen = Vec::new();
-    let gate = syncs.gate.lock().expect("a gate");
-    let blind = syncs.after_next(|| blind.commit_async());
-    let doomed = start(writer.transact_async(|txn| shop.add(txn, "x", 1)));
-    let reading = start(reader.transact_async(|txn| shop.get(txn, "x").inspect(|x| seen.push(x.clone()))));
-    drop(gate);
-    block_on(blind)?;
-    assert_eq!(block_on(reading)?, "50");
-    assert_eq!(seen, ["11", "50"]);
-    assert_eq!(block_on(doomed)?, 51);
-    Ok(())
-}
-
-#[test]
-fn a_run_that_has_read_from_a_commit_which_its_log_then_rejects_is_repeated() -> Outcome {
-    let (shop, syncs) = JournalSyncs::shop()?;
-    let (writer, reader) = (shop.producer()?, shop.producer()?);
-    let notes = shop.store.topic("notes", TopicConfig::partitions(1))?;
-    let mut blocker = shop.begin()?;
-    shop.put(&mut blocker, "b", "1")?;
-    // A stray marker with a higher epoch makes that partition reject the writer's records.
-    let producer_id = block_on(shop.store.broker().describe_transaction(b"clerk-1"))?.producer().producer_id;
-    let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
-    let stray = EndedTransaction {
-        marker: TransactionMarker { producer_id, producer_epoch: 100, end },
-        transaction_version: 2,
-        partitions: vec![TopicPartition::new("notes", 0)],
+    let (first, second) = (shop.producer()?, shop.producer()?);
+    let insert = |txn: &mut Transaction| {
+        let guard = shop.add(txn, "x", 1)?;
+        shop.put(txn, &format!("item-{guard}"), "")?;
+        let record = shop.table.record("x")?.expect("the guard");
+        let counts = [shop.table.len()?, shop.table.snapshot_all()?.len()?, values(&shop.stock, 1).len()];
+        Ok::<_, StoreError>((guard, text(record.value()), counts))
     };
-    assert_eq!(block_on(shop.store.broker().write_markers(&[stray])), [[0]]);
-    let mut seen = Vec::new();
-
     let gate = syncs.gate.lock().expect("a gate");
-    let blocker = syncs.after_next(|| blocker.commit_async());
-    let rejected = start(writer.transact_async(|txn| {
-        txn.send(&notes, 0, "note", "1")?;
-        shop.add(txn, "x", 1)
-    }));
-    let dependent = start(reader.transact_async(|txn| shop.add(txn, "x", 5).inspect(|sum| seen.push(*sum))));
+    let first = syncs.after_next(|| start(first.transact_async(insert)));
+    let second = start(second.transact_async(insert));
     drop(gate);
-    block_on(blocker)?;
-    let result = block_on(rejected);
-    assert!(matches!(result, Err(StoreError::Rejected(_))), "{result:?}");
-    assert_eq!(block_on(dependent)?, 15);
-    assert_eq!(seen, [16, 15]);
+    assert_eq!(block_on(first)?, (11, "10".to_owned(), [2, 2, 1]));
+    assert_eq!(block_on(second)?, (12, "11".to_owned(), [3, 3, 2]));
     Ok(())
 }
 
 #[test]
-fn a_value_whose_sync_fails_is_never_returned() -> Outcome {
+fn a_guard_is_not_returned_while_its_commit_shows_in_only_one_of_its_topics() -> Outcome {
+    type Guard = fn(&Shop, &mut Transaction) -> Result<()>;
+    let guards: [Guard; 2] = [
+        |shop, txn| shop.get(txn, "x").map(|x| assert_eq!(x, "11")),
+        |shop, txn| txn.expect_no_records_from(&shop.stock, 0, 4),
+    ];
+    for guard in guards {
+        let (scanned, scan) = mpsc::channel::<()>();
+        let pause = Arc::new(Mutex::new(None::<mpsc::Receiver<()>>));
+        let armed = Arc::clone(&pause);
+        let shop = Shop::with(in_memory().on_append(move |partition| {
+            let scan = armed.lock().expect("a lock").take_if(|_| partition.topic == "items");
+            // A correct reader waits for this commit, so the pause must end by itself.
+            let _ = scan.map(|scan| scan.recv_timeout(Duration::from_millis(200)));
+        }))?;
+        let items = shop.store.topic("items", TopicConfig::partitions(1))?;
+        let (mut writer, mut reader) = (shop.begin()?, shop.begin()?);
+        shop.add(&mut writer, "x", 1)?;
+        writer.send(&items, 0, "item", "new")?;
+        *pause.lock().expect("a lock") = Some(scan);
+        let commit = writer.commit_async();
+        eventually(|| shop.values()[0] == "11");
+        guard(&shop, &mut reader)?;
+        assert_eq!(values(&items, 0), ["new"]);
+        drop(scanned);
+        block_on(commit)?;
+        reader.commit()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_value_whose_sync_fails_is_never_seen() -> Outcome {
     let (shop, syncs) = JournalSyncs::shop()?;
     let (writer, reader) = (shop.producer()?, shop.producer()?);
     let mut gate = syncs.gate.lock().expect("a gate");
     let writing = syncs.after_next(|| start(writer.transact_async(|txn| shop.add(txn, "x", 1))));
-    let reading = start(reader.transact_async(|txn| shop.get(txn, "x").inspect(|x| assert_eq!(x, "11"))));
+    let mut seen = Vec::new();
+    let reading = start(reader.transact_async(|txn| shop.get(txn, "x").map(|x| seen.push(x))));
     *gate = Some(ErrorKind::Other);
     drop(gate);
     assert!(block_on(writing).is_err_and(|error| !error.is_conflict()));
     assert!(block_on(reading).is_err_and(|error| !error.is_conflict()));
+    assert_eq!(seen, ["10"]);
     Ok(())
 }
 
@@ -299,29 +279,137 @@ fn an_update_gets_through_beside_appends_to_its_key_that_are_always_in_their_syn
 }
 
 #[test]
-fn a_run_that_moves_a_pending_key_is_not_lost_to_a_later_write_of_the_same_value() -> Outcome {
-    let (shop, syncs) = JournalSyncs::shop()?;
-    let writer = shop.producer()?;
-    let mover = shop.producer()?;
-    let mut blind = shop.begin()?;
-    let timestamp = SystemClock.now_ms() + 60_000;
-    let later = NewRecord { timestamp, key: Some(b"x"), value: Some(b"11"), headers: &[] };
-    blind.send_record(&shop.stock, 0, &later)?;
-
-    let gate = syncs.gate.lock().expect("a gate");
-    let blind = syncs.after_next(|| blind.commit_async());
-    let doomed = start(writer.transact_async(|txn| {
-        shop.get(txn, "x")?;
+fn an_outdated_offset_that_the_closure_expects_again_ends_the_call() -> Outcome {
+    let shop = Shop::new()?;
+    let mut runs = 0;
+    let result = shop.producer()?.transact(|txn| {
+        runs += 1;
+        txn.expect_no_records_from(&shop.stock, 0, 0)?;
         shop.put(txn, "x", "11")
-    }));
-    let moving = start(mover.transact_async(|txn| {
-        assert_eq!(shop.get(txn, "x")?, "11");
-        txn.send(&shop.stock, 1, "x", "moved")
-    }));
-    drop(gate);
-    block_on(blind)?;
-    drop(doomed);
-    block_on(moving)?;
-    assert_eq!(shop.values()[0], "moved");
+    });
+    assert!(matches!(result, Err(StoreError::OffsetConflict { offset: 0, .. })), "{result:?}");
+    assert_eq!(runs, 2);
     Ok(())
+}
+
+#[test]
+fn an_offset_that_only_an_open_transaction_outdates_is_tried_until_that_aborts() -> Outcome {
+    let shop = Shop::new()?;
+    let client = shop.open_as_client("x", "0")?;
+    let mut runs = 0;
+    shop.producer()?.transact(|txn| {
+        runs += 1;
+        if runs == 3 {
+            shop.end_as_client(client, false)?;
+        }
+        txn.expect_no_records_from(&shop.stock, 0, 2)?;
+        shop.put(txn, "x", "11")
+    })?;
+    assert_eq!((runs, &*shop.values()[0]), (3, "11"));
+    Ok(())
+}
+
+#[test]
+fn a_transaction_keeps_its_priority_if_each_run_writes_another_topic() -> Outcome {
+    for bytes in [1, 300_000] {
+        let shop = Shop::new()?;
+        let rival = shop.producer()?;
+        let topic = |number| shop.store.topic(&format!("shard-{number}"), TopicConfig::partitions(1));
+        let shards = (0..20).map(topic).collect::<Result<Vec<_>>>()?;
+        let clock = topic(20)?;
+        let mut unused = shards.iter();
+        let shard = shop.producer()?.transact(|txn| {
+            shop.get(txn, "x")?;
+            let mut update = rival.begin()?;
+            shop.put(&mut update, "x", "0")?;
+            drop(update.commit_async());
+            // The store's thread has queued the update by the time that it runs this append.
+            block_on(clock.append_async(0, "", ""))?;
+            let shard = unused.next().expect("a run with priority succeeds");
+            txn.send(shard, 0, "order", "1".repeat(bytes)).map(|()| shard)
+        })?;
+        assert_eq!(values(shard, 0).len(), 1);
+    }
+    Ok(())
+}
+
+/// Appends the number of earlier records, if the log is still unchanged.
+fn append_count(txn: &mut Transaction, events: &Topic) -> Result<()> {
+    let mut history = events.read_committed(0, ..)?;
+    let count = history.by_ref().count();
+    txn.expect_no_records_from(events, 0, history.next_offset())?;
+    txn.send(events, 0, "count", count.to_string())
+}
+
+/// Returns the number of records.
+#[track_caller]
+fn assert_counts_up(events: &Topic) -> usize {
+    let counts = values(events, 0);
+    assert_eq!(counts, Vec::from_iter((0..counts.len()).map(|count| count.to_string())));
+    counts.len()
+}
+
+#[tokio::test]
+async fn all_appends_of_a_buffered_stream_succeed_if_its_task_awaits_other_commits() -> Outcome {
+    for (ids, is_ordered) in [(1, false), (24, false), (24, true)] {
+        let shop = Shop::new()?;
+        let events = shop.store.topic("events", TopicConfig::partitions(2))?;
+        let producers = (0..ids).map(|_| shop.producer()).collect::<Result<Vec<_>>>()?;
+        let appends = stream::iter(0..24)
+            .map(|number| producers[number % ids].transact_async(|txn| append_count(txn, &events)));
+        let mut results = match is_ordered {
+            true => appends.buffered(24).boxed_local(),
+            false => appends.buffer_unordered(24).boxed_local(),
+        };
+        while let Some(result) = results.next().await {
+            result?;
+            let mut receipt = producers[0].begin()?;
+            receipt.send(&events, 1, "receipt", "")?;
+            receipt.commit_async().await?;
+        }
+        assert_eq!(assert_counts_up(&events), 24);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_future_that_select_leaves_unpolled_during_other_commits_uses_up_no_attempts() -> Outcome {
+    let shop = Shop::new()?;
+    let producer = shop.producer()?;
+    let mut runs = 0;
+    let mut update = pin!(producer.transact_async(|txn| {
+        runs += 1;
+        let sum = shop.add(txn, "x", 1)?;
+        if runs <= 10 {
+            block_on(shop.stock.append_async(0, "x", runs.to_string()))?;
+        }
+        Ok::<_, StoreError>(sum)
+    }));
+    let sum = loop {
+        tokio::select! {
+            biased;
+            sum = &mut update => break sum?,
+            // This commit has a later turn than the update, so each offer of priority expires.
+            () = async {} => producer.begin()?.commit_async().await?,
+        }
+    };
+    assert_eq!(sum, 11);
+    Ok(())
+}
+
+#[tokio::test]
+async fn appends_that_time_out_at_any_step_leave_the_others_and_their_producer_working() -> Outcome {
+    let shop = Shop::new()?;
+    let events = shop.store.topic("events", TopicConfig::partitions(1))?;
+    let producer = shop.producer()?;
+    let append = || producer.transact_async(|txn| append_count(txn, &events));
+    let appends = stream::iter(0..48).map(|number| {
+        let timeout = if number % 2 == 0 { Duration::MAX } else { Duration::from_micros(300 * number) };
+        tokio::time::timeout(timeout, append()).map(|result| result.unwrap_or(Ok(())))
+    });
+    let results: Vec<_> = appends.buffer_unordered(48).collect().await;
+    results.into_iter().collect::<Result<()>>()?;
+    append().await?;
+    assert!(assert_counts_up(&events) >= 25);
+    Ok(shop.store.close()?)
 }

@@ -5,11 +5,12 @@
 //! of arrival, so none starves. A small commit that has read nothing comes here only while some claim is exclusive.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Poll, Waker};
 
-use crate::machine::sync::{AtomicUsize, Event, Mutex};
-use crate::store::task::until;
+use crate::machine::sync::{AtomicUsize, Mutex};
 
 /// The serial numbers of topics.
 pub(crate) type Topics = BTreeSet<usize>;
@@ -47,7 +48,6 @@ impl Access {
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     claims: Mutex<Claims>,
-    released: Event,
     /// The number of exclusive claims, admitted or waiting.
     exclusive_count: AtomicUsize,
 }
@@ -56,25 +56,41 @@ pub(crate) struct Admission {
 #[derive(Debug, Default)]
 struct Claims {
     /// The large and exclusive claims are kept apart, so that the many short claims need not be compared with each other.
-    long: BTreeMap<u64, (Access, Topics)>,
-    short: BTreeMap<u64, (Access, Topics)>,
+    long: BTreeMap<u64, Entry>,
+    short: BTreeMap<u64, Entry>,
+    /// The claims that are not admitted, each with the waker of its task.
+    waiting: BTreeMap<u64, Waker>,
     next_number: u64,
 }
 
+#[derive(Debug)]
+struct Entry {
+    access: Access,
+    topics: Topics,
+}
+
 impl Claims {
-    fn map_for(&mut self, access: Access) -> &mut BTreeMap<u64, (Access, Topics)> {
+    fn map_for(&mut self, access: Access) -> &mut BTreeMap<u64, Entry> {
         if access.is_large_or_exclusive() { &mut self.long } else { &mut self.short }
     }
 
-    fn is_admitted(&self, claim: &Claim) -> bool {
-        let is_long = claim.access.is_large_or_exclusive();
-        let (_, topics) = if is_long { &self.long[&claim.number] } else { &self.short[&claim.number] };
-        let is_rival = |(_, (access, other)): (&u64, &(Access, Topics))| {
-            access.excludes(claim.access) && !other.is_disjoint(topics)
+    /// Whether a claim is excluded by an earlier one, or by a later one that was admitted before this one was [widened](Claim::widen).
+    fn has_rival(&self, number: u64) -> bool {
+        let Entry { access, topics } = self.long.get(&number).unwrap_or_else(|| &self.short[&number]);
+        let is_rival = |(other_number, other): (&u64, &Entry)| {
+            other.access.excludes(*access)
+                && !other.topics.is_disjoint(topics)
+                && (*other_number < number
+                    || *other_number > number && !self.waiting.contains_key(other_number))
         };
-        let has_long_rival = self.long.range(..claim.number).any(is_rival);
-        let has_short_rival = is_long && self.short.range(..claim.number).any(is_rival);
-        !has_long_rival && !has_short_rival
+        self.long.iter().any(is_rival) || access.is_large_or_exclusive() && self.short.iter().any(is_rival)
+    }
+
+    /// Admits the waiting claims that have no rival. The caller wakes their tasks once it has released the lock.
+    #[must_use]
+    fn admit(&mut self) -> Vec<Waker> {
+        let admitted = Vec::from_iter(self.waiting.keys().copied().filter(|number| !self.has_rival(*number)));
+        admitted.iter().filter_map(|number| self.waiting.remove(number)).collect()
     }
 }
 
@@ -90,7 +106,7 @@ impl Admission {
     /// Waits until no earlier claim on one of the topics excludes this one. The caller must hold no other claim.
     pub(crate) async fn claim(self: &Arc<Self>, access: Access, topics: Topics) -> Claim {
         let claim = self.enqueue(access, topics);
-        until(&self.released, || self.claims.lock().is_admitted(&claim).then_some(())).await;
+        claim.admitted().await;
         claim
     }
 
@@ -104,7 +120,10 @@ impl Admission {
         let mut claims = self.claims.lock();
         let number = claims.next_number;
         claims.next_number += 1;
-        claims.map_for(access).insert(number, (access, topics));
+        claims.map_for(access).insert(number, Entry { access, topics });
+        if claims.has_rival(number) {
+            claims.waiting.insert(number, Waker::noop().clone());
+        }
         if access == Access::Exclusive {
             self.exclusive_count.fetch_add(1, Ordering::AcqRel);
         }
@@ -112,13 +131,51 @@ impl Admission {
     }
 }
 
+impl Claim {
+    /// Adds topics to an admitted claim, and waits for its rivals there. The later claims on its old topics keep waiting.
+    ///
+    /// The claim counts as waiting again, so of two claims that need each other's topics, the earlier one goes on.
+    pub(crate) async fn widen(self, topics: Topics) -> Self {
+        let wakers = {
+            let mut claims = self.admission.claims.lock();
+            let entry = claims.map_for(self.access).get_mut(&self.number).expect("a claim has an entry");
+            if topics.is_subset(&entry.topics) {
+                drop(claims);
+                return self;
+            }
+            entry.topics.extend(topics);
+            claims.waiting.insert(self.number, Waker::noop().clone());
+            claims.admit()
+        };
+        tracing::trace!("widened a claim");
+        wakers.into_iter().for_each(Waker::wake);
+        self.admitted().await;
+        self
+    }
+
+    async fn admitted(&self) {
+        poll_fn(|context| match self.admission.claims.lock().waiting.get_mut(&self.number) {
+            Some(waker) => {
+                waker.clone_from(context.waker());
+                Poll::Pending
+            }
+            None => Poll::Ready(()),
+        })
+        .await;
+    }
+}
+
 impl Drop for Claim {
     fn drop(&mut self) {
         let admission = &self.admission;
-        admission.claims.lock().map_for(self.access).remove(&self.number);
+        let mut claims = admission.claims.lock();
+        claims.map_for(self.access).remove(&self.number);
+        claims.waiting.remove(&self.number);
+        let wakers = claims.admit();
+        drop(claims);
         if self.access == Access::Exclusive {
             admission.exclusive_count.fetch_sub(1, Ordering::AcqRel);
         }
-        admission.released.notify(usize::MAX);
+        wakers.into_iter().for_each(Waker::wake);
     }
 }

@@ -125,15 +125,12 @@ impl<'a> CommitBatch<'a> {
             let has_reads = submitted.iter().any(|submission| submission.reads().is_some());
             let exclusive_roles = has_reads.then(|| self.context.roles.write());
             let shared_roles = (!has_reads).then(|| self.context.roles.read());
-            let (mut commits, mut early) = self.queue_ongoing(submitted)?; // step 1
+            let (mut commits, early) = self.queue_ongoing(submitted)?; // step 1
             if commits.is_empty() {
                 return Ok(verdicts(commits, early));
             }
             let writes = writes_by_partition(&commits);
             self.queue_records(&mut commits, &writes)?; // step 2
-            if commits.iter().any(|commit| commit.result.is_err()) {
-                fail_readers_of_pending_writes(&mut commits, &mut early);
-            }
             let markings = begin_markings(&commits);
             let markers = self.queue_prepare(&mut commits)?; // step 3
             // A failure stops the store while `roles` is held, before a snapshot can find only some of the markers.
@@ -441,25 +438,7 @@ fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed
     Ok(())
 }
 
-/// The check has assumed that the batch's earlier commits succeed, but one of those commits is aborting.
-#[cold]
-fn fail_readers_of_pending_writes(commits: &mut [BegunCommit], early: &mut EarlyVerdicts) {
-    let fail = |reads: &Reads, result: &mut Result<()>| {
-        if result.is_ok() {
-            *result = reads.check_nothing_pending();
-        }
-    };
-    for BegunCommit { reads, result, .. } in commits {
-        reads.iter().for_each(|reads| fail(reads, result));
-    }
-    for (_, verdict) in early {
-        if let Verdict::Checked(reads, result) = verdict {
-            fail(reads, result);
-        }
-    }
-}
-
-/// Tells the readers of whole tables about the markers of the commits that have several partitions.
+/// Tells snapshots and transactions that read about the markers of the commits that have several partitions.
 fn begin_markings(commits: &[BegunCommit]) -> Vec<Marking> {
     let mut markings = Vec::new();
     for commit in commits.iter().filter(|commit| commit.writes.len() > 1) {

@@ -13,17 +13,16 @@
 //! A record of an open transaction counts, because it would take effect at its offset, before this commit. Only a broker's client
 //! can have one here, as [admission](super::admission) keeps large commits away.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::{ControlFlow, Range};
 
 use super::admission::Topics;
 use super::buffer::{BatchRun, Write};
-use super::pending::PendingWrite;
-use super::reads::{Read, Reads, TableReads};
+use super::reads::{Reads, TableReads};
 use crate::batch::{Decompressor, Limits};
-use crate::producer_state::Isolation::ReadCommitted;
+use crate::producer_state::ConsumeOptions;
+use crate::producer_state::Isolation::{ReadCommitted, ReadUncommitted};
 use crate::store::error::{Result, StoreError};
-use crate::store::table::TableReader;
 use crate::store::topic::partition::Partition;
 use crate::types::Offset;
 
@@ -35,17 +34,10 @@ pub(super) struct Checker {
     /// The topics that any of the commits has read.
     topics: Topics,
     /// The keys that the commits so far have written to those topics, by the topic's serial number.
-    written: BTreeMap<usize, HashMap<Box<[u8]>, BatchWrite>>,
-    /// The number of those records, by the serial number of their partition.
-    counts: BTreeMap<usize, i64>,
+    written: BTreeMap<usize, HashSet<Box<[u8]>>>,
+    /// The serial numbers of the partitions of those records.
+    written_partitions: BTreeSet<usize>,
     decompressor: Decompressor,
-}
-
-/// The latest record of a key among the commits so far.
-struct BatchWrite {
-    /// `None` if the key was written to several partitions.
-    partition: Option<i32>,
-    value: Option<Vec<u8>>,
 }
 
 impl Checker {
@@ -53,7 +45,7 @@ impl Checker {
         Self {
             topics: reads.flat_map(Reads::topics).collect(),
             written: BTreeMap::new(),
-            counts: BTreeMap::new(),
+            written_partitions: BTreeSet::new(),
             decompressor: Decompressor::new(),
         }
     }
@@ -64,20 +56,14 @@ impl Checker {
             if !self.topics.contains(&partition.0.topic_serial) {
                 continue;
             }
-            let number = partition.topic_partition().partition;
+            self.written_partitions.insert(partition.0.serial);
             let written = self.written.entry(partition.0.topic_serial).or_default();
             for frame in batches.iter().flat_map(BatchRun::frames) {
-                *self.counts.entry(partition.0.serial).or_default() += i64::from(frame.records_count());
                 let batch = frame.without_crc_check();
                 let records = batch.records(&mut self.decompressor, &Limits::default());
                 for record in records.expect("this process has sealed the small batch") {
                     let record = record.expect("this process has encoded the record");
-                    let Some(key) = record.key else { continue };
-                    let is_only_here =
-                        written.get(key).is_none_or(|earlier| earlier.partition == Some(number));
-                    let value = record.value.map(<[u8]>::to_vec);
-                    written
-                        .insert(key.into(), BatchWrite { partition: is_only_here.then_some(number), value });
+                    written.extend(record.key.map(Box::from));
                 }
             }
         }
@@ -98,24 +84,18 @@ impl Checker {
     fn check_table(&self, topic: usize, reads: &TableReads, own: &OwnBatches) -> Result<()> {
         let TableReads { table, keys, .. } = reads;
         let Some(first_key) = keys.keys().next() else { return Ok(()) };
-        let partitions = table.partitions();
-        if partitions.is_empty() {
-            // The topic was deleted.
+        if table.is_deleted() {
             return Err(table.conflict(first_key));
         }
         // Before the table, which then has all that precedes the hidden records.
-        for partition in &partitions {
+        for partition in &table.unsettled_partitions()? {
             partition.check_deletions_are_durable()?;
             partition.flush_appends()?;
             check_hidden_records(partition, reads, own)?;
         }
-        for (key, read) in keys {
-            let written = self.written.get(&topic).and_then(|written| written.get(key));
-            let is_unchanged = match read {
-                Read::Stored(version) => written.is_none() && table.is_unchanged(key, version)?,
-                Read::Pending(write) => matches_pending_write(table, key, write, written)?,
-            };
-            if !is_unchanged {
+        for (key, version) in keys {
+            let is_written = self.written.get(&topic).is_some_and(|written| written.contains(key));
+            if is_written || !table.is_unchanged(key, version)? {
                 return Err(table.conflict(key));
             }
         }
@@ -125,39 +105,42 @@ impl Checker {
     fn check_end(&self, partition: &Partition, end: Offset, own: &OwnBatches) -> Result<()> {
         let conflict =
             || StoreError::OffsetConflict { partition: partition.topic_partition().clone(), offset: end.0 };
-        if partition.is_deleted() {
-            return Err(conflict());
-        }
-        let batch_count = self.counts.get(&partition.0.serial).copied().unwrap_or(0);
-        if batch_count > 0 && partition.log().log_end_offset().0 + batch_count > end.0 {
+        // An expected offset is never beyond the end of the log, so each record of this batch comes at or after it.
+        if partition.is_deleted() || self.written_partitions.contains(&partition.0.serial) {
             return Err(conflict());
         }
         partition.check_deletions_are_durable()?;
         partition.flush_appends()?;
         let found = visit_records(partition, end, own, |_, _| ControlFlow::Break(()))?;
         // Read last: the search cannot tell whether the offsets that were deleted before it had records.
-        if found.is_break() || partition.log().log_start_offset() > end {
+        if found.is_break() || has_lost_offsets(partition, end, own)? {
             return Err(conflict());
         }
         Ok(())
     }
 }
 
-/// Whether a key has the value of the pending write that was read. `written` is its record in this batch.
-fn matches_pending_write(
-    table: &TableReader,
-    key: &[u8],
-    read: &PendingWrite,
-    written: Option<&BatchWrite>,
-) -> Result<bool> {
-    let (stored, version) = table.read(key)?;
-    let has_value = match written {
-        Some(BatchWrite { partition, value }) => {
-            *partition == Some(read.partition) && value.as_deref() == read.value.as_deref()
+/// Whether an expected offset will conflict in every later commit, however the open transactions end.
+pub(crate) fn is_outdated_for_good(partition: &Partition, end: Offset) -> Result<bool> {
+    Ok(partition.is_deleted()
+        || partition.log().records(end, ReadCommitted).next()?.is_some()
+        || has_lost_offsets(partition, end, &[])?)
+}
+
+/// Whether compaction or a deletion has removed an offset at or after `start`. The log cannot tell what such an offset held.
+fn has_lost_offsets(partition: &Partition, start: Offset, own: &OwnBatches) -> Result<bool> {
+    for range in ranges_of_others(partition, start, own) {
+        let view = partition.log().view();
+        let limits = view.limits.clone();
+        let options = ConsumeOptions { control_records: true, limits, ..ConsumeOptions::default() };
+        let mut records = view.into_records(Offset(range.start), ReadUncommitted).options(options);
+        for offset in range {
+            if records.next()?.is_none_or(|record| record.offset.0 != offset) {
+                return Ok(true);
+            }
         }
-        None => stored.as_deref() == read.value.as_deref(),
-    };
-    Ok(has_value && version.is_only_in(read.partition))
+    }
+    Ok(partition.log().log_start_offset() > start)
 }
 
 /// Fails if a key that was read has a record that the table cannot show yet.
@@ -166,7 +149,7 @@ fn check_hidden_records(partition: &Partition, reads: &TableReads, own: &OwnBatc
     let found = visit_records(partition, partition.log().last_stable_offset(), own, |offset, key| {
         match key.and_then(|key| reads.keys.get_key_value(key)) {
             // A table shows the rest of a transaction that begins below the last stable offset.
-            Some((_, Read::Stored(version))) if version.covers(number, offset) => ControlFlow::Continue(()),
+            Some((_, version)) if version.covers(number, offset) => ControlFlow::Continue(()),
             Some((key, _)) => ControlFlow::Break(reads.table.conflict(key)),
             None => ControlFlow::Continue(()),
         }
@@ -181,21 +164,29 @@ fn visit_records<B>(
     own: &OwnBatches,
     mut visit: impl FnMut(Offset, Option<&[u8]>) -> ControlFlow<B>,
 ) -> Result<ControlFlow<B>> {
-    let end = partition.log().high_watermark();
-    let own = own.iter().filter(|(other, _)| other.0.serial == partition.0.serial);
-    let mut next = start.0;
-    // Each round reads the gap before one of the commit's batches, so that it need not read those.
-    for skipped in own.map(|(_, offsets)| offsets.clone()).chain([Range { start: end.0, end: end.0 }]) {
-        if next < skipped.start {
-            let view = partition.log().view().with_open_transactions();
-            let mut records = view.into_records(Offset(next), ReadCommitted);
-            while let Some(record) = records.next()?.filter(|record| record.offset.0 < skipped.start) {
-                if let ControlFlow::Break(found) = visit(record.offset, record.key) {
-                    return Ok(ControlFlow::Break(found));
-                }
+    for range in ranges_of_others(partition, start, own) {
+        let view = partition.log().view().with_open_transactions();
+        let mut records = view.into_records(Offset(range.start), ReadCommitted);
+        while let Some(record) = records.next()?.filter(|record| record.offset.0 < range.end) {
+            if let ControlFlow::Break(found) = visit(record.offset, record.key) {
+                return Ok(ControlFlow::Break(found));
             }
+        }
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+/// The offsets from `start` to the high watermark that are not in `own`. No range is empty.
+fn ranges_of_others(partition: &Partition, start: Offset, own: &OwnBatches) -> Vec<Range<i64>> {
+    let end = partition.log().high_watermark().0;
+    let own = own.iter().filter(|(other, _)| other.0.serial == partition.0.serial);
+    let mut ranges = Vec::new();
+    let mut next = start.0;
+    for skipped in own.map(|(_, offsets)| offsets).chain([&(end..end)]) {
+        if next < skipped.start {
+            ranges.push(next..skipped.start);
         }
         next = next.max(skipped.end);
     }
-    Ok(ControlFlow::Continue(()))
+    ranges
 }

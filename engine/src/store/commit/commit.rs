@@ -78,7 +78,7 @@ impl Buffered {
         self.bytes + self.reads.as_ref().map_or(0, |reads| reads.bytes)
     }
 
-    pub(crate) fn is_large(&self) -> bool {
+    fn is_large(&self) -> bool {
         self.bytes >= LARGE_BYTES.get()
     }
 
@@ -100,11 +100,6 @@ impl Buffered {
             (Some(_), false) => Access::Checked,
             (Some(_), true) => Access::Exclusive,
         };
-        // Before the claim, which those commits might otherwise wait for.
-        let sources = Vec::from_iter(self.reads.iter().flat_map(|reads| reads.sources()));
-        for source in sources {
-            source.queued.wait().await;
-        }
         Some(queue.admission.claim(access, self.topics()).await)
     }
 }
@@ -128,7 +123,7 @@ impl Outcome {
 }
 
 /// `passes` keep the topics whose positions the transaction sets from being deleted until those are in the log. `claim` is an
-/// exclusive one on all its topics, if it has that already.
+/// exclusive one, if the transaction has had priority.
 ///
 /// # Errors
 /// Here and below, only those after which the producer cannot continue.
@@ -148,7 +143,8 @@ pub(crate) async fn commit(
     let orders_commits = queue.requests.catalog.context.orders_commits();
     let claim = match claim {
         None if orders_commits => buffered.claim(queue).await,
-        claim => claim,
+        None => None,
+        Some(claim) => Some(claim.widen(buffered.topics()).await),
     };
     let is_large = buffered.is_large();
     let Buffered { writes, bytes, mut reads } = buffered;

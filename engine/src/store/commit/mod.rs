@@ -5,11 +5,10 @@ pub(super) mod admission;
 mod append;
 pub(super) mod batch;
 pub(super) mod buffer;
-mod check;
+pub(super) mod check;
 mod commit;
 pub(super) mod gate;
 pub(super) mod own_writes;
-pub(super) mod pending;
 pub(super) mod queue;
 pub(super) mod reads;
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::admission::Admission;
 use super::batch::{CommitBatch, Submission, Verdict};
-use super::pending::PendingWrites;
 use super::reads::Reads;
 use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
+use crate::store::producer::roll_call::RollCall;
 use crate::store::task::{Sender, oneshot};
 use crate::threshold::Threshold;
 
@@ -30,7 +30,7 @@ pub(crate) enum Caller {
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
     pub(crate) admission: Arc<Admission>,
-    pub(crate) pending: Arc<Mutex<PendingWrites>>,
+    pub(crate) roll_call: RollCall,
     waiting: Mutex<Waiting>,
     /// Held while a batch has transactions open in the logs.
     running: Mutex<()>,
@@ -48,7 +48,7 @@ impl CommitQueue {
         Self {
             requests,
             admission: Arc::default(),
-            pending: Arc::default(),
+            roll_call: RollCall::default(),
             waiting: Mutex::default(),
             running: Mutex::default(),
         }
@@ -68,10 +68,6 @@ impl CommitQueue {
                 }
                 commit => commit,
             };
-            // Commits that have read its pending writes may follow it now.
-            if let Some(announced) = commit.reads().and_then(|reads| reads.announced.as_ref()) {
-                announced.queued.set(());
-            }
             let was_idle = !waiting.is_busy;
             waiting.is_busy = true;
             if was_idle && caller == Caller::Blocking {

@@ -5,6 +5,7 @@ mod priority;
 mod producer;
 mod reading;
 pub(super) mod requests;
+pub(super) mod roll_call;
 mod running;
 mod transact;
 

@@ -2,81 +2,174 @@
 //!
 //! The user's code runs in that time, and may itself commit or never return. So the priority is a lease: when it expires, the other
 //! commits go on, and the transaction is checked like any other.
+//!
+//! A future may not be polled when its turn comes, for example because its task awaits one of those other commits. So it first gets a
+//! much shorter *offer*, and its lease starts only in the poll that runs its closure.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::holder::Holder;
+use super::roll_call::Attendance;
 use super::running::Running;
 use crate::machine::sync::Mutex;
-use crate::store::commit::admission::{Access, Topics};
+use crate::store::commit::admission::{Access, Claim, Topics};
 use crate::store::commit::queue::{Caller, CommitQueue};
-use crate::store::error::{Result, StoreError};
-use crate::store::task::oneshot;
-use crate::store::topic::catalog::Catalog;
+use crate::store::error::Result;
+use crate::store::task::{Promise, oneshot, unless};
 use crate::store::topic::partition::Partition;
+
+/// The topics that a priority covers.
+#[derive(Clone, Default)]
+pub(super) struct Scope {
+    pub(super) topics: Topics,
+    /// The partitions that the transaction is expected to read, by their serial number.
+    pub(super) read_partitions: BTreeMap<usize, Partition>,
+}
 
 /// The producer's next turn, with an exclusive claim on some topics. Dropping it gives both up.
 ///
 /// The turn is taken first. Otherwise a commit of the same producer could come before this one and yet wait for its claim.
-pub(super) struct Priority {
-    /// Empty once the lease has expired.
-    turn: Arc<Mutex<Option<Running>>>,
-    topics: Topics,
+pub(super) struct Priority(Arc<Lease>);
+
+/// The reason why a future has not got priority.
+pub(super) enum Missed {
+    Offer,
+    RollCall,
+}
+
+/// The state that a caller shares with the store's task that limits its time. An offer is a short lease.
+struct Lease {
+    /// Empty before the lease starts, and once it was used or has expired.
+    turn: Mutex<Option<Running>>,
+    /// Set when the caller drops its [`Priority`].
+    ended: Promise<()>,
 }
 
 impl Priority {
-    /// Waits for the earlier commits of the producer and on the topics. The lease starts after that.
+    /// Waits for the earlier commits of the producer and on the topics. The caller must block on this future.
     pub(super) async fn acquire(
         queue: &Arc<CommitQueue>,
         holder: &Arc<Holder>,
-        topics: Topics,
+        scope: &Scope,
         lease: Duration,
     ) -> Result<Self> {
-        let context = &queue.requests.catalog.context;
         let mut running = Running::new(Arc::clone(queue), Arc::clone(holder))?;
-        let (sender, receiver) = oneshot();
-        let queue = Arc::clone(queue);
-        // On the store's thread, so that nothing depends on the caller's future being polled.
-        context.executor.spawn(async move {
-            running.wait_for_turn().await;
-            running.claim = Some(queue.admission.claim(Access::Exclusive, topics.clone()).await);
-            // These wait for the small commits and the appends that began without a claim. The attempt's commit reports a failure.
-            let _ = queue.check(Box::default(), Caller::Async).await;
-            let _ = flush_appends(&queue.requests.catalog, &topics);
-            let turn = Arc::new(Mutex::new(Some(running)));
-            sender.send(Self { turn: Arc::clone(&turn), topics });
-            queue.requests.catalog.context.sleep_until(Instant::now() + lease).await;
-            give_up(&turn);
-        });
-        tracing::trace!("gave priority to a transaction");
-        receiver.await.ok_or_else(|| context.stopped.get().unwrap_or(StoreError::Closed))
+        running.wait_for_turn().await;
+        running.claim = Some(exclude_others(queue, scope, Caller::Blocking).await);
+        Ok(Self::start(queue, running, lease))
     }
 
-    /// Returns the turn for a commit, unless the lease has expired or the commit needs other topics.
-    pub(super) fn into_turn(self, holder: &Arc<Holder>, topics: &Topics) -> Option<Running> {
-        let fits = |turn: &mut Running| Arc::ptr_eq(&turn.holder, holder) && topics.is_subset(&self.topics);
-        self.turn.lock().take_if(fits)
+    /// Like [`acquire`](Self::acquire), for a future that may be dropped or left unpolled. It must be polled within `offer_time` of
+    /// its turn.
+    pub(super) async fn acquire_async(
+        queue: &Arc<CommitQueue>,
+        holder: &Arc<Holder>,
+        scope: &Scope,
+        offer_time: Duration,
+        lease: Duration,
+    ) -> Result<Result<Self, Missed>> {
+        let mut running = Running::new(Arc::clone(queue), Arc::clone(holder))?;
+        let attendance = Arc::new(queue.roll_call.join());
+        let offer = Self::new(None);
+        let (sender, receiver) = oneshot();
+        let request = Request {
+            queue: Arc::clone(queue),
+            scope: scope.clone(),
+            offer: Arc::clone(&offer.0),
+            attendance: Arc::clone(&attendance),
+        };
+        // On the store's thread, so that nothing depends on the caller's future being polled.
+        queue.requests.catalog.context.executor.spawn(async move {
+            running.wait_for_turn().await;
+            running.claim = request.claim().await;
+            if running.claim.is_none() {
+                tracing::trace!("skipped a future that is not polled");
+                return running.skip();
+            }
+            *request.offer.turn.lock() = Some(running);
+            sender.send(());
+            if request.offer.expire_after(offer_time, &request.queue).await {
+                tracing::trace!("an offer of priority has expired");
+                request.queue.roll_call.call();
+            }
+        });
+
+        if unless(queue.roll_call.keep_answering(&attendance), receiver).await.flatten().is_none() {
+            return Ok(Err(Missed::RollCall));
+        }
+        Ok(offer.into_turn(holder).map(|running| Self::start(queue, running, lease)).ok_or(Missed::Offer))
+    }
+
+    /// Returns the turn for a commit, unless the lease has expired.
+    pub(super) fn into_turn(self, holder: &Arc<Holder>) -> Option<Running> {
+        // The closure may have replaced its transaction with one of another producer.
+        self.0.turn.lock().take_if(|turn| Arc::ptr_eq(&turn.holder, holder))
+    }
+
+    fn new(turn: Option<Running>) -> Self {
+        Self(Arc::new(Lease { turn: Mutex::new(turn), ended: Promise::new() }))
+    }
+
+    fn start(queue: &Arc<CommitQueue>, running: Running, time: Duration) -> Self {
+        tracing::trace!("gave priority to a transaction");
+        let priority = Self::new(Some(running));
+        let lease = Arc::clone(&priority.0);
+        let executor = &queue.requests.catalog.context.executor;
+        let queue = Arc::clone(queue);
+        executor.spawn(async move {
+            lease.expire_after(time, &queue).await;
+        });
+        priority
     }
 }
 
 impl Drop for Priority {
     fn drop(&mut self) {
-        give_up(&self.turn);
+        self.0.give_up();
+        self.0.ended.set(());
     }
 }
 
-/// Makes the appends that wait for their sync visible. The attempt would otherwise miss them, and then conflict with them.
-fn flush_appends(catalog: &Catalog, topics: &Topics) -> Result<()> {
-    let mut partitions = catalog.partitions();
-    partitions.retain(|partition| topics.contains(&partition.0.topic_serial));
-    let _roles = catalog.context.roles.write();
-    partitions.iter().try_for_each(Partition::flush_appends)
+impl Lease {
+    /// Gives the turn up after `time`, or once the caller has gone. Returns whether it was still unused.
+    async fn expire_after(&self, time: Duration, queue: &CommitQueue) -> bool {
+        unless(self.ended.wait(), queue.requests.catalog.context.sleep_until(Instant::now() + time)).await;
+        self.give_up()
+    }
+
+    /// Returns whether it had the turn.
+    fn give_up(&self) -> bool {
+        let running = self.turn.lock().take();
+        running.map(Running::skip).is_some()
+    }
 }
 
-fn give_up(turn: &Mutex<Option<Running>>) {
-    let running = turn.lock().take();
-    if let Some(running) = running {
-        running.skip();
+/// A future's request for priority, as the store's thread sees it.
+struct Request {
+    queue: Arc<CommitQueue>,
+    scope: Scope,
+    offer: Arc<Lease>,
+    attendance: Arc<Attendance>,
+}
+
+impl Request {
+    /// Returns `None` if the future was dropped or is not polled.
+    async fn claim(&self) -> Option<Claim> {
+        let claim = exclude_others(&self.queue, &self.scope, Caller::Async);
+        let claim = unless(self.offer.ended.wait(), claim).await;
+        claim.filter(|_| !self.queue.roll_call.is_absent(&self.attendance))
     }
+}
+
+/// Returns an exclusive claim, once all earlier commits and appends on the topics are visible.
+async fn exclude_others(queue: &Arc<CommitQueue>, scope: &Scope, caller: Caller) -> Claim {
+    let claim = queue.admission.claim(Access::Exclusive, scope.topics.clone()).await;
+    // These wait for the small commits and the appends that began without a claim. The attempt would otherwise miss them, and then
+    // conflict with them. Its commit reports a failure.
+    let _ = queue.check(Box::default(), caller).await;
+    let _roles = queue.requests.catalog.context.roles.write();
+    let _ = scope.read_partitions.values().try_for_each(Partition::flush_appends);
+    claim
 }

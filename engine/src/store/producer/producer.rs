@@ -17,6 +17,7 @@ use crate::store::commit::queue::Caller;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::offsets::user_records;
+use crate::store::table::Table;
 use crate::store::task::{block_on, oneshot};
 use crate::store::topic::Topic;
 use crate::store::topic::partition::Partition;
@@ -44,8 +45,6 @@ pub struct Transaction {
     pub(super) buffered: Buffered,
     /// Kept apart until the commit, which leaves out those whose topic was deleted.
     positions: Vec<Position>,
-    /// Whether its reads see the writes of commits in flight.
-    pub(super) reads_pending: bool,
 }
 
 /// A record for `__consumer_offsets`.
@@ -109,16 +108,44 @@ impl Producer {
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
         self.holder.latest.lock().get().transpose()?;
-        Ok(Transaction {
-            producer: self.clone(),
-            buffered: Buffered::default(),
-            positions: Vec::new(),
-            reads_pending: false,
-        })
+        Ok(Transaction { producer: self.clone(), buffered: Buffered::default(), positions: Vec::new() })
     }
 }
 
 impl Transaction {
+    /// Sets the value of a key in a table. It [sends](Self::send) a record to the [key's partition](Topic::partition_for) of the
+    /// table's topic.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = redrive::Store::open(&dir)?;
+    /// let stock = store.topic("stock", redrive::TopicConfig::partitions(4).compacted())?.table()?;
+    /// let mut txn = store.producer("warehouse")?.begin()?;
+    /// txn.put(&stock, "apples", "12")?;
+    /// txn.remove(&stock, "pears")?;
+    /// txn.commit()?;
+    /// assert_eq!(stock.get("apples")?.as_deref(), Some(&b"12"[..]));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`send`](Self::send).
+    pub fn put(&mut self, table: &Table, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
+        self.send_to_table(table, key.as_ref(), Some(value.as_ref()))
+    }
+
+    /// Like [`put`](Self::put), for a tombstone, which removes the key from the table.
+    pub fn remove(&mut self, table: &Table, key: impl AsRef<[u8]>) -> Result<()> {
+        self.send_to_table(table, key.as_ref(), None)
+    }
+
+    fn send_to_table(&mut self, table: &Table, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        table.engine().context().check_process()?;
+        let topic = Topic { engine: Arc::clone(table.engine()), state: Arc::clone(table.topic()) };
+        let record = NewRecord { key: Some(key), value, ..NewRecord::default() };
+        self.send_record(&topic, topic.partition_for(key), &record)
+    }
+
     /// Adds a record with the current time. The commit accepts every record that was added.
     ///
     /// # Errors
@@ -190,13 +217,13 @@ impl Transaction {
     }
 
     /// The current time, or a later one if the record would otherwise not replace its key's records in other partitions.
-    fn time_for(&mut self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
+    fn time_for(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
         let now_ms = self.producer.engine.context().now_ms();
-        let Buffered { writes, reads, .. } = &mut self.buffered;
+        let Buffered { writes, reads, .. } = &self.buffered;
         if let Some(reads) = reads
             && let Some(key) = record.key
             && record.timestamp <= 0
-            && let Some(other) = reads.before_write(writes, partition, key)?
+            && let Some(other) = reads.timestamp_outside(writes, partition, key)?
         {
             return Ok(now_ms.max(other.saturating_add(1)));
         }

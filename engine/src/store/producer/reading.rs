@@ -7,19 +7,18 @@ use crate::io::Region;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::commit::Buffered;
 use crate::store::commit::own_writes::OwnWrites;
-use crate::store::commit::reads::{Read, TableReads};
+use crate::store::commit::reads::TableReads;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::table::Table;
 use crate::store::topic::Topic;
+use crate::store::topic::moment::wait_for_whole_commits;
 use crate::store::topic::partitioner::partition_for;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
 /// The memory for a key that was read besides its bytes: its slot in a map that may be half full, and two allocations.
 const READ_OVERHEAD: usize = 192;
-/// A transaction reads no more pending writes once it keeps this many bytes of their values.
-const PENDING_BYTES_MAX: usize = 1 << 20;
 
 impl Transaction {
     /// Returns the value of a key, and has the commit fail with a [conflict](StoreError::is_conflict) if the key has changed by
@@ -32,7 +31,7 @@ impl Transaction {
     /// let table = seats.table()?;
     /// let mut txn = store.producer("booking")?.begin()?;
     /// assert!(txn.get(&table, "12A")?.is_none());
-    /// txn.send(&seats, 0, "12A", "alice")?;
+    /// txn.put(&table, "12A", "alice")?;
     ///
     /// seats.append(0, "12A", "bob")?;
     /// assert!(txn.commit().is_err_and(|error| error.is_conflict()));
@@ -43,6 +42,9 @@ impl Transaction {
     /// a successful commit shows that the values belong together: commit even if there is nothing to write.
     /// [`Producer::transact`](crate::Producer::transact) repeats a transaction after a conflict.
     ///
+    /// A key can guard a scan. Every read after this call, also outside the transaction, sees all of the commit that wrote the key,
+    /// unless an open transaction hides that. So a scan holds at the commit if each writer of its data reads and writes the key.
+    ///
     /// | after the read | conflict |
     /// |---|---|
     /// | any writer sends or deletes the key, even with the same value or in another partition | yes |
@@ -52,8 +54,8 @@ impl Transaction {
     ///
     /// If the transaction then sends a key to one partition, and knows it from another, the record gets a timestamp that makes it the
     /// [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record without a timestamp of its own.
-    /// A key that it sends without reading it is not checked. So if writers send one key to different partitions, read it first:
-    /// otherwise the time of each `send` decides, not the order of the commits.
+    /// A key that it sends without reading it is not checked. So if writers send one key to different partitions, or partitions are
+    /// added before the commit, read it first: otherwise the time of each `send` decides, not the order of the commits.
     ///
     /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be back until
     /// retention runs again.
@@ -90,21 +92,26 @@ impl Transaction {
     /// ```
     ///
     /// Markers, aborted records and the transaction's own records do not count. These do conflict: a record in a transaction that a
-    /// [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and a log start offset above `offset`, because the
-    /// offsets that were deleted may have had records. So pass [`Records::next_offset`](crate::store::Records::next_offset), which is
-    /// beyond the last markers.
+    /// [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and any offset from `offset` on that retention or
+    /// compaction has removed, because it may have had a record. So pass [`Records::next_offset`](crate::store::Records::next_offset),
+    /// which is beyond the last markers.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset; [`StoreError::OffsetBeyondEnd`] with
-    /// [`strict_offsets`](crate::StoreOptions::strict_offsets); the refusals of [`get`](Self::get).
+    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset; [`StoreError::OffsetBeyondEnd`] for an
+    /// offset that the log has not reached; the refusals of [`get`](Self::get).
     pub fn expect_no_records_from(&mut self, topic: &Topic, partition: i32, offset: i64) -> Result<()> {
         self.check_readable(&topic.engine, topic.name())?;
         let partition = topic.partition(partition)?;
         if offset < 0 {
             return Err(StoreError::InvalidConfig(format!("offset {offset} is negative; use 0 or more")));
         }
+        let end = partition.log().log_end_offset().0;
+        if offset > end {
+            let partition = partition.topic_partition().clone();
+            return Err(StoreError::OffsetBeyondEnd { partition, offset, end });
+        }
+        wait_for_whole_commits(&partition)?;
         let offset = Offset(offset);
-        partition.check_reader(offset, partition.offsets())?;
         let ends = &mut self.buffered.reads.get_or_insert_default().ends;
         let (_, end) = ends.entry(partition.0.serial).or_insert((partition, offset));
         *end = offset.min(*end);
@@ -134,16 +141,12 @@ impl Transaction {
             return Ok(own.value.map(|value| Region::from(value.to_vec())));
         }
 
-        match keys.get(key) {
-            Some(Read::Pending(write)) => return Ok(write.value.clone()),
-            Some(Read::Stored(version)) => {
-                let (value, is_unchanged) = table.read_again(key, version)?;
-                if !is_unchanged {
-                    reads.conflict.get_or_insert_with(|| table.conflict(key));
-                }
-                return Ok(value);
+        if let Some(version) = keys.get(key) {
+            let (value, is_unchanged) = table.read_again(key, version)?;
+            if !is_unchanged {
+                reads.conflict.get_or_insert_with(|| table.conflict(key));
             }
-            None => {}
+            return Ok(value);
         }
 
         let read_bytes = READ_OVERHEAD + key.len();
@@ -153,23 +156,8 @@ impl Transaction {
             let partition = TopicPartition::new(&*topic.name, default_partition());
             return Err(StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" });
         }
-        // Before the table, which shows a write by the time that it is no longer pending.
-        let may_read_pending = self.reads_pending && reads.pending_bytes < PENDING_BYTES_MAX;
-        let pending = if may_read_pending {
-            engine.commits.pending.lock().get(topic.serial, key).cloned()
-        } else {
-            None
-        };
-        let (stored, version) = table.read(key)?;
-        let (value, read) = match pending {
-            Some(write) if version.is_only_in(write.partition) => {
-                tracing::trace!("read a pending write");
-                reads.pending_bytes += write.value.as_deref().map_or(0, <[u8]>::len);
-                (write.value.clone(), Read::Pending(write))
-            }
-            _ => (stored, Read::Stored(version)),
-        };
-        keys.insert(key.into(), read);
+        let (value, version) = table.read(key)?;
+        keys.insert(key.into(), version);
         reads.bytes += read_bytes;
         Ok(value)
     }

@@ -7,7 +7,6 @@ use super::holder::{Holder, Next};
 use crate::store::commit::admission::Claim;
 use crate::store::commit::buffer::Placed;
 use crate::store::commit::gate::Pass;
-use crate::store::commit::pending::Announcement;
 use crate::store::commit::queue::{Caller, CommitQueue};
 use crate::store::commit::{self, Buffered, Outcome};
 use crate::store::error::{Result, StoreError};
@@ -21,9 +20,8 @@ pub(super) struct Running {
     previous: Next,
     next: Next,
     pub(super) passes: Vec<Pass>,
-    /// An exclusive claim on all its topics, if it has had one since before its reads.
+    /// The exclusive claim of a transaction with priority.
     pub(super) claim: Option<Claim>,
-    pub(super) announcement: Option<Announcement>,
 }
 
 impl Running {
@@ -32,8 +30,7 @@ impl Running {
         let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
         // Counted before the check, so that a close either waits for this commit or refuses it.
         queue.requests.catalog.context.commits.fetch_add(1, Ordering::AcqRel);
-        let running =
-            Self { queue, holder, previous, next, passes: Vec::new(), claim: None, announcement: None };
+        let running = Self { queue, holder, previous, next, passes: Vec::new(), claim: None };
         running.queue.requests.catalog.context.check_accepting()?;
         Ok(running)
     }
@@ -58,9 +55,6 @@ impl Running {
             Err(error) => Err(error),
         };
         let Outcome { result, next } = outcome.unwrap_or_else(Outcome::fatal);
-        if let Some(mut announcement) = self.announcement.take() {
-            announcement.is_committed = result.is_ok();
-        }
         self.next.set(next);
         result
     }

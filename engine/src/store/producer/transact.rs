@@ -1,41 +1,73 @@
 //! Repeats a transaction after a conflict.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::priority::Priority;
+use super::priority::{Missed, Priority, Scope};
 use super::producer::{Producer, Transaction};
-use super::running::Running;
-use crate::store::commit::admission::Topics;
-use crate::store::commit::pending::{Announcement, PendingCommit};
+use crate::store::commit::Buffered;
+use crate::store::commit::check::is_outdated_for_good;
 use crate::store::commit::queue::Caller;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::block_on;
+use crate::store::topic::partition::Partition;
 use crate::threshold::Threshold;
+use crate::types::Offset;
 
-/// The most attempts without priority.
-const PLAIN_ATTEMPTS: Threshold<u32> = Threshold::new(8, &[1, 3]);
-/// A conflict in a batch uses up this many of them, because it has waited for a sync.
-const BATCH_CONFLICT_COST: u32 = 3;
+/// The attempts before a call asks for priority.
+const PLAIN_ATTEMPTS: Threshold<u32> = Threshold::new(3, &[1]);
+/// The conflicts despite priority after which a call fails.
 const PRIORITY_ATTEMPTS: u32 = 6;
-/// The first lease is the longer of this and four times the longest run so far. Each further lease is twice as long.
+/// A lease is the longer of this and four times the longest run without priority. It doubles with each conflict despite priority.
 const LEASE_MIN: Duration = Duration::from_millis(50);
-/// The pause before the second attempt with priority, in which a client's open transaction may end. It doubles too.
+/// The pause after the first such conflict, in which a client's open transaction may end. It doubles too.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
+/// The time for a future to take its first offer of priority.
+const FIRST_OFFER: Duration = Duration::from_millis(1);
+/// After an expired offer the next one is twice as long, up to this, so that a future on a busy runtime does not starve.
+const OFFER_MAX: Duration = Duration::from_millis(32);
 
 /// How an attempt has ended.
 enum Attempt<T> {
     Done(T),
-    /// A pending commit has made it pointless to submit this one.
-    Outdated(StoreError),
     Conflict(StoreError),
 }
 
-/// The topics and the time that the attempts of one call have needed so far.
+/// The findings of one call's attempts so far.
 #[derive(Default)]
 struct AttemptHistory {
-    topics: Topics,
+    /// The topics of the last plain attempt and of all later ones. `None` before that, so that most calls do not pay for it.
+    scope: Option<Scope>,
+    /// The time of the longest run without priority. A run with priority may have waited for its own lease.
     longest_run: Duration,
+    /// The serial number of a partition, and an expected offset that can never hold there again.
+    outdated_end: Option<(usize, Offset)>,
+}
+
+impl AttemptHistory {
+    fn note_topics(&mut self, buffered: &Buffered) {
+        let Some(scope) = &mut self.scope else { return };
+        scope.topics.extend(buffered.topics());
+        for partition in buffered.reads.iter().flat_map(|reads| reads.partitions()) {
+            scope.read_partitions.insert(partition.0.serial, partition);
+        }
+    }
+
+    /// Notes the conflict of an attempt that has expected `ends`, and returns whether another attempt may succeed. It cannot if the
+    /// closure has repeated an offset that was outdated before its run, because then it does not take that offset from the log.
+    fn may_succeed_after(&mut self, conflict: &StoreError, ends: &[(Partition, Offset)]) -> bool {
+        let StoreError::OffsetConflict { partition: name, .. } = conflict else { return true };
+        for (partition, end) in ends.iter().filter(|(partition, _)| partition.topic_partition() == name) {
+            let expected = Some((partition.0.serial, *end));
+            if self.outdated_end == expected {
+                return false;
+            }
+            // The next check reports a log that cannot be read.
+            if is_outdated_for_good(partition, *end).unwrap_or(false) {
+                self.outdated_end = expected;
+            }
+        }
+        true
+    }
 }
 
 impl Producer {
@@ -44,31 +76,30 @@ impl Producer {
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// # let store = redrive::Store::open(&dir)?;
-    /// let visits = store.topic("visits", redrive::TopicConfig::partitions(1).compacted())?;
-    /// let table = visits.table()?;
+    /// let visits = store.topic("visits", redrive::TopicConfig::partitions(1).compacted())?.table()?;
     /// let count = store.producer("web")?.transact(|txn| {
-    ///     let count = txn.get(&table, "/home")?.map_or(0, |value| value[0]) + 1;
-    ///     txn.send(&visits, 0, "/home", [count])?;
+    ///     let count = txn.get(&visits, "/home")?.map_or(0, |value| value[0]) + 1;
+    ///     txn.put(&visits, "/home", [count])?;
     ///     Ok::<_, redrive::StoreError>(count)
     /// })?;
     /// assert_eq!(count, 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// **`body` must have no effect but its transaction and its result.** It runs up to 14 times, and a run that is repeated may have
-    /// seen values that never held together. It also sees the writes of other such calls that are still waiting for their sync, so
-    /// that updates of one key can share a sync. The call returns only once all that its last run has read is durable.
+    /// **`body` must have no effect but its transaction and its result.** It sees only committed values, as in a loop of
+    /// [`begin`](Self::begin) and [`Transaction::commit`], but a run that is repeated may have read them from different commits.
     ///
     /// If `body` fails, nothing is written. Its reads are checked all the same, so its error is never due to an outdated value.
     ///
-    /// After a few conflicts the call gets priority, in turn with others: commits and [`Topic::append`](crate::Topic::append) on its
+    /// After three conflicts the call gets priority, in turn with others: commits and [`Topic::append`](crate::Topic::append) on its
     /// topics wait while `body` runs, and so do the commits of this producer. So neither a hot key nor a long transaction starves.
     /// They wait for at most four times the longest earlier run or 50 ms, whichever is more, and twice as long in each of five further
     /// attempts. `append_async` and a broker's clients never wait, so a steady stream of their writes to a key can fail every attempt.
     /// So does a client's open transaction that has or hides a record of the key.
     ///
     /// # Errors
-    /// That of `body`; those of [`begin`](Self::begin) and [`Transaction::commit`]; the last conflict, if every attempt had one.
+    /// That of `body`; those of [`begin`](Self::begin) and [`Transaction::commit`]; the sixth conflict despite priority; an
+    /// [`OffsetConflict`](StoreError::OffsetConflict) as soon as `body` repeats an offset that is outdated for good.
     pub fn transact<T, E: From<StoreError>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -78,6 +109,9 @@ impl Producer {
 
     /// Like [`transact`](Self::transact), as a future. `body` runs where the future is polled. If the future is dropped, a commit that
     /// has started continues, and is not repeated.
+    ///
+    /// A future that is not polled within 1 ms of its turn for priority loses that turn, and its next attempt has none. A conflict in
+    /// such an attempt never fails the call. Each time that this happens, the future gets twice as long, up to 32 ms.
     pub async fn transact_async<T, E: From<StoreError>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -91,32 +125,44 @@ impl Producer {
         caller: Caller,
     ) -> Result<Result<T, E>> {
         let mut history = AttemptHistory::default();
-        let mut spent = 0;
-        while spent < PLAIN_ATTEMPTS.get() {
-            match self.attempt(&mut body, None, &mut history, caller).await? {
-                Attempt::Done(result) => return Ok(result),
-                Attempt::Outdated(_) => spent += 1,
-                Attempt::Conflict(_) => spent += BATCH_CONFLICT_COST,
+        for attempt in 1..=PLAIN_ATTEMPTS.get() {
+            history.scope = (attempt == PLAIN_ATTEMPTS.get()).then(Scope::default);
+            if let Attempt::Done(result) = self.attempt(&mut body, None, &mut history, caller).await? {
+                return Ok(result);
             }
         }
 
-        let mut lease = LEASE_MIN.max(history.longest_run.saturating_mul(4));
-        let mut pause = FIRST_PAUSE;
-        let mut attempts_left = PRIORITY_ATTEMPTS;
+        let queue = &self.engine.commits;
+        let mut offer_time = FIRST_OFFER;
+        let mut conflicts = 0;
         loop {
-            let topics = history.topics.clone();
-            let priority = Priority::acquire(&self.engine.commits, &self.holder, topics, lease).await?;
-            attempts_left -= 1;
-            match self.attempt(&mut body, Some(priority), &mut history, caller).await? {
-                Attempt::Done(result) => return Ok(result),
-                Attempt::Outdated(conflict) | Attempt::Conflict(conflict) if attempts_left == 0 => {
-                    return Err(conflict);
+            let scope = history.scope.get_or_insert_default();
+            let topic_count = scope.topics.len();
+            let lease = LEASE_MIN.max(history.longest_run * 4) * (1 << conflicts);
+            let priority = match caller {
+                Caller::Blocking => Ok(Priority::acquire(queue, &self.holder, scope, lease).await?),
+                Caller::Async => {
+                    Priority::acquire_async(queue, &self.holder, scope, offer_time, lease).await?
                 }
-                Attempt::Outdated(_) | Attempt::Conflict(_) => {}
+            };
+            if let Err(Missed::Offer) = priority {
+                offer_time = OFFER_MAX.min(offer_time * 2);
             }
-            self.engine.context().sleep_until(Instant::now() + pause).await;
-            lease *= 2;
-            pause *= 2;
+            let has_priority = priority.is_ok();
+            let conflict = match self.attempt(&mut body, priority.ok(), &mut history, caller).await? {
+                Attempt::Done(result) => return Ok(result),
+                Attempt::Conflict(conflict) => conflict,
+            };
+            let has_new_topics = history.scope.as_ref().is_some_and(|scope| scope.topics.len() > topic_count);
+            if !has_priority || has_new_topics {
+                // Priority on all its topics may yet help.
+                continue;
+            }
+            if conflicts + 1 == PRIORITY_ATTEMPTS {
+                return Err(conflict);
+            }
+            self.engine.context().sleep_until(Instant::now() + FIRST_PAUSE * (1 << conflicts)).await;
+            conflicts += 1;
         }
     }
 
@@ -128,28 +174,23 @@ impl Producer {
         caller: Caller,
     ) -> Result<Attempt<Result<T, E>>> {
         let mut transaction = self.begin()?;
-        // An attempt with priority must not depend on pending commits, because those wait for its claim.
-        transaction.reads_pending = priority.is_none();
         let started = Instant::now();
         let result = body(&mut transaction);
-        history.longest_run = history.longest_run.max(started.elapsed());
+        if priority.is_none() {
+            history.longest_run = history.longest_run.max(started.elapsed());
+        }
         if result.is_err() {
             transaction.discard_writes();
         }
 
         let passes = transaction.admit_positions()?;
-        let topics = transaction.buffered.topics();
-        history.topics.extend(&topics);
-        let turn = match priority {
-            Some(priority) => match priority.into_turn(&transaction.producer.holder, &topics) {
-                Some(turn) => Ok(turn),
-                None => transaction.take_turn(),
-            },
-            None => transaction.publish_pending(),
-        };
-        let mut running = match turn {
-            Err(error) if error.is_conflict() => return Ok(Attempt::Outdated(error)),
-            turn => turn?,
+        history.note_topics(&transaction.buffered);
+        let ends =
+            Vec::from_iter(transaction.buffered.reads.iter().flat_map(|reads| reads.ends.values().cloned()));
+        let mut running = match priority.and_then(|priority| priority.into_turn(&transaction.producer.holder))
+        {
+            Some(turn) => turn,
+            None => transaction.take_turn()?,
         };
         running.passes = passes;
         let committed = match caller {
@@ -158,37 +199,10 @@ impl Producer {
         };
         match committed {
             Ok(_) => Ok(Attempt::Done(result)),
-            Err(error) if error.is_conflict() => Ok(Attempt::Conflict(error)),
+            Err(error) if error.is_conflict() && history.may_succeed_after(&error, &ends) => {
+                Ok(Attempt::Conflict(error))
+            }
             Err(error) => Err(error),
         }
-    }
-}
-
-impl Transaction {
-    /// Takes the producer's next turn, and lets later attempts read the writes.
-    ///
-    /// # Errors
-    /// A conflict with a pending commit.
-    fn publish_pending(&mut self) -> Result<Running> {
-        let Some(reads) = &self.buffered.reads else { return self.take_turn() };
-        let commit = PendingCommit::new();
-        let sources = Vec::from_iter(reads.sources().cloned());
-        let writes = if self.buffered.is_large() {
-            Vec::new()
-        } else {
-            reads.copy_writes(&self.buffered.writes, &commit)
-        };
-
-        let shared = Arc::clone(&self.producer.engine.commits.pending);
-        let mut pending = shared.lock();
-        reads.check_against_pending(&pending)?;
-        // Before anything can read the writes. A reader waits for this commit, and so must not get an earlier turn of the producer.
-        let mut running = self.take_turn()?;
-        let number = pending.add(&commit, sources, writes);
-        drop(pending);
-
-        self.buffered.reads.get_or_insert_default().announced = Some(Arc::clone(&commit));
-        running.announcement = Some(Announcement { pending: shared, commit, number, is_committed: false });
-        Ok(running)
     }
 }

@@ -10,6 +10,7 @@ use super::state::{Partitions, TableState};
 use crate::io::Region;
 use crate::replay::RecentRecords;
 use crate::store::error::{Result, StoreError};
+use crate::store::topic::moment::wait_for_whole_commits;
 use crate::store::topic::partition::Partition;
 use crate::types::Offset;
 
@@ -85,9 +86,14 @@ impl KeyVersion {
 }
 
 impl TableReader {
-    /// Returns the value of a key, and its version.
+    /// Returns the value of a key, and its version, once the commit of that value is visible in all its partitions.
     pub(crate) fn read(&self, key: &[u8]) -> Result<(Option<Region>, KeyVersion)> {
-        self.read_since(key, None).map(|(value, version, _)| (value, version))
+        let (value, version, _) = self.read_since(key, None)?;
+        let partitions = self.0.all_partitions()?;
+        for holder in &version.holders {
+            wait_for_whole_commits(&partitions.list[holder.partition as usize].partition)?;
+        }
+        Ok((value, version))
     }
 
     /// Whether a key has no new record, has lost no record with a value, and still takes its value from the same partition.
@@ -121,6 +127,15 @@ impl TableReader {
     /// The topic's partitions. A deleted topic has none.
     pub(crate) fn partitions(&self) -> Vec<Partition> {
         self.0.topic.partitions.read().values().cloned().collect()
+    }
+
+    /// The partitions with records that the table cannot show yet, or with a deletion of records that is not durable.
+    pub(crate) fn unsettled_partitions(&self) -> Result<Vec<Partition>> {
+        Ok(self.0.partitions()?.unsettled())
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.0.topic.partitions.read().is_empty()
     }
 
     pub(crate) fn conflict(&self, key: &[u8]) -> StoreError {

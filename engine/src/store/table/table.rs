@@ -250,7 +250,7 @@ impl Table {
         &self.engine
     }
 
-    pub(crate) fn topic(&self) -> &TopicState {
+    pub(crate) fn topic(&self) -> &Arc<TopicState> {
         &self.state.topic
     }
 

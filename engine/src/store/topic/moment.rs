@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::partition::Partition;
 use crate::log::LogView;
 use crate::store::error::Result;
+use crate::store::task::block_on;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
@@ -24,17 +25,25 @@ pub(crate) struct Marking {
 }
 
 impl Marking {
-    /// Returns one for each of a transaction's partitions that shares its topic with another.
+    /// Returns one for each of a transaction's partitions, if it has several.
     pub(crate) fn begin<'a>(partitions: impl Iterator<Item = &'a Partition>) -> Vec<Self> {
         let mut partitions = Vec::from_iter(partitions);
+        if partitions.len() < 2 {
+            return Vec::new();
+        }
         partitions.sort_unstable_by_key(|partition| partition.0.topic_serial);
-        let topics = partitions.chunk_by(|one, other| one.0.topic_serial == other.0.topic_serial);
-        topics.filter(|topic| topic.len() > 1).flatten().map(|partition| Self::new(partition)).collect()
+        let mut markings = Vec::with_capacity(partitions.len());
+        for topic in partitions.chunk_by(|one, other| one.0.topic_serial == other.0.topic_serial) {
+            markings.extend(topic.iter().map(|partition| Self::new(partition, topic.len() > 1)));
+        }
+        markings
     }
 
-    fn new(partition: &Partition) -> Self {
+    fn new(partition: &Partition, spans_topic: bool) -> Self {
         let from = partition.log().log_end_offset();
-        partition.0.spanning_end.fetch_max(from.0, Ordering::AcqRel);
+        if spans_topic {
+            partition.0.spanning_end.fetch_max(from.0, Ordering::AcqRel);
+        }
         partition.0.markings.lock().push(from);
         Self { partition: partition.clone(), from }
     }
@@ -43,7 +52,24 @@ impl Marking {
         let mut markings = self.partition.0.markings.lock();
         let index = markings.iter().position(|from| *from == self.from).expect("it has listed itself");
         markings.swap_remove(index);
+        let is_last_at_offset = !markings.contains(&self.from);
+        drop(markings);
+        if is_last_at_offset {
+            self.partition.notify();
+        }
     }
+}
+
+/// Waits until each commit that is visible in a partition now is visible in its other partitions too. Their markers are appended
+/// together, so that takes at most one sync.
+pub(crate) fn wait_for_whole_commits(partition: &Partition) -> Result<()> {
+    let visible_end = partition.log().high_watermark();
+    let are_whole = || partition.0.markings.lock().iter().all(|from| *from >= visible_end);
+    if are_whole() {
+        return Ok(());
+    }
+    tracing::trace!("waited for the other markers of a commit");
+    block_on(partition.wait_until(partition.role(), |_| are_whole()))
 }
 
 /// The logs of a topic at one moment. Each transaction has its markers below all their high watermarks, or below none.

@@ -1,0 +1,44 @@
+//! Finds out which of the futures that wait for [priority](super::priority) are still polled.
+//!
+//! A task that has stopped polling one future has often stopped polling many, as with a buffered stream. Other commits would wait for
+//! an offer to each of them. So an expired offer wakes all waiting futures, and those that do not answer get no offer.
+
+use std::sync::atomic::Ordering;
+
+use crate::machine::sync::{AtomicU64, Event};
+use crate::store::task::until;
+
+#[derive(Default)]
+pub(crate) struct RollCall {
+    /// The number of calls so far.
+    count: AtomicU64,
+    called: Event,
+}
+
+/// The number of the latest call that one future has answered.
+pub(super) struct Attendance(AtomicU64);
+
+impl RollCall {
+    pub(super) fn join(&self) -> Attendance {
+        Attendance(AtomicU64::new(self.count.load(Ordering::Acquire)))
+    }
+
+    pub(super) fn call(&self) {
+        self.count.fetch_add(1, Ordering::AcqRel);
+        self.called.notify(usize::MAX);
+    }
+
+    /// Answers each call for as long as it is polled. It never returns.
+    pub(super) async fn keep_answering(&self, attendance: &Attendance) {
+        let answer = || {
+            attendance.0.store(self.count.load(Ordering::Acquire), Ordering::Release);
+            None
+        };
+        until(&self.called, answer).await
+    }
+
+    /// Whether a future has missed a call. The latest call does not count, because it may have been a moment ago.
+    pub(super) fn is_absent(&self, attendance: &Attendance) -> bool {
+        self.count.load(Ordering::Acquire) > attendance.0.load(Ordering::Acquire) + 1
+    }
+}
