@@ -9,9 +9,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let table = stock.table()?; // Loads the topic, and then follows it.
 
     let mut txn = store.producer("warehouse")?.begin()?;
-    txn.send(&stock, 0, "apples", "12")?;
-    txn.send(&stock, 0, "pears", "3")?;
-    txn.delete(&stock, 0, "pears")?;
+    txn.put(&table, "apples", "12")?;
+    txn.put(&table, "pears", "3")?;
+    txn.remove(&table, "pears")?;
     txn.commit()?;
 
     let apples = table.get("apples")?.ok_or("no apples")?;
