@@ -69,13 +69,12 @@ fn run(b: &mut Bench) -> Outcome {
     for (workload, threads) in loads() {
         for baseline in [WITH_LOCKS, FASTER_PEER] {
             let ratio = b.speedup(case(REDRIVE, workload, threads), case(baseline, workload, threads));
-            let (required, goal) = match (workload, threads, baseline) {
-                (Workload::F, THREADS_MAX, WITH_LOCKS) => (0.9, 1.2),
-                (Workload::F, THREADS_MAX, FASTER_PEER) => (2.0, 5.0),
-                (Workload::HotCounter, THREADS_MAX, WITH_LOCKS) => (0.7, 4.0),
+            match (workload, threads, baseline) {
+                (Workload::F, THREADS_MAX, FASTER_PEER) => ratio.required(2.0).goal(5.0),
+                (Workload::HotCounter, THREADS_MAX, WITH_LOCKS) => ratio.required(0.7),
+                (Workload::F, THREADS_MAX, WITH_LOCKS) => ratio.required(0.9).goal(1.2),
                 _ => continue,
             };
-            ratio.required(required).goal(goal);
         }
     }
     Ok(())
