@@ -106,7 +106,7 @@ impl Inspector {
     /// history is read only if a transaction is not coordinated.
     ///
     /// # Errors
-    /// [`Error::ClusterMismatch`], [`Error::Threads`], [`Error::Cancelled`]. Unreadable partitions are part of the result.
+    /// [`Error::ClusterMismatch`], [`Error::Cancelled`]. Unreadable partitions are part of the result.
     pub fn open_transactions(
         &self,
         select: impl Fn(&TopicPartition) -> bool,

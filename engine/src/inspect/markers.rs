@@ -26,7 +26,7 @@ impl Inspector {
     /// Opens only the partitions that they include, each once.
     ///
     /// # Errors
-    /// [`Error::ClusterMismatch`], [`Error::Threads`], [`Error::Cancelled`].
+    /// [`Error::ClusterMismatch`], [`Error::Cancelled`].
     pub fn markers(
         &self,
         transactions: &[TransactionMetadata],

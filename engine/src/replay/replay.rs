@@ -63,7 +63,7 @@ pub fn replay(path: impl AsRef<Path>) -> Result<Replay, Error> {
 /// Appends and compaction may continue concurrently.
 ///
 /// # Errors
-/// The reason for refusing the partition, such as [`Error::Corrupt`]; [`Error::Threads`].
+/// The reason for refusing the partition, such as [`Error::Corrupt`].
 pub fn load_offsets(log: &Log, until: Option<Offset>) -> Result<OffsetMap, Error> {
     let mut loaded = Replay::open(log.storage(), [] as [PathBuf; 0])?.of_log(log, until).run_offsets()?;
     loaded.partitions.pop().ok_or(Error::Cancelled)?.result.map(|(map, _)| map)
@@ -281,7 +281,7 @@ impl Replay {
     ///
     /// # Errors
     /// [`Error::NoPartitions`], [`Error::ClusterMismatch`], [`Error::HeldByBroker`], [`Error::IoUnavailable`],
-    /// [`Error::Config`], [`Error::Threads`], [`Error::Cancelled`], and those of [`open`](Self::open). A refused
+    /// [`Error::Config`], [`Error::Cancelled`], and those of [`open`](Self::open). A refused
     /// partition does not fail the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
         let Settings { counts_states, counts_live_bytes, .. } = self.settings;

@@ -98,7 +98,7 @@ impl TableSnapshot {
     ///
     /// # Errors
     /// [`Error::Corrupt`] and [`Error::Unsupported`] with the place of the first batch that cannot be read; [`Error::Memory`];
-    /// [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`], [`Error::Threads`]; [`Error::Config`] and
+    /// [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`]; [`Error::Config`] and
     /// [`Error::IoUnavailable`] for settings that this machine does not support.
     pub fn load(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
         Self::with_tail(start_load(log, settings, false)?)
