@@ -15,6 +15,7 @@ mod damage;
 mod deleted_topics;
 mod disk_use;
 mod files;
+mod flipped_headers;
 mod forks;
 mod hooked;
 mod hosts;

@@ -337,15 +337,9 @@ impl LogLoader {
             let why = match self.needs.get(&base_offset) {
                 Some(why) => why.clone(),
                 None if is_unclean => RecoveryReason::Unclean,
-                None => match self.segments[number].check_indexes()? {
-                    Ok(end) => {
-                        self.ends.insert(base_offset, end);
-                        if number + 1 == self.segments.len() {
-                            self.segments[number].load_index_ends()?;
-                        }
-                        continue;
-                    }
-                    Err(index) => RecoveryReason::IndexMismatch(index),
+                None => match self.check_flushed(number)? {
+                    None => continue,
+                    Some(index) => RecoveryReason::IndexMismatch(index),
                 },
             };
             let Some(is_truncated) = self.recover_segment(number, why, is_unclean)? else {
@@ -377,6 +371,26 @@ impl LogLoader {
         };
         let whole = self.recover_segment(last, why, true)?;
         Ok(whole.map_or(Some(last), |_| None))
+    }
+
+    /// Checks the end of a segment that needs no scan, and returns the index that contradicts it.
+    fn check_flushed(&mut self, number: usize) -> Result<Option<SegmentFileKind>, Error> {
+        let segment = &self.segments[number];
+        let is_active = number + 1 == self.segments.len();
+        let checked = segment.check_indexes()?;
+        if let Ok(end) = checked {
+            self.ends.insert(segment.base_offset(), end);
+            if is_active {
+                segment.load_index_ends()?;
+            }
+        }
+        let LogState { recovery_point, may_reset, .. } = self.state;
+        // A store compares the end with its journal.
+        let needs_check = is_active && !may_reset && !matches!(self.opener, Opener::Store { .. });
+        if needs_check && recovery_point > segment.base_offset() && checked != Ok(recovery_point) {
+            segment.check_last_base_offset(recovery_point)?;
+        }
+        Ok(checked.err())
     }
 
     /// The producer state at the start of a segment. Later snapshots are left alone.
