@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::config::Settings;
+use super::lane::Lane;
 use crate::scheduler::Role::{Cache, Duty, Queue};
 use crate::scheduler::{Policy, Role};
 use crate::types::TopicPartition;
@@ -84,22 +85,32 @@ impl Job {
     pub(crate) fn policy(&self, settings: &Settings) -> Policy {
         let coordinator = &settings.coordinator;
         match self {
-            Self::Commit => policy("commit", "commit", Queue),
-            Self::Sync => Policy { threads: settings.sync_threads.get(), ..policy("sync", "sync", Queue) },
-            Self::SwitchJournal => policy("journal", "journal", Duty),
-            Self::Serve | Self::WakeRequests => policy("serve", "serve", Duty),
-            Self::LoadIds => Policy { threads: LOAD_THREADS, ..policy("load", "load", Queue) },
-            Self::AbortTimedOut => every(coordinator.abort_interval_ms, policy("timeouts", "abort", Duty)),
-            Self::ExpireIds => every(coordinator.remove_interval_ms, policy("id expiration", "expire", Duty)),
-            Self::CheckpointDirectory => {
-                every(settings.checkpoint_interval_ms, policy("checkpointing offsets", "maintain", Duty))
+            Self::Commit => policy("commit", Lane::Commits, Queue),
+            Self::Sync => {
+                Policy { threads: settings.sync_threads.get(), ..policy("sync", Lane::GroupCommit, Queue) }
             }
-            Self::CheckpointLongestLogs => flush_policy("recovery checkpoint", settings),
-            Self::RemoveTopics => every(settings.retention_interval_ms, policy("retention", "free", Duty)),
-            Self::Free => policy("free", "free", Duty),
-            Self::Stop => policy("stop", "stop", Duty),
+            Self::SwitchJournal => policy("journal", Lane::JournalSwitches, Duty),
+            Self::Serve => policy("serve", Lane::CoordinatorRequests, Duty),
+            Self::WakeRequests => policy("waking requests", Lane::CoordinatorRequests, Duty),
+            Self::LoadIds => Policy { threads: LOAD_THREADS, ..policy("load", Lane::IdLoads, Queue) },
+            Self::AbortTimedOut => {
+                every(coordinator.abort_interval_ms, policy("timeouts", Lane::TransactionTimeouts, Duty))
+            }
+            Self::ExpireIds => {
+                every(coordinator.remove_interval_ms, policy("id expiration", Lane::IdExpiration, Duty))
+            }
+            Self::CheckpointDirectory => every(
+                settings.checkpoint_interval_ms,
+                policy("checkpointing offsets", Lane::LogMaintenance, Duty),
+            ),
+            Self::CheckpointLongestLogs => flush_policy("checkpointing the longest logs", settings),
+            Self::RemoveTopics => {
+                every(settings.retention_interval_ms, policy("removing deleted topics", Lane::Removal, Duty))
+            }
+            Self::Free => policy("free", Lane::Removal, Duty),
+            Self::Stop => policy("stop", Lane::Stopping, Duty),
             #[cfg(feature = "metrics")]
-            Self::PublishMetrics => policy("metrics", "metrics", Cache),
+            Self::PublishMetrics => policy("metrics", Lane::Metrics, Cache),
             Self::Partition(work, _) => work.policy(settings),
         }
     }
@@ -124,39 +135,53 @@ impl Job {
 
 impl Work {
     fn policy(self, settings: &Settings) -> Policy {
-        let retention = policy("retention", "maintain", Duty);
         match self {
-            Self::Follow => policy("follow", "follow", Duty),
-            Self::RebuildIds => policy("index maintenance", "ids", Duty),
-            Self::VerifyIds => policy("index maintenance", "standby", Duty),
-            Self::CheckpointIds => policy("index checkpoint", "standby", Cache),
+            Self::Follow => policy("follow", Lane::LogFollowing, Duty),
+            Self::RebuildIds => policy("rebuilding the index of ids", Lane::IdRebuilds, Duty),
+            Self::VerifyIds => policy("index maintenance", Lane::IdCheckpoints, Duty),
+            Self::CheckpointIds => policy("index checkpoint", Lane::IdCheckpoints, Cache),
             Self::CheckpointIdOffsets => flush_policy("id offsets", settings),
-            Self::LoadOffsets => policy("offsets", "offsets", Duty),
-            Self::RebuildOffsets | Self::MergeOffsets | Self::CheckpointOffsets => {
-                policy("merge", "merge", Cache)
+            Self::LoadOffsets => policy("offsets", Lane::OffsetLoads, Duty),
+            Self::RebuildOffsets => policy("rebuilding committed offsets", Lane::OffsetMaintenance, Cache),
+            Self::MergeOffsets => policy("merging committed offsets", Lane::OffsetMaintenance, Cache),
+            Self::CheckpointOffsets => policy("offsets checkpoint", Lane::OffsetMaintenance, Cache),
+            Self::RebuildTables => policy("rebuilding tables", Lane::TableMaintenance, Cache),
+            Self::MergeTables => policy("merging tables", Lane::TableMaintenance, Cache),
+            Self::CheckPlacement => policy("checking the placement of keys", Lane::TableMaintenance, Cache),
+            Self::CheckpointTables => policy("table checkpoint", Lane::TableMaintenance, Cache),
+            Self::Compact => Policy {
+                threads: settings.cleaner.threads.max(1),
+                ..policy("compaction", Lane::Compaction, Duty)
+            },
+            Self::Retention => {
+                every(settings.retention_interval_ms, policy("retention", Lane::LogMaintenance, Duty))
             }
-            Self::RebuildTables | Self::MergeTables | Self::CheckPlacement | Self::CheckpointTables => {
-                policy("index", "index", Cache)
+            Self::ExpireProducers => every(
+                settings.retention_interval_ms,
+                policy("producer expiration", Lane::LogMaintenance, Duty),
+            ),
+            Self::DeleteSegments => {
+                policy("deleting segments below the log start", Lane::LogMaintenance, Duty)
             }
-            Self::Compact => {
-                Policy { threads: settings.cleaner.threads.max(1), ..policy("compaction", "clean", Duty) }
-            }
-            Self::Retention | Self::ExpireProducers => every(settings.retention_interval_ms, retention),
-            Self::DeleteSegments => retention,
-            Self::RemoveSegments => policy("retention", "free", Duty),
+            Self::RemoveSegments => policy("removing deleted segments", Lane::Removal, Duty),
             Self::CheckpointLog => flush_policy("recovery checkpoint", settings),
-            Self::WriteEpochs => every(FLUSH_INTERVAL_MS, policy("writing leader epochs", "maintain", Duty)),
+            Self::WriteEpochs => {
+                every(FLUSH_INTERVAL_MS, policy("writing leader epochs", Lane::LogMaintenance, Duty))
+            }
         }
     }
 }
 
-fn policy(name: &'static str, lane: &'static str, role: Role) -> Policy {
-    Policy { name, lane, threads: 1, role, interval_ms: None }
+fn policy(name: &'static str, lane: Lane, role: Role) -> Policy {
+    Policy { name, lane: lane.thread_name(), threads: 1, role, interval_ms: None }
 }
 
 /// The policy for the checkpoints that bound the work after a crash.
 fn flush_policy(name: &'static str, settings: &Settings) -> Policy {
-    every(FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms), policy(name, "flush", Cache))
+    every(
+        FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms),
+        policy(name, Lane::RecoveryCheckpoints, Cache),
+    )
 }
 
 /// The policy for a job that runs at most once in an interval.

@@ -31,6 +31,7 @@ mod error;
 mod executor;
 mod garbage;
 mod job;
+mod lane;
 mod maintenance;
 mod metrics;
 mod offsets;
