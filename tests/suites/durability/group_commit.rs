@@ -51,8 +51,25 @@ fn group_commit_without_a_syncer_is_refused() {
 }
 
 #[test]
-fn concurrent_appends_share_syncs() {
+fn the_appends_that_wait_for_the_syncer_share_one_sync() {
     let (dir, storage) = memory();
+    let log = dir.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
+    let syncer = Syncer::without_threads();
+    log.set_durability(Durability::Group(GroupCommit::default()), Some(Arc::clone(&syncer))).expect("set");
+    let before = syncs(&storage, ".log");
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..250).for_each(|_| drop(append(&log))));
+        }
+    });
+    assert_eq!(log.durable_offset(), Offset(0));
+    syncer.sync_waiting();
+    assert_eq!((log.durable_offset(), syncs(&storage, ".log") - before), (Offset(1000), 1));
+}
+
+#[test]
+fn concurrent_appends_are_durable_when_their_tickets_complete() {
+    let (dir, _) = memory();
     let log = dir.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
     let syncer = Syncer::start(NonZero::new(2).expect("two")).expect("threads");
     log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("set");
@@ -70,7 +87,6 @@ fn concurrent_appends_share_syncs() {
         }
     });
     assert_eq!((log.durable_offset(), bounds(&log).len()), (Offset(1000), 1000));
-    assert!(syncs(&storage, ".log") < 1000, "{} syncs", syncs(&storage, ".log"));
 }
 
 #[test]

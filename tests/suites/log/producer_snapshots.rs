@@ -157,9 +157,10 @@ fn no_snapshot_is_written_without_new_records() {
         drop(log);
         assert_eq!(snapshots(&dir), expected);
         let before = dir.files();
-        for _ in 0..2 {
+        // The second time, the active segment is empty.
+        for rolls in [true, false] {
             let log = dir.open(&every_batch());
-            assert!(log.roll(NOW).expect("rolled") || log.log_end_offset() == Offset(3));
+            assert_eq!(log.roll(NOW).expect("no error"), rolls);
             log.close().expect("closed");
             drop(log);
             assert_eq!(snapshots(&dir), expected);

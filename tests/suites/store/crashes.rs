@@ -79,7 +79,7 @@ fn sweep(fault: CrashFault, step: usize) {
 }
 
 #[test]
-fn totals_survive_power_loss_at_every_operation() {
+fn totals_survive_power_loss_at_sampled_operations() {
     sweep(CrashFault::Stop, scaled(97, 1));
 }
 

@@ -2,20 +2,19 @@
 
 use std::path::Path;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier, Mutex, Once};
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::Duration;
 
 use redrive::log_dir::files::Uuid;
 use redrive::store::{Store, StoreError, Topic, TopicConfig, Transaction, block_on};
 use redrive::testing::CrashStorage;
 
 use super::hooked::hooked;
-use super::support::{DIR, Outcome, commit, in_memory, on, values, with_orders};
-
-/// How long a test lets a call run that is allowed to block. No result depends on it.
-const HEAD_START: Duration = Duration::from_millis(150);
+use super::support::{
+    DIR, Outcome, commit, eventually, in_memory, on, spawn_until_blocked, values, with_orders,
+};
 
 fn with_position(store: &Store, id: &str, topic: &Topic, next: i64) -> Result<Transaction, StoreError> {
     let mut txn = store.producer(id)?.begin()?;
@@ -59,17 +58,23 @@ fn a_transaction_from_before_a_deletion_sets_no_position_in_the_later_topic() ->
 fn a_commit_in_flight_during_a_deletion_leaves_no_position() -> Outcome {
     let gate = Arc::new(Mutex::new(()));
     let held = Arc::clone(&gate);
-    let stall_commits = move |_: &_| drop(is_on_thread("redrive-commit").then(|| held.lock()));
+    let is_stalled = Arc::new(AtomicBool::new(false));
+    let has_stalled = Arc::clone(&is_stalled);
+    let stall_commits = move |_: &_| {
+        if is_on_thread("redrive-commit") {
+            has_stalled.store(true, Ordering::SeqCst);
+            drop(held.lock());
+        }
+    };
     let (store, old) = with_orders(in_memory().on_append(stall_commits))?;
     let first = with_position(&store, "first", &old, 8)?;
     let second = with_position(&store, "second", &old, 9)?;
     thread::scope(|scope| -> Outcome {
         let closed = gate.lock();
         let first = first.commit_async();
-        thread::sleep(HEAD_START);
+        eventually(|| is_stalled.load(Ordering::SeqCst));
         let second = second.commit_async();
-        let deletion = scope.spawn(|| store.delete_topic("orders"));
-        thread::sleep(HEAD_START);
+        let deletion = spawn_until_blocked(scope, || store.delete_topic("orders"));
         drop(closed);
         block_on(first)?;
         block_on(second)?;
@@ -96,9 +101,8 @@ fn a_slow_deletion_spares_the_positions_of_the_later_topic() -> Outcome {
     let store = hooked(&disk, stall_load).open(DIR)?;
     let new = thread::scope(|scope| {
         scope.spawn(|| store.delete_topic("orders").expect("deleted"));
-        super::support::eventually(|| store.get_topic("orders").is_none());
-        let creation = scope.spawn(|| recreate(&store));
-        thread::sleep(HEAD_START);
+        eventually(|| store.get_topic("orders").is_none());
+        let creation = spawn_until_blocked(scope, || recreate(&store));
         drop(closed);
         creation.join().expect("no panic")
     })?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use redrive::transaction_log::TransactionState;
 use redrive::{Store, StoreError, Topic, TopicConfig, TopicPartition, block_on};
 
-use super::support::{Outcome, commit, eventually, in_memory, values, with_orders};
+use super::support::{Outcome, commit, eventually, in_memory, spawn_until_blocked, values, with_orders};
 
 /// The time in which a call that wrongly does not wait would return.
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -58,8 +58,7 @@ fn a_new_producer_sees_the_last_commit_of_its_id_after_a_rival_or_cancelled_requ
                 drop(rival);
             }
 
-            let newest = scope.spawn(|| store.producer("p").map(|_| values(&orders, 0).pop()));
-            thread::sleep(HEAD_START);
+            let newest = spawn_until_blocked(scope, || store.producer("p").map(|_| values(&orders, 0).pop()));
             drop(closed);
             assert_eq!(newest.join().expect("no panic")?.as_deref(), Some("small"));
             Ok(block_on(small)?)

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
@@ -105,4 +106,27 @@ pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
         0 => Ok(()),
         _ => Err(format!("{path}: {:?}", Vec::from_iter(report.all_findings())).into()),
     }
+}
+
+/// Runs a call on a new thread, and returns once that thread sleeps in the kernel or has ended. Unlike a sleep, this also
+/// waits for a thread that a busy machine has not run yet.
+pub(super) fn spawn_until_blocked<'scope, T: Send + 'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    call: impl FnOnce() -> T + Send + 'scope,
+) -> ScopedJoinHandle<'scope, T> {
+    /// A call also sleeps briefly, while another thread works for it.
+    const SAMPLES: usize = 50;
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let handle = scope.spawn(move || {
+        sender.send(std::fs::canonicalize("/proc/thread-self/status").expect("procfs")).expect("a receiver");
+        call()
+    });
+    let path = receiver.recv().expect("a path");
+    let mut asleep = 0;
+    eventually(|| {
+        let is_asleep = std::fs::read_to_string(&path).is_ok_and(|status| status.contains("S (sleeping)"));
+        asleep = if is_asleep { asleep + 1 } else { 0 };
+        asleep >= SAMPLES || handle.is_finished()
+    });
+    handle
 }
