@@ -244,7 +244,7 @@ fn windows(dir: &Path, ids: u64) -> [f64; 2] {
         }
     });
     assert_eq!(coordinator.states().served().len(), PARTITIONS.get() as usize);
-    // Threads go on then with what others left half ended.
+    // The marker re-drive that follows the loads is not measured.
     let own = coordinator.states().windows().elected.max().expect("loads");
     [own, limit].map(|time| time.as_secs_f64() / ids as f64)
 }
@@ -274,7 +274,7 @@ fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 3] {
 fn longest_pause(asked: &Shard, removed: &Shard, work: impl FnOnce(&Shard) + Send) -> Duration {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
-        // As a coordinator does that serves.
+        // A serving coordinator also appends its pending records.
         scope.spawn(|| {
             while !is_over.load(Ordering::Acquire) {
                 append(removed);

@@ -362,7 +362,7 @@ struct ApplyContext<'a, 'b> {
     expected_keys: &'a dyn Fn(usize) -> usize,
 }
 
-/// The circumstances of some candidates.
+/// The chunk of the log in which the candidates were found.
 #[derive(Clone, Copy)]
 pub(super) struct Step<'a> {
     /// The bytes that their keys are in, unless they are copies.

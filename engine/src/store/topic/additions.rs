@@ -39,7 +39,7 @@ impl Additions {
         self.0.is_empty()
     }
 
-    /// The partition count after so many additions, unless those are all.
+    /// The partition count after the topic has grown `additions` times, or `None` if it has not grown since.
     pub(crate) fn partition_count_after(&self, additions: usize) -> Option<i32> {
         let (last, _) = self.0.get(additions)?.last_key_value()?;
         last.checked_add(1).filter(|count| *count > 0)

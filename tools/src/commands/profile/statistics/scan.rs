@@ -216,10 +216,18 @@ fn due_since(log: &LogListing, Scan { history, commits, .. }: &Scan) -> Option<i
     let cleaned =
         checkpoint.and_then(|bytes| OffsetCheckpoint::parse(&bytes).ok()?.get(&log.topic_partition));
     let first_dirty = history.last_gap.max(cleaned.map_or(0, |offset| offset.0));
-    let (mut clean, mut dirty) = (0, 0);
+    let mut clean = 0;
+    let mut dirty = 0;
     let cleanable = log.segments.iter().take(commits.blocked_segment.unwrap_or(usize::MAX));
-    cleanable.zip(history.first_ms.iter().skip(1)).find_map(|(segment, rolled_ms)| {
-        *(if segment.base_offset.0 < first_dirty { &mut clean } else { &mut dirty }) += segment.len;
-        rolled_ms.filter(|ms| dirty > clean && *ms >= 0)
-    })
+    for (segment, rolled_ms) in cleanable.zip(history.first_ms.iter().skip(1)) {
+        if segment.base_offset.0 < first_dirty {
+            clean += segment.len;
+        } else {
+            dirty += segment.len;
+        }
+        if dirty > clean && rolled_ms.is_some_and(|ms| ms >= 0) {
+            return *rolled_ms;
+        }
+    }
+    None
 }
