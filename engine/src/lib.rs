@@ -24,7 +24,7 @@
 //! }
 //! ```
 //!
-//! The crate root exports what users of a [`Store`] or [`Broker`] need. The modules hold the parts.
+//! The crate root exports what users of a [`Store`] or [`Broker`] need. The modules hold the low-level API.
 //!
 //! | task | entry point |
 //! |---|---|
@@ -35,7 +35,14 @@
 //! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
-//! | run the parts on your own threads | [`log_dir::LogManager::open_checked`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
+//! | run logs and coordinators on your own threads | [`log_dir::LogManager::open_checked`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
+//!
+//! # Cargo features
+//!
+//! | feature | default | adds |
+//! |---|---|---|
+//! | `gzip`, `snappy`, `lz4`, `zstd` | yes | that codec; without it, its batches are refused as [`Error::Unsupported`]. `zstd` needs a C compiler |
+//! | `metrics` | no | a [`Store`] publishes its metrics through the `metrics` crate |
 //!
 //! # Limits
 //!
