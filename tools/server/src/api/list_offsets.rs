@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use kafka_protocol::ResponseError::{InvalidRequest, UnsupportedVersion};
+use kafka_protocol::ResponseError::{InvalidRequest, UnknownTopicOrPartition, UnsupportedVersion};
 use kafka_protocol::messages::list_offsets_request::ListOffsetsPartition;
 use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -19,6 +19,8 @@ use super::context::{ApiError, Context, isolation, lookup_name};
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
+/// The replica id with which a tool asks a follower for its own offsets.
+const DEBUGGING_REPLICA_ID: i32 = -2;
 
 pub(super) fn list(context: &Context, request: ListOffsetsRequest, version: i16) -> ListOffsetsResponse {
     let mut seen = HashSet::new();
@@ -29,7 +31,7 @@ pub(super) fn list(context: &Context, request: ListOffsetsRequest, version: i16)
             if !seen.insert((lookup_name(&topic.name), wanted.partition_index)) {
                 return response.with_error_code(InvalidRequest.code());
             }
-            match find(context, &topic.name, wanted, request.isolation_level) {
+            match find(context, &topic.name, wanted, &request) {
                 Ok(Some(found)) => response
                     .with_offset(found.offset.0)
                     .with_timestamp(found.timestamp)
@@ -49,11 +51,20 @@ fn find(
     context: &Context,
     topic: &str,
     wanted: &ListOffsetsPartition,
-    level: i8,
+    request: &ListOffsetsRequest,
 ) -> Result<Option<TimestampedRecord>, ApiError> {
-    let partition = context.led_partition(topic, wanted.partition_index, wanted.current_leader_epoch)?;
+    let is_debugging = request.replica_id.0 == DEBUGGING_REPLICA_ID;
+    let partition = if is_debugging {
+        context
+            .broker
+            .partition(lookup_name(topic), wanted.partition_index)
+            .map_err(|_| UnknownTopicOrPartition)?
+    } else {
+        context.led_partition(topic, wanted.partition_index, wanted.current_leader_epoch)?
+    };
     let (log, offsets) = (partition.log(), partition.offsets());
-    let (start, end) = match isolation(level)? {
+    let (start, end) = match isolation(request.isolation_level)? {
+        _ if is_debugging => (offsets.log_start_offset, offsets.log_end_offset),
         Isolation::ReadCommitted => (offsets.log_start_offset, offsets.last_stable_offset),
         Isolation::ReadUncommitted => (offsets.log_start_offset, offsets.high_watermark),
     };

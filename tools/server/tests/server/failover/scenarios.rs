@@ -238,6 +238,11 @@ fn topic_changes_and_epochs_survive_a_leader_kill() {
                 .metadata(node)
                 .is_some_and(|it| it.topics.iter().map(|topic| topic.partitions.len()).eq([2, 4]))
         });
+        let own_start = list_offsets(-2).with_replica_id((-2).into());
+        let mut socket = Socket::connect(cluster.addresses[node]);
+        until("every node tells its own log start", || {
+            socket.call(&own_start, 7).topics[0].partitions[0].offset == 3
+        });
     }
 }
 
