@@ -33,10 +33,14 @@ pub struct CrossCheck {
     pub findings: Vec<Inconsistency>,
     /// Counts of omitted findings.
     pub left_out: Vec<LeftOut>,
-    /// Number of open transactions in the data partitions.
+    /// Number of open transactions in the data partitions. A transaction counts once for each of its partitions.
     pub open: usize,
     /// Number of those that may or may not be hanging.
     pub undecided: usize,
+    /// Like `open`, but each producer id and epoch counts once.
+    pub distinct_open: usize,
+    /// Like `undecided`, but each producer id and epoch counts once.
+    pub distinct_undecided: usize,
 }
 
 /// A finding that involves more than one partition.
@@ -147,11 +151,14 @@ impl Inspector {
             .filter_map(|finding| finding.path.parent())
             .collect();
         let stopped_ms = Assignments::partial_cluster_stopped_ms(&self.dirs);
+        let producer = |open: &Diagnosis| (open.transaction.producer_id, open.transaction.producer_epoch);
+        let mut open_producers = HashSet::new();
+        let mut undecided_producers = HashSet::new();
         for producers in data.values() {
             let is_reliable = !unreliable.contains(&*producers.partition.path);
-            let open = diagnose(producers, &coordinators)
-                .into_iter()
-                .filter(|open| open.verdict != Verdict::Coordinated);
+            let open = diagnose(producers, &coordinators);
+            open_producers.extend(open.iter().map(producer));
+            let open = open.into_iter().filter(|open| open.verdict != Verdict::Coordinated);
             let (mut hanging, undecided): (Vec<_>, Vec<_>) = open.partition(|open| {
                 is_reliable
                     && open.verdict == Verdict::Hanging
@@ -161,6 +168,7 @@ impl Inspector {
             self.add_contents(producers, &coordinators, &mut hanging);
             check.open += producers.open.len();
             check.undecided += undecided.len();
+            undecided_producers.extend(undecided.iter().map(producer));
             check.add(
                 producers.partition,
                 hanging.into_iter().map(|open| {
@@ -172,6 +180,8 @@ impl Inspector {
                 }),
             );
         }
+        check.distinct_open = open_producers.len();
+        check.distinct_undecided = undecided_producers.len();
         check.markers(&watch, &coordinators, is_complete, stopped_ms.is_some());
         coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
         if !fits(coordinators.divisor()) {

@@ -113,10 +113,14 @@ fn a_history_says_who_began_each_abort() {
     let ongoing = state(ONGOING, 0, 0, MINUTE_MS);
     let abort = |epoch, after_ms| state(PREPARE_ABORT, epoch, after_ms, MINUTE_MS);
     let cases = [
-        (vec![ongoing.clone(), abort(1, 64_000)], json!("timeout"), "(timed out after"),
+        (vec![ongoing.clone(), abort(1, 64_000)], json!("timeout"), "(aborted after its timeout had passed"),
         (vec![ongoing.clone(), abort(1, 20_000)], json!("new-producer"), "by a new producer with this id)"),
         (vec![ongoing.clone(), abort(0, 64_000)], json!("producer"), "(aborted by its own producer"),
-        (vec![ongoing.clone(), version_2(abort(1, 64_000))], json!("timeout"), "(timed out after"),
+        (
+            vec![ongoing.clone(), version_2(abort(1, 64_000))],
+            json!("timeout"),
+            "(aborted after its timeout had passed",
+        ),
         (vec![ongoing, version_2(abort(1, 20_000))], json!("producer-or-new-producer"), "(aborted in time"),
         // Compaction has removed the Ongoing record.
         (vec![abort(1, 20_000)], Value::Null, "orders-0,3 "),
@@ -161,4 +165,38 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
         "timestamp": START_MS + 7 * DAY_MS, "lastUsedTimestamp": START_MS,
     }]);
     assert_eq!((&report["expired"], report["missing"].as_array().unwrap().len()), (&expired, 2));
+}
+
+#[test]
+fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let orders =
+        TopicPartitions { topic: "orders".into(), partition_ids: (0..12).collect(), tags: Vec::new() };
+    for number in 0..12 {
+        write_topic(dir.path(), &format!("orders-{number}"), &[data(0, 1000, &["pending"])]);
+    }
+    let now = (START_MS + HOUR_MS).to_string();
+    write_history(
+        dir.path(),
+        &[TransactionValue { partitions: Some(vec![orders]), ..state(ONGOING, 0, 0, DAY_MS) }],
+    );
+    let running = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
+    assert_says(
+        &running,
+        &["orders, partitions 0-11", "open in 12 partitions", "· 1 open transaction ·", "Kafka 4.1"],
+    );
+    assert_eq!(running.text().matches("forceTerminateTransaction").count(), 1);
+    assert_says(&run("verify", dir.path(), &[]), &[" 1 open transaction checked"]);
+    let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
+    assert_eq!([&report["openTransactions"], &report["distinctTransactions"]], [12, 1]);
+    assert_eq!(report["longRunning"].as_array().unwrap().len(), 12);
+
+    // Each partition needs its own marker.
+    write_history(dir.path(), &[state(EMPTY, 1, 2000 * DAY_MS, DAY_MS)]);
+    let hanging = run("find-hanging", dir.path(), &[]).expect(1);
+    assert_says(&hanging, &["· 1 open transaction · 1 hanging"]);
+    assert_eq!(
+        ["to unblock consumers", "abort --topic orders"].map(|text| hanging.text().matches(text).count()),
+        [1, 12]
+    );
 }

@@ -44,7 +44,8 @@ pub(super) struct HistoryRow<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum AbortCause {
-    /// The transaction had been open for longer than its timeout.
+    /// The transaction had been open for longer than its timeout. Kafka looks for timeouts only periodically, so a producer
+    /// may still have begun the abort.
     Timeout,
     /// The coordinator fenced the producer before its timeout, which only InitProducerId does.
     NewProducer,
@@ -77,7 +78,9 @@ impl AbortCause {
         let open = time(open_ms(abort).unwrap_or(0));
         let timeout = time(abort.transaction_timeout_ms.into());
         match self {
-            Self::Timeout => format!("timed out after {open}; its transaction.timeout.ms was {timeout}"),
+            Self::Timeout => format!(
+                "aborted after its timeout had passed: open for {open}, with a transaction.timeout.ms of {timeout}"
+            ),
             Self::NewProducer => format!("fenced after {open} by a new producer with this id"),
             Self::Producer => format!("aborted by its own producer after {open}"),
             Self::ProducerOrNewProducer => {

@@ -121,7 +121,8 @@ impl Connection {
             ),
             Step::run(
                 format!(
-                    "otherwise fence its producer, which aborts it and discards its records in every partition{}",
+                    "otherwise fence its producer, which aborts it and discards its records in every partition (needs the \
+                     tools of Kafka 4.1 or newer{})",
                     self.note
                 ),
                 format!(

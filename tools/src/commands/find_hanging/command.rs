@@ -201,7 +201,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         is_moving: dirs.iter().any(LogDir::is_held),
         now_ms,
         partitions: open.partitions,
-        open_transactions: open.transactions.len(),
+        open: open.transactions.iter().map(|open| open.transaction).collect(),
         findings: open.transactions.iter().filter_map(finding).collect(),
         refused: open
             .refused

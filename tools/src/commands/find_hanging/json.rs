@@ -54,7 +54,9 @@ struct ReportJson<'a> {
     moving: bool,
     now_ms: i64,
     partitions: usize,
+    /// Counts a transaction once for each of its partitions.
     open_transactions: usize,
+    distinct_transactions: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     topics_hidden: Option<bool>,
     refused: &'a [Refused],
@@ -111,7 +113,8 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         moving: report.is_moving,
         now_ms: report.now_ms,
         partitions: report.partitions,
-        open_transactions: report.open_transactions,
+        open_transactions: report.open.len(),
+        distinct_transactions: report.distinct_transactions(),
         topics_hidden: report.cluster_id.as_ref().map(|_| report.hides_topics),
         refused: &report.refused,
         coverage: &report.coverage,

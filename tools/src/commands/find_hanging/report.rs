@@ -1,12 +1,13 @@
 //! The result of `find-hanging`, and the wording that it shares with `verify` and `abort`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use redrive::inspect::{Diagnosis, IdState, UndecidedReason, Verdict};
 use redrive::producer_state::OngoingTransaction;
 use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
 use redrive::transaction_log::decode_utf8;
-use redrive::types::TopicPartition;
+use redrive::types::{ProducerId, TopicPartition};
 use serde::Serialize;
 
 use super::advice::Step;
@@ -30,7 +31,8 @@ pub(super) struct Report {
     pub(super) now_ms: i64,
     /// The number of data partitions that were checked.
     pub(super) partitions: usize,
-    pub(super) open_transactions: usize,
+    /// An entry for each open transaction in each of its partitions.
+    pub(super) open: Vec<OngoingTransaction>,
     pub(super) refused: Vec<Refused>,
     /// One for each data partition whose log was read, so none for a live cluster.
     pub(super) coverage: Vec<Coverage>,
@@ -68,7 +70,7 @@ pub(super) struct Finding {
     pub(super) remedy: Vec<Step>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Hanging,
     Late,
@@ -130,8 +132,30 @@ impl Finding {
 }
 
 impl Report {
+    /// The findings of each transaction, which has one in each of its partitions.
+    pub(super) fn by_transaction(&self) -> Vec<Vec<&Finding>> {
+        let mut transactions = BTreeMap::<_, Vec<_>>::new();
+        for finding in &self.findings {
+            transactions.entry((producer(&finding.transaction), finding.kind)).or_default().push(finding);
+        }
+        transactions.into_values().collect()
+    }
+
+    /// The number of transactions of one kind.
     pub(super) fn count(&self, kind: Kind) -> usize {
-        self.findings.iter().filter(|finding| finding.kind == kind).count()
+        self.by_transaction().iter().filter(|findings| findings[0].kind == kind).count()
+    }
+
+    /// The number of open transactions. A producer can have a running one and, in other partitions, an earlier one that hangs.
+    pub(super) fn distinct_transactions(&self) -> usize {
+        let mut running_partitions = BTreeMap::<_, isize>::new();
+        for transaction in &self.open {
+            *running_partitions.entry(producer(transaction)).or_default() += 1;
+        }
+        for finding in self.findings.iter().filter(|finding| finding.kind == Kind::Hanging) {
+            *running_partitions.entry(producer(&finding.transaction)).or_default() -= 1;
+        }
+        running_partitions.values().filter(|count| **count > 0).count() + self.count(Kind::Hanging)
     }
 
     /// Number of partitions that could not be checked in full.
@@ -158,6 +182,11 @@ impl Report {
         let last = finding.transaction.last_timestamp;
         (last >= 0).then(|| self.now_ms.saturating_sub(last).try_into().unwrap_or(0))
     }
+}
+
+/// The producer id and epoch, which identify a transaction across partitions.
+fn producer(transaction: &OngoingTransaction) -> (ProducerId, i16) {
+    (transaction.producer_id, transaction.producer_epoch)
 }
 
 /// Explains a verdict.

@@ -1,42 +1,106 @@
 //! Text output.
 
+use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Write};
 use std::time::Duration;
 
-use super::report::{Kind, Report};
+use redrive::internals::{ColdCollect, ColdSort};
+
+use super::advice::Step;
+use super::report::{Finding, Kind, Report};
 use crate::output::console::{Paint, Style};
+use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, sanitize};
 use crate::output::wrap::Wrap;
 
-/// Writes the findings by partition, then a summary.
+/// Writes each transaction once, under the partitions that it blocks, and then a summary.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
-    for findings in report.findings.chunk_by(|a, b| a.partition == b.partition) {
-        let offsets = findings[0].offsets.map(|(stable, end)| {
-            let lag = count(u64::try_from(end - stable).unwrap_or(0));
-            format!("  last stable offset {stable}, {lag} below the high watermark")
-        });
-        let name = paint.style(Style::Bold, sanitize(&findings[0].partition.to_string()));
-        writeln!(out, "{name}{}", offsets.unwrap_or_default())?;
-        for open in findings {
-            let kind = open.kind;
-            let style = if matches!(kind, Kind::Hanging | Kind::Late) { Style::Bad } else { Style::Warning };
-            let idle = report
-                .idle_ms(open)
-                .map(|ms| format!(", last record {} ago", duration(Duration::from_millis(ms))));
-            let label = paint.style(style, format_args!("{}-transaction", kind.name()));
-            let facts = format!(
-                "producer {} epoch {}, open since offset {}{}",
-                open.transaction.producer_id,
-                open.transaction.producer_epoch,
-                open.transaction.first_offset,
-                idle.unwrap_or_default(),
-            );
-            wrap.write(out, &format!("  {label}  "), 6, &facts)?;
-            wrap.paragraph(out, 6, &sanitize(&open.reason))?;
-            open.remedy.iter().try_for_each(|step| step.write(out, 6, wrap))?;
+    let mut by_partitions = BTreeMap::<Vec<_>, Vec<_>>::new();
+    for findings in report.by_transaction() {
+        let partitions = findings.iter().map(|finding| &finding.partition).collect();
+        by_partitions.entry(partitions).or_default().push(findings);
+    }
+    for mut transactions in by_partitions.into_values() {
+        transactions.cold_sort_by_key(|findings| findings[0].transaction.first_offset);
+        for same_topic in transactions[0].chunk_by(|a, b| a.partition.topic == b.partition.topic) {
+            write_heading(out, same_topic, paint)?;
+        }
+        for findings in &transactions {
+            write_transaction(out, report, findings, paint, wrap)?;
+            write_remedies(out, findings, wrap)?;
         }
         writeln!(out)?;
     }
+    write_summary(out, report, paint)
+}
+
+/// Names the blocked partitions of one topic.
+fn write_heading(out: &mut dyn Write, findings: &[&Finding], paint: Paint) -> io::Result<()> {
+    let lags = findings.iter().filter_map(|finding| finding.offsets).map(|(stable, end)| end - stable);
+    let lag = lags.max().map(|lag| count(u64::try_from(lag).unwrap_or(0)));
+    let (name, offsets) = if let [only] = findings {
+        let describe =
+            |((stable, _), lag)| format!("  last stable offset {stable}, {lag} below the high watermark");
+        (only.partition.to_string(), only.offsets.zip(lag).map(describe))
+    } else {
+        let numbers = ranges(&findings.iter().map(|finding| finding.partition.partition).cold_collect());
+        let describe = |lag| format!("  last stable offsets up to {lag} below the high watermark");
+        (format!("{}, partitions {numbers}", findings[0].partition.topic), lag.map(describe))
+    };
+    writeln!(out, "{}{}", paint.style(Style::Bold, sanitize(&name)), offsets.unwrap_or_default())
+}
+
+fn write_transaction(
+    out: &mut dyn Write,
+    report: &Report,
+    findings: &[&Finding],
+    paint: Paint,
+    wrap: Wrap,
+) -> io::Result<()> {
+    let Finding { kind, transaction, .. } = findings[0];
+    let style = if matches!(kind, Kind::Hanging | Kind::Late) { Style::Bad } else { Style::Warning };
+    let label = paint.style(style, format_args!("{}-transaction", kind.name()));
+    let place = match findings.len() {
+        1 => format!("since offset {}", transaction.first_offset),
+        partitions => format!("in {}", counted(partitions as u64, "partition")),
+    };
+    let idle_ms = findings.iter().filter_map(|finding| report.idle_ms(finding)).min();
+    let idle = idle_ms.map(|ms| format!(", last record {} ago", duration(Duration::from_millis(ms))));
+    let facts = format!(
+        "producer {} epoch {}, open {place}{}",
+        transaction.producer_id,
+        transaction.producer_epoch,
+        idle.unwrap_or_default()
+    );
+    wrap.write(out, &format!("  {label}  "), 6, &facts)?;
+    let mut seen = HashSet::new();
+    for finding in findings.iter().filter(|finding| seen.insert(&finding.reason)) {
+        wrap.paragraph(out, 6, &sanitize(&finding.reason))?;
+    }
+    Ok(())
+}
+
+/// Writes each action once, with the command for each partition that needs its own.
+fn write_remedies(out: &mut dyn Write, findings: &[&Finding], wrap: Wrap) -> io::Result<()> {
+    let mut seen = HashSet::new();
+    let mut steps: Vec<&Step> = findings.iter().flat_map(|finding| &finding.remedy).collect();
+    steps.retain(|step| seen.insert((step.action(), step.command())));
+    let mut first_positions = BTreeMap::new();
+    for (position, step) in steps.iter().enumerate() {
+        first_positions.entry(step.action()).or_insert(position);
+    }
+    // The warnings about all partitions precede the first command.
+    steps.sort_by_key(|step| (step.command().is_some(), first_positions[step.action()]));
+    for same_action in steps.chunk_by(|a, b| a.action() == b.action()) {
+        same_action[0].write(out, 6, wrap)?;
+        for command in same_action[1..].iter().filter_map(|step| step.command()) {
+            writeln!(out, "        {command}")?;
+        }
+    }
+    Ok(())
+}
+
+fn write_summary(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
     let kinds =
         [Kind::Hanging, Kind::Late, Kind::Undecided].into_iter().filter(|kind| report.count(*kind) > 0);
     let mut found: Vec<_> =
@@ -58,6 +122,6 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     writeln!(
         out,
         "  {cluster}{partitions} · {} · {verdict}",
-        counted(report.open_transactions as u64, "open transaction")
+        counted(report.distinct_transactions() as u64, "open transaction")
     )
 }

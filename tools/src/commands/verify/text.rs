@@ -60,7 +60,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         count(counts.snapshots_compared),
     )?;
     match transactions {
-        Ok(CrossCheck { open, undecided, .. }) => {
+        Ok(CrossCheck { distinct_open: open, distinct_undecided: undecided, .. }) => {
             let undecided = match undecided {
                 0 => String::new(),
                 some => format!(", {} undecided (see redrive find-hanging)", count(*some as u64)),

@@ -71,7 +71,8 @@ pub(in crate::commands::find_hanging) fn check(
             Err(error) => drop(check.failed.insert(name, error)),
         }
     }
-    let (open_transactions, mut findings) = (open.len(), check.round(open)?);
+    let transactions = open.iter().map(|(_, transaction)| *transaction).collect();
+    let mut findings = check.round(open)?;
     // An undecided transaction has already used up its timeout.
     let suspects = findings.extract_if(.., |finding| finding.kind != Kind::Undecided);
     let suspects: Vec<_> = suspects.map(|finding| (finding.partition, finding.transaction)).collect();
@@ -95,7 +96,7 @@ pub(in crate::commands::find_hanging) fn check(
         is_moving: true,
         now_ms: check.now_ms,
         partitions,
-        open_transactions,
+        open: transactions,
         refused: refused.collect(),
         coverage: Vec::new(),
         hides_topics,
