@@ -10,9 +10,10 @@ use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::{Offset, Store, TopicConfig, TopicPartition};
+use redrive_tests::logs::{BatchSpec, DELETE_HORIZON, RecordSpec};
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::redrive;
+use crate::common::{redrive, write_topic};
 use crate::retention::assert_says;
 
 const KEYS: usize = 400;
@@ -112,4 +113,30 @@ fn a_cleaner_without_a_store_brings_no_deleted_key_back() {
     }
     root.close(-1).unwrap();
     assert_eq!(live_keys(dir.path()), 0);
+}
+
+#[test]
+fn a_topic_that_is_too_large_to_check_is_compacted_and_keeps_its_expired_tombstones() {
+    let dir = scratch_dir().unwrap();
+    let [root, copy] = ["broker", "copy"].map(|name| dir.path().join(name));
+    // The keys have 48 MB, and the cleaner holds only their hashes.
+    let expired = |offset: i64| BatchSpec {
+        base_offset: offset,
+        attributes: DELETE_HORIZON,
+        records: vec![RecordSpec::new(0, offset.to_be_bytes().repeat(50_000), None)],
+        ..BatchSpec::default()
+    };
+    write_topic(&root, "users-0", &Vec::from_iter((0..120).map(expired)));
+    write_topic(&root, "users-1", &[BatchSpec::single(0, b"key".to_vec(), Some(b"value".to_vec()))]);
+    let run = redrive([
+        "compact",
+        root.to_str().unwrap(),
+        "--topic=users",
+        "--memory=6M",
+        "--out",
+        copy.to_str().unwrap(),
+    ]);
+    assert_says(&run.expect(0), &["checking them needs more --memory: 0"]);
+    let segment = copy.join(format!("users-0/{:020}.log", 0));
+    assert!(segment.metadata().unwrap().len() > 48_000_000);
 }

@@ -137,6 +137,11 @@ impl ExpiredTombstones {
         *log.compaction.kept_tombstones.lock() = Some(self.kept());
     }
 
+    /// Makes the later passes over a log keep every tombstone, because they could not be checked.
+    pub fn keep_all_in(log: &Log) {
+        *log.compaction.kept_tombstones.lock() = Some(KeptTombstones::All);
+    }
+
     fn kept(&self) -> KeptTombstones {
         let needed = self.0.iter().filter(|tombstone| tombstone.is_needed);
         let mut batches = Vec::from_iter(needed.map(|tombstone| tombstone.batch));

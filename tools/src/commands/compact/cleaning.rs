@@ -27,8 +27,16 @@ pub(super) struct Cleaning {
     pub(super) dedupe_buffer_bytes: usize,
     pub(super) now_ms: i64,
     pub(super) limits: Limits,
-    /// By partition, with those that must be kept.
-    pub(super) tombstones: BTreeMap<i32, ExpiredTombstones>,
+    /// The expired tombstones to keep, by partition.
+    pub(super) tombstones: BTreeMap<i32, Kept>,
+}
+
+/// The expired tombstones that a partition keeps.
+#[derive(Debug)]
+pub(super) enum Kept {
+    /// Those that are marked as needed.
+    Needed(ExpiredTombstones),
+    All,
 }
 
 /// The actual or predicted result of a compaction pass.
@@ -114,8 +122,10 @@ impl Cleaning {
         step: &Step<'_>,
     ) -> Result<Cleaned, Error> {
         log.set_limits(self.limits.clone());
-        if let Some(tombstones) = self.tombstones.get(&log.topic_partition().partition) {
-            tombstones.keep_in(log);
+        match self.tombstones.get(&log.topic_partition().partition) {
+            Some(Kept::Needed(tombstones)) => tombstones.keep_in(log),
+            Some(Kept::All) => ExpiredTombstones::keep_all_in(log),
+            None => {}
         }
         let (bytes, segments) = (log.size(), log.segments_count());
         // Unreplicated records may still be truncated, which makes older values live again.

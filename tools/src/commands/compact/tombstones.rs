@@ -2,14 +2,15 @@
 //!
 //! Keys move when partitions are added. Without its tombstone, a key's value in its old partition would count again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::Error;
+use redrive::inspect::IdHistory;
 use redrive::internals::ExpiredTombstones;
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{IoChoice, TableSettings, TableSnapshot};
 
-use super::cleaning::Cleaning;
+use super::cleaning::{Cleaning, Kept};
 use super::work::Work;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -19,6 +20,9 @@ use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
 use crate::output::text::counted;
 use crate::process::memory;
+
+/// The memory for an expired tombstone besides its key, with the spare capacity of their list.
+const TOMBSTONE_BYTES: u64 = 128;
 
 pub(super) struct Search<'s> {
     pub(super) dir: &'s LogDir,
@@ -33,48 +37,86 @@ impl Search<'_> {
         &self,
         chosen: &[PartitionDir],
         console: &mut Console,
-    ) -> Result<BTreeMap<i32, ExpiredTombstones>, Failure> {
-        let mut found = BTreeMap::new();
+    ) -> Result<BTreeMap<i32, Kept>, Failure> {
         if Coordinator::of_topic(self.topic).is_some() {
-            return Ok(found);
+            return Ok(BTreeMap::new());
         }
         let partitions = TopicPartitions::find(std::slice::from_ref(self.dir), self.topic)?;
         if partitions.present.len() + partitions.missing.len() < 2 {
-            return Ok(found);
+            return Ok(BTreeMap::new());
         }
+        let mut found = BTreeMap::new();
+        let mut too_large = BTreeSet::new();
+        // The rest of the memory is for the indexes.
+        let mut budget = memory::share(self.work.threads) / 4;
         for partition in chosen {
+            let number = partition.topic_partition.partition;
+            // If the log cannot be scanned, the load decides what that means.
+            let bytes = self.expired_bytes(partition).ok();
+            if bytes == Some(0) {
+                continue;
+            }
+            let Some(rest) = budget.checked_sub(bytes.unwrap_or(0)) else {
+                too_large.insert(number);
+                continue;
+            };
+            budget = rest;
             match self
                 .load(partition)
                 .and_then(|(table, _)| ExpiredTombstones::find(&table, self.cleaning.now_ms))
             {
-                Ok(expired) => _ = found.insert(partition.topic_partition.partition, expired),
+                Ok(expired) => _ = found.insert(number, expired),
+                Err(Error::Memory { .. } | Error::Threads { .. }) => _ = too_large.insert(number),
                 // The plan might succeed after these, and would then drop a tombstone that was never checked.
-                Err(
-                    error @ (Error::Memory { .. }
-                    | Error::Io { .. }
-                    | Error::Threads { .. }
-                    | Error::Cancelled),
-                ) => {
-                    return Err(error.into());
-                }
+                Err(error @ (Error::Io { .. } | Error::Cancelled)) => return Err(error.into()),
                 // The plan refuses a partition that cannot be decoded, and says why.
                 Err(_) => {}
             }
         }
-        if found.values().all(ExpiredTombstones::is_empty) {
-            return Ok(found);
+        if !too_large.is_empty() {
+            let numbers = ranges(&too_large);
+            console.say(Style::Warning, format!("keeping the expired tombstones of these partitions, because checking them needs more --memory: {numbers}"));
         }
+        if !found.values().all(ExpiredTombstones::is_empty) {
+            self.mark_needed(&mut found, partitions.missing, console)?;
+        }
+        let checked = found.into_iter().map(|(number, expired)| (number, Kept::Needed(expired)));
+        Ok(checked.chain(too_large.into_iter().map(|number| (number, Kept::All))).collect())
+    }
 
-        let mut unsearched = partitions.missing;
+    /// The memory that a partition's expired tombstones would take. It needs no index, and decodes only their batches.
+    fn expired_bytes(&self, partition: &PartitionDir) -> Result<u64, Error> {
+        let log = self.dir.pin(partition)?;
+        let records = IdHistory::new(&*log.storage, &log.snapshot).limits(self.cleaning.limits.clone());
+        let mut bytes = 0;
+        records.cancel(self.work.cancel.clone()).each_record_of::<Error>(
+            |batch| batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.cleaning.now_ms),
+            |_, record, _, _| {
+                if record.value.is_none() {
+                    bytes += TOMBSTONE_BYTES + record.key.unwrap_or_default().len() as u64;
+                }
+                Ok(())
+            },
+        )?;
+        Ok(bytes)
+    }
+
+    /// Marks the tombstones that any other partition needs. `unsearched` has the partitions that are not in the directory.
+    fn mark_needed(
+        &self,
+        found: &mut BTreeMap<i32, ExpiredTombstones>,
+        mut unsearched: BTreeSet<i32>,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         for other in self.dir.partitions().iter().filter(|other| other.topic_partition.topic == self.topic) {
             let number = other.topic_partition.partition;
-            match self.check_against(other, &mut found) {
+            match self.check_against(other, found) {
                 Ok(true) => {}
                 Err(Error::Cancelled) => return Err(Failure::Interrupted),
                 Ok(false) | Err(_) => _ = unsearched.insert(number),
             }
         }
-        for (number, expired) in &mut found {
+        for (number, expired) in found.iter_mut() {
             if unsearched.iter().any(|other| other != number) {
                 expired.assume_needed();
             }
@@ -93,7 +135,7 @@ impl Search<'_> {
                 format!("keeping {}, because {why}", counted(needed as u64, "expired tombstone")),
             );
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Marks the tombstones that hide a value in `other`. Returns whether all of its records were seen.
