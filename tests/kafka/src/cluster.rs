@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
-use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest};
+use kafka_protocol::messages::{BrokerHeartbeatRequest, FindCoordinatorRequest, MetadataRequest};
 use kafka_protocol::protocol::Request;
 use redrive_wire::Connection;
 
@@ -133,6 +133,28 @@ impl Cluster {
                 partitions.iter().all(|p| p.leader_id.0 >= 0 && p.isr_nodes.len() == p.replica_nodes.len());
             Ok((in_sync && !partitions.is_empty()).then_some(()))
         })
+    }
+
+    /// Has the active controller fence a broker. The broker's next heartbeat ends that, so a lone replica is elected again.
+    pub fn fence(&mut self, broker: i32, controller: i32) -> io::Result<()> {
+        let log = self.broker(broker).log()?;
+        let registered = format!("Successfully registered broker {broker} with broker epoch ");
+        let epoch =
+            log.split_once(&registered).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
+        let epoch = epoch.ok_or_else(|| io::Error::other("Kafka did not log its broker epoch"))?;
+        let request = BrokerHeartbeatRequest::default()
+            .with_broker_id(broker.into())
+            .with_broker_epoch(epoch)
+            .with_current_metadata_offset(epoch)
+            .with_want_fence(true);
+        let address = ("127.0.0.1", self.broker(controller).port() + 1);
+        let response = Connection::connect(address, WAIT_LIMIT)
+            .and_then(|mut to| to.call(&request))
+            .map_err(io::Error::other)?;
+        if response.error_code != 0 || !response.is_fenced {
+            return Err(io::Error::other(format!("the controller did not fence the broker: {response:?}")));
+        }
+        Ok(())
     }
 
     /// Sends a request to the first broker that answers.

@@ -23,8 +23,14 @@ pub(super) struct Application {
     pub(super) position: i64,
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) backoff: Duration,
-    /// Whether an older position, or none, counts as no answer. Kafka can give one right after an election.
-    pub(super) retries_old_position: bool,
+}
+
+/// An answer to OffsetFetch that differs from the committed position.
+#[derive(Debug, thiserror::Error)]
+#[error("OffsetFetch returned {found} instead of {expected}")]
+pub(super) struct WrongPosition {
+    pub(super) found: i64,
+    pub(super) expected: i64,
 }
 
 impl Application {
@@ -70,18 +76,7 @@ impl Application {
             let leader = client.find_coordinator(&self.history.id(0))?;
             match self.fetch(leader) {
                 Ok(position) if position == self.position => return Ok(()),
-                Ok(position)
-                    if self.retries_old_position
-                        && position < self.position
-                        && started.elapsed() < WAIT_LIMIT =>
-                {
-                    thread::sleep(self.backoff);
-                }
-                Ok(position) => {
-                    return Err(
-                        format!("OffsetFetch returned {position} instead of {}", self.position).into()
-                    );
-                }
+                Ok(found) => return Err(WrongPosition { found, expected: self.position }.into()),
                 Err(error) if started.elapsed() > WAIT_LIMIT => {
                     return Err(format!("OffsetFetch failed for {WAIT_LIMIT:?}: {error}").into());
                 }

@@ -8,12 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
-use kafka_protocol::messages::BrokerHeartbeatRequest;
 use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, output};
-use redrive_wire::Connection;
 use tempfile::TempDir;
 
-use super::client::Application;
+use super::client::{Application, WrongPosition};
 use super::history::Shape;
 use super::restarts::{CLEAN, KILLED, SPAN, Used, bulk, prepare_cache, random_delay, record_cold};
 use super::servers::{FETCH, WINDOW};
@@ -32,9 +30,9 @@ const SETTINGS: [&str; 4] = [
     "broker.session.timeout.ms=3000",
 ];
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
-const ELECTION_ATTEMPTS: usize = 10;
-/// Precedes the broker's epoch in its log.
-const REGISTERED: &str = "Successfully registered broker 1 with broker epoch ";
+const SAMPLE_ATTEMPTS: usize = 10;
+/// Ends the line that Kafka 4 logs at the end of a load whose group coordinator was already answering.
+const IGNORED_LOAD: &str = "because context is in ACTIVE state";
 /// Kafka 4 continues with "of metadata", and Kafka 3 with "offsets". The transaction coordinator has a number there.
 const OFFSETS_LOADED: &str = "Finished loading of";
 
@@ -66,7 +64,6 @@ impl Peer {
             position: used.position,
             addresses: vec![self.broker().address().parse()?],
             backoff: Duration::from_millis(20),
-            retries_old_position: true,
         };
         // Each sample takes up to half a minute, so the default size repeats only the cases of the README.
         let all = b.kafka_rounds() as u32;
@@ -77,29 +74,66 @@ impl Peer {
         };
 
         self.create_topic(&application)?;
-        for round in 0..few {
-            self.broker().stop()?;
-            if round == 0 {
-                replace_logs(used.dir.path(), &self.broker().log_dir())?;
-            }
-            self.restart(b, &application, used, CLEAN)?;
+        let mut has_history = false;
+        for _ in 0..few {
+            sample(|| {
+                self.broker().stop()?;
+                if !has_history {
+                    replace_logs(used.dir.path(), &self.broker().log_dir())?;
+                    has_history = true;
+                }
+                self.restart(b, &application, used, CLEAN)
+            })?;
         }
         for round in 0..kills {
-            application.work(random_delay(round, 300))?;
-            self.broker().kill();
-            self.restart(b, &application, used, KILLED)?;
+            sample(|| {
+                application.work(random_delay(round, 300))?;
+                self.broker().kill();
+                self.restart(b, &application, used, KILLED)
+            })?;
         }
-        (0..elections).try_for_each(|_| self.elect(b, &application, used))?;
+        for _ in 0..elections {
+            sample(|| self.try_election(b, &application, used))?;
+        }
         for round in 0..kills {
-            application.work(random_delay(round, 300))?;
-            self.broker().kill();
-            self.restart_cold(b, &application, used, KILLED)?;
+            sample(|| {
+                application.work(random_delay(round, 300))?;
+                self.broker().kill();
+                self.restart_cold(b, &application, used, KILLED)
+            })?;
         }
         for _ in 0..kills.min(few) {
-            self.broker().stop()?;
-            self.restart_cold(b, &application, used, CLEAN)?;
+            sample(|| {
+                self.broker().stop()?;
+                self.restart_cold(b, &application, used, CLEAN)
+            })?;
         }
         Ok(())
+    }
+
+    fn ignored_loads(&mut self) -> Outcome<usize> {
+        Ok(self.broker().log()?.matches(IGNORED_LOAD).count())
+    }
+
+    /// Like [`Application::resume`], but returns `None` if Kafka answered before it had loaded, as it can after two quick
+    /// elections. An old position is an error unless the log gets more ignored loads than `ignored_before`.
+    fn resume(&mut self, application: &Application, mut ignored_before: usize) -> Outcome<Option<[f64; 2]>> {
+        let mut is_first_answer = true;
+        loop {
+            let error = match application.resume() {
+                Ok(times) => return Ok(is_first_answer.then_some(times)),
+                Err(error) => error,
+            };
+            if error.downcast_ref::<WrongPosition>().is_none_or(|wrong| wrong.found > wrong.expected) {
+                return Err(error);
+            }
+            let more_ignored =
+                |log: &str| Some(log.matches(IGNORED_LOAD).count()).filter(|count| *count > ignored_before);
+            let explanation = format!("the ignored load that would explain why {error}");
+            ignored_before = self.broker().wait_for(&explanation, WAIT_LIMIT, more_ignored)?;
+            eprintln!("      Kafka answered before it had loaded: {error}");
+            is_first_answer = false;
+        }
     }
 
     fn broker(&mut self) -> &mut Broker {
@@ -117,28 +151,41 @@ impl Peer {
         Ok(())
     }
 
-    fn restart(&mut self, b: &mut Bench, application: &Application, used: &Used, case: &str) -> Outcome {
+    fn restart(
+        &mut self,
+        b: &mut Bench,
+        application: &Application,
+        used: &Used,
+        case: &str,
+    ) -> Outcome<bool> {
         let invalid = prepare_cache(b, &self.broker().log_dir(), Cache::Warm)?;
-        let seconds = self.time_restart(b, application, used)?;
+        let Some(seconds) = self.time_restart(b, application, used)? else { return Ok(false) };
         b.invalid = invalid;
         record(b, used, case, Unit::Seconds, seconds);
 
+        let ignored_loads = self.ignored_loads()?;
         if let Some((bytes, empty)) = self.heap_bytes(b).zip(self.empty_heap_bytes) {
             let (item, items) = bulk(used.history, used.ids);
             record(b, used, &format!("heap per {item}"), Unit::Bytes, (bytes - empty) / items);
         }
         // The collection may have outlasted the broker's session, and so have caused another load.
         thread::sleep(HEARTBEAT_INTERVAL);
-        application.resume()?;
-        Ok(())
+        self.resume(application, ignored_loads)?;
+        Ok(true)
     }
 
     /// Only the log directory is evicted, so the JVM and Kafka's jars start from the cache.
-    fn restart_cold(&mut self, b: &mut Bench, application: &Application, used: &Used, kind: &str) -> Outcome {
+    fn restart_cold(
+        &mut self,
+        b: &mut Bench,
+        application: &Application,
+        used: &Used,
+        kind: &str,
+    ) -> Outcome<bool> {
         let dir = self.broker().log_dir();
         let invalid = prepare_cache(b, &dir, Cache::Cold)?;
         let before = StorageReads::now(&dir)?;
-        let seconds = self.time_restart(b, application, used)?;
+        let Some(seconds) = self.time_restart(b, application, used)? else { return Ok(false) };
         let requests = StorageReads::now(&dir)?.since(before).requests;
         let reads = storage_read_bytes_of(self.broker().pid()).map(|bytes| StorageReads { bytes, requests });
         let case = format!("{}, cold {kind}", used.history);
@@ -148,46 +195,20 @@ impl Peer {
         for what in ["read", "requests"] {
             b.speedup(format!("{case}, {what} {SPAN}"), format!("{baseline}, {what} {SPAN}"));
         }
-        Ok(())
+        Ok(true)
     }
 
-    /// Returns the seconds until the first commit. A broker that loses its session while it loads is elected again, and starts
+    /// Returns the seconds until the first commit. A broker that restarts before it is fenced is elected twice, and starts
     /// over. Only its last load counts, which favors Kafka, because that one has a warmer JVM and page cache.
-    fn time_restart(&mut self, b: &Bench, application: &Application, used: &Used) -> Outcome<f64> {
+    fn time_restart(&mut self, b: &Bench, application: &Application, used: &Used) -> Outcome<Option<f64>> {
         let started = now();
         self.broker().restart()?;
-        let [_, committed] = application.resume()?;
+        // Each start has a new log.
+        let Some([_, committed]) = self.resume(application, 0)? else { return Ok(None) };
         self.check_ids(b, used)?;
         let seconds = committed - started;
         let elections = logged(&[self.broker().log_file()], KAFKA_ELECTED, started, seconds)?;
-        Ok(seconds - (elections.end - elections.start))
-    }
-
-    fn elect(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome {
-        for _ in 0..ELECTION_ATTEMPTS {
-            if self.try_election(b, application, used)? {
-                return Ok(());
-            }
-        }
-        Err(format!("Kafka did not load its offsets again in {ELECTION_ATTEMPTS} elections").into())
-    }
-
-    /// Has the controller fence the broker, whose next heartbeat gets it elected again.
-    fn fence(&mut self) -> Outcome {
-        let log = self.broker().log()?;
-        let epoch = log.split_once(REGISTERED).and_then(|(_, rest)| rest.split_whitespace().next());
-        let epoch = epoch.ok_or("Kafka did not log its broker epoch")?.parse()?;
-        let request = BrokerHeartbeatRequest::default()
-            .with_broker_id(BROKER.into())
-            .with_broker_epoch(epoch)
-            .with_current_metadata_offset(epoch)
-            .with_want_fence(true);
-        let controller = ("127.0.0.1", self.cluster.broker(CONTROLLER).port() + 1);
-        let response = Connection::connect(controller, WAIT_LIMIT)?.call(&request)?;
-        if response.error_code != 0 || !response.is_fenced {
-            return Err(format!("the controller did not fence the broker: {response:?}").into());
-        }
-        Ok(())
+        Ok(Some(seconds - (elections.end - elections.start)))
     }
 
     /// Records nothing and returns false if the group coordinator kept its state. That happens if the broker learns of
@@ -195,14 +216,16 @@ impl Peer {
     fn try_election(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome<bool> {
         let log = self.broker().log()?;
         let elections = log.matches(KAFKA_ELECTED).count();
+        let ignored_loads = self.ignored_loads()?;
         let offset_loads = log.matches(OFFSETS_LOADED).count();
 
         let fenced = now();
-        self.fence()?;
+        self.cluster.fence(BROKER, CONTROLLER)?;
         // Until it learns that it was fenced, the broker answers from its old state.
         let is_elected = |log: &str| (log.matches(KAFKA_ELECTED).count() > elections).then_some(());
         self.broker().wait_for("the election", WAIT_LIMIT, is_elected)?;
-        let [fetched, committed] = application.resume()?.map(|time| time - fenced);
+        let Some(times) = self.resume(application, ignored_loads)? else { return Ok(false) };
+        let [fetched, committed] = times.map(|time| time - fenced);
         if self.broker().log()?.matches(OFFSETS_LOADED).count() == offset_loads {
             eprintln!("      Kafka kept its offsets; repeating the election");
             return Ok(false);
@@ -234,6 +257,16 @@ impl Peer {
         };
         total().map_err(|error| b.skip("Kafka's heap", error)).ok()
     }
+}
+
+/// Repeats an attempt until it returns true, which means that it has recorded its sample.
+fn sample(mut attempt: impl FnMut() -> Outcome<bool>) -> Outcome {
+    for _ in 0..SAMPLE_ATTEMPTS {
+        if attempt()? {
+            return Ok(());
+        }
+    }
+    Err(format!("in {SAMPLE_ATTEMPTS} attempts, Kafka never loaded its offsets before it answered").into())
 }
 
 /// Records a sample of Kafka, as the baseline of redrive's case.

@@ -24,7 +24,6 @@ fn application(used: &Used, addresses: &[SocketAddr]) -> Application {
         position: used.position,
         addresses: addresses.to_vec(),
         backoff: Duration::from_millis(2),
-        retries_old_position: false,
     }
 }
 
