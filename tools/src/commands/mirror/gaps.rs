@@ -34,6 +34,13 @@ impl Compaction {
             is_declared: declared_ms.is_some(),
         }
     }
+
+    /// Adds another broker's settings for the same topic. Those that remove records sooner count.
+    pub(super) fn include(&mut self, other: Self) {
+        self.is_enabled |= other.is_enabled;
+        self.delete_retention_ms =
+            self.delete_retention_ms.into_iter().chain(other.delete_retention_ms).min();
+    }
 }
 
 /// Whether a tombstone can expire in this time. Half the retention is a margin for long cleaner passes.

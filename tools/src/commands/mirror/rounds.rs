@@ -14,7 +14,7 @@ use super::fetcher::{FETCH_BYTES_MAX, Fetcher, test_read};
 use super::gaps::Compaction;
 use super::replica::Replica;
 use super::space::Space;
-use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, Topology};
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::read_manifests;
@@ -305,13 +305,25 @@ impl<'a> Mirror<'a> {
     fn read_compaction(&mut self) -> Result<(), ClusterError> {
         let declared_ms = self.flags.delete_retention_ms;
         let mut result = Ok(());
-        for topic in self.topology.all_topics().into_iter().map(|topic| topic.name) {
+        let mut answering = self.topology.brokers.clone();
+        for NamedTopic { name: topic, leaders, .. } in self.topology.all_topics() {
             let unknown = Compaction::new(&Configs::new(), declared_ms);
             let known = self.fetcher.compaction.entry(topic.clone()).or_insert(unknown);
             // After one failure, each further topic would cost another timeout.
             match result.clone().and_then(|()| self.bootstrap.ask_any(|broker| broker.topic_configs(&topic)))
             {
-                Ok(configs) => *known = Compaction::new(&configs, declared_ms),
+                Ok(configs) => {
+                    *known = Compaction::new(&configs, declared_ms);
+                    // Each leader's cleaner applies that broker's own defaults.
+                    for id in BTreeSet::from_iter(leaders.iter().map(|leader| leader.id)) {
+                        let Some(address) = answering.get(&id) else { continue };
+                        match self.fetcher.client.broker(address).topic_configs(&topic) {
+                            Ok(configs) => known.include(Compaction::new(&configs, declared_ms)),
+                            // The fetches report a leader that is down.
+                            Err(_) => _ = answering.remove(&id),
+                        }
+                    }
+                }
                 Err(ClusterError::Fatal(error)) => {
                     tracing::info!(topic, error, "cannot read the topic's settings")
                 }
