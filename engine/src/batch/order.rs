@@ -18,7 +18,7 @@ pub enum OffsetError {
         /// The offset found.
         found: Offset,
     },
-    /// It is outside its batch or segment, or reaches into the next batch.
+    /// It is outside its segment, or reaches into the next batch.
     #[error("offset {found} is above {last}, the maximum for its batch or segment")]
     TooLarge {
         /// The offset found.

@@ -51,6 +51,7 @@ fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limi
     let earlier = log.pinned_segments().partition_point(|segment| segment.base_offset() <= first.offset);
     for segment in &log.pinned_segments()[earlier.saturating_sub(1)..] {
         segment.visit_from(first.offset, |at| {
+            segment.check_crc(at)?;
             let Frame::Batch(batch) = &at.frame else { return Ok(ControlFlow::Continue(())) };
             found |= batch.is_control()
                 && batch.producer_id() == open.producer_id

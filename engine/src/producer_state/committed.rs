@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use super::aborted::AbortFilter;
 use super::consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation};
-use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches, RecordPosition};
+use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches};
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::{
-    BatchFrame, Compression, ControlRecord, Decompressor, FrameError, HEADER_LEN, OffsetError, OffsetOrder,
-    RecordSpan, Records, common_span, has_valid_crc, record_span,
+    BatchFrame, Compression, ControlRecord, Decompressor, FrameError, HEADER_LEN, OffsetOrder, RecordSpan,
+    Records, common_span, has_valid_crc, record_span,
 };
 use crate::io::Region;
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
@@ -62,7 +62,7 @@ pub struct CommittedRecords<B> {
     options: ConsumeOptions,
 }
 
-/// The state of a reader of an open log. It tolerates neither an incomplete batch nor an offset out of order.
+/// The state of a reader of an open log. It tolerates neither an incomplete batch nor one out of order.
 #[derive(Debug)]
 struct InSegment {
     order: OffsetOrder,
@@ -76,7 +76,10 @@ struct InSegment {
 #[derive(Clone, Debug)]
 struct Current {
     bytes: Range<usize>,
-    next: RecordPosition,
+    /// The byte position of the next record in the batch's records, after decompression.
+    next_byte: usize,
+    /// The indexes of the checked records that were not read yet: the rest of the batch, or of one block of a large batch.
+    indexes: Range<i32>,
 }
 
 impl<B: AsRef<[u8]>> CommittedRecords<B> {
@@ -174,20 +177,21 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     #[inline]
     pub fn has_next(&mut self) -> Result<bool, ConsumeError> {
         loop {
-            let Some(Current { bytes, next }) = self.batch.clone() else {
+            let Some(Current { bytes, next_byte, indexes }) = self.batch.clone() else {
                 if self.next_batch(|frame| frame.verify().is_ok())? {
                     continue;
                 }
                 return Ok(false);
             };
             let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes]);
-            if next.index == frame.records_count() {
-                self.end_batch(frame.last_offset());
+            if indexes.is_empty() {
+                self.end_block(frame.last_offset())?;
                 continue;
             }
             let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
-            match Records::resume(&frame, &records[next.byte..], next.index).peek_offset() {
-                // The fetch offset is inside the batch.
+            match Records::resume(&frame, &records[next_byte..], indexes.start).peek_offset() {
+                // The fetch offset is inside the batch. As in Kafka, a record whose offset does not rise is skipped too: a leader
+                // accepts such deltas, and the CRC covers them.
                 Some(offset) if offset < self.next_offset => _ = self.read_record()?,
                 _ => return Ok(true),
             }
@@ -197,26 +201,18 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Reads the next record of the current batch.
     #[inline]
     fn read_record(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeError> {
-        let Some(Current { bytes, next }) = &mut self.batch else { return Ok(None) };
+        let Some(Current { bytes, next_byte, indexes }) = &mut self.batch else { return Ok(None) };
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes.clone()]);
         let base_offset = frame.base_offset();
         let fault = |what| ConsumeError { position: bytes.start, offset: base_offset, what };
         let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
-        let Some(record) = Records::resume(&frame, &records[next.byte..], next.index).next() else {
+        let Some(record) = Records::resume(&frame, &records[*next_byte..], indexes.start).next() else {
             return Ok(None);
         };
         let record = record.map_err(|malformed| fault(malformed.into()))?;
-        let found = record.offset;
-        let delta = found.0.wrapping_sub(base_offset.0) as i32;
-        if self.segment.is_some() && delta <= next.last_delta {
-            let expected = Offset(base_offset.0 + i64::from(next.last_delta)).next();
-            return Err(fault(OffsetError::GoesBack { expected, found }.into()));
-        }
-        if self.segment.is_some() && delta > frame.last_offset_delta() {
-            return Err(fault(OffsetError::TooLarge { found, last: frame.last_offset() }.into()));
-        }
-        *next = RecordPosition { byte: next.byte + record.size, index: next.index + 1, last_delta: delta };
-        self.next_offset = self.next_offset.max(found.next());
+        *next_byte += record.size;
+        indexes.start += 1;
+        self.next_offset = self.next_offset.max(record.offset.next());
         Ok(Some(ConsumedRecord { record, batch: frame }))
     }
 
@@ -245,28 +241,28 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let Some(current) = &mut self.batch else { return Ok(0) };
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
         let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
-        let records_count = frame.records_count();
-        let delta_max = frame.last_offset_delta();
-        let first_delta = self.next_offset.0 - frame.base_offset().0;
-        let mut next = current.next;
+        let last_index = frame.records_count() - 1;
+        let mut first_delta = self.next_offset.0 - frame.base_offset().0;
+        let mut next_byte = current.next_byte;
+        let mut indexes = current.indexes.clone();
         let mut count = 0;
         let mut is_valid = true;
-        while is_valid && next.index < records_count && count < count_max {
-            let byte = next.byte;
+        while is_valid && !indexes.is_empty() && count < count_max {
+            let byte = next_byte;
             let mut take = inlined(
                 #[inline(always)]
                 |span: RecordSpan| {
-                    let index = next.index + 1;
-                    let is_in_order = next.last_delta < span.offset_delta && span.offset_delta <= delta_max;
-                    if !is_in_order || index == records_count && span.end != records.len() {
+                    if indexes.start == last_index && span.end != records.len() {
                         return false;
                     }
                     if i64::from(span.offset_delta) >= first_delta {
                         prefetch_far(records, span.start + RECORD_AHEAD, 2);
                         sink.push(&frame, records, &span);
+                        first_delta = i64::from(span.offset_delta) + 1;
                         count += 1;
                     }
-                    next = RecordPosition { byte: span.end, index, last_delta: span.offset_delta };
+                    next_byte = span.end;
+                    indexes.start += 1;
                     true
                 },
             );
@@ -279,13 +275,12 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 false
             };
         }
-        if next.index == records_count {
-            self.end_batch(frame.last_offset());
-            return Ok(count);
+        self.next_offset = Offset(frame.base_offset().0.saturating_add(first_delta));
+        current.next_byte = next_byte;
+        current.indexes.start = indexes.start;
+        if indexes.is_empty() {
+            self.end_block(frame.last_offset())?;
         }
-        current.next = next;
-        let last_read = Offset(frame.base_offset().0 + i64::from(next.last_delta));
-        self.next_offset = self.next_offset.max(last_read.next());
         if is_valid { Ok(count) } else { Err(self.declined_record()) }
     }
 
@@ -295,16 +290,38 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         self.read_record().expect_err("both loops accept the same records")
     }
 
+    /// Moves on after the checked records, which usually ends the batch.
     #[inline(always)]
-    fn end_batch(&mut self, last_offset: Offset) {
-        // Not the offset after the last record: that may have been compacted away.
-        self.next_offset = self.next_offset.max(last_offset.next());
-        self.batch = None;
-        if let Some(checked) = self.checked.take()
-            && let Some(segment) = &self.segment
-        {
-            segment.large_batches.remove(&checked);
+    fn end_block(&mut self, last_offset: Offset) -> Result<(), ConsumeError> {
+        if self.checked.is_none() || !self.next_block()? {
+            // Not the offset after the last record: that may have been compacted away.
+            self.next_offset = self.next_offset.max(last_offset.next());
+            self.batch = None;
         }
+        Ok(())
+    }
+
+    /// Checks the block of a large batch that has the next record, and returns whether there is one.
+    #[inline(never)]
+    fn next_block(&mut self) -> Result<bool, ConsumeError> {
+        let (Some(current), Some(checked), Some(segment)) = (&mut self.batch, &self.checked, &self.segment)
+        else {
+            return Ok(false);
+        };
+        let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
+        let offset = frame.base_offset();
+        let Some(block) = checked.block_from(self.next_offset.0 - offset.0) else {
+            segment.large_batches.remove(&frame);
+            self.checked = None;
+            return Ok(false);
+        };
+        if !block.is_intact(records_of(&frame, Some(checked), &self.decompressor)) {
+            let position = current.bytes.start;
+            frame.verify().map_err(|mismatch| ConsumeError { position, offset, what: mismatch.into() })?;
+        }
+        current.next_byte = block.bytes.start;
+        current.indexes = block.indexes.clone();
+        Ok(true)
     }
 
     /// Checks the next batch, and skips it or makes it the current one. Returns whether there was one before the pause.
@@ -354,12 +371,13 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 let records = frame.without_crc_check().records(&mut self.decompressor, &self.options.limits);
                 records.map_err(|unread| fault(unread.into()))?;
             }
-            let mut next = RecordPosition::FIRST;
+            let mut indexes = 0..frame.records_count();
             if is_resumed && let Some(checked) = checked.or_else(|| self.share(&frame)) {
-                next = checked.position_before(self.next_offset.0 - base_offset.0);
+                // Its blocks are checked one at a time.
+                indexes = 0..0;
                 self.checked = Some(checked);
             }
-            self.batch = Some(Current { bytes: position..end, next });
+            self.batch = Some(Current { bytes: position..end, next_byte: 0, indexes });
         } else {
             self.next_offset = self.next_offset.max(last_offset.next());
         }
@@ -429,6 +447,9 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
             count += reader.take_from_batch(count_max - count, sink)?;
             if count == count_max || count > 0 && reader.at > until {
                 return Ok(count);
+            }
+            if reader.batch.is_some() {
+                continue;
             }
             if !reader.next_batch(
                 #[inline(always)]

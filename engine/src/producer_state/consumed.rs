@@ -75,7 +75,7 @@ pub enum ConsumeErrorKind {
     /// Its control record is malformed.
     #[error(transparent)]
     Control(#[from] ControlError),
-    /// Its offsets, or those of a record, are out of order.
+    /// Its offsets contradict those of its neighbours.
     #[error(transparent)]
     Offset(#[from] OffsetError),
 }

@@ -1,96 +1,129 @@
 //! The large batches that readers are paging through.
 //!
 //! A reader that starts inside a batch must check its CRC, decompress it and walk to its record. Doing that for every page would
-//! take quadratic time. So the first such reader leaves its results here, and a reader that reaches the end of the batch removes them.
+//! take quadratic time. So the second such reader leaves its results here, and a reader that reaches the end of the batch removes
+//! them. The first leaves only a note, because it may be a single lookup.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::{BatchFrame, HEADER_LEN, all_spans};
+use crate::machine::crc::crc32c;
 use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 
 /// A batch with fewer bytes of records is simply read again.
 pub(super) const LARGE_BATCH_BYTES: Threshold<usize> = Threshold::new(16 << 10, &[0]);
-/// The number of records from one noted position to the next.
-const STRIDE: Threshold<i32> = Threshold::new(16, &[2]);
+/// A block ends once it has this size.
+const BLOCK_BYTES: Threshold<usize> = Threshold::new(2 << 10, &[20]);
 /// The limits for one log. They bound what readers leave behind if they never finish their batches. The newest batch always stays.
 const BATCHES_MAX: usize = 16;
-const BYTES_MAX: usize = 4 << 20;
+const BYTES_MAX: usize = 8 << 20;
 
-/// A position between two records of a batch.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RecordPosition {
-    /// The byte position in the records, after decompression.
-    pub(super) byte: usize,
-    /// The number of earlier records.
-    pub(super) index: i32,
-    /// The offset delta of the previous record.
-    pub(super) last_delta: i32,
+/// Consecutive records of a batch.
+#[derive(Debug)]
+pub(super) struct Block {
+    /// Byte positions in the batch's records, after decompression.
+    pub(super) bytes: Range<usize>,
+    pub(super) indexes: Range<i32>,
+    /// The offset delta of the last record.
+    last_delta: i32,
+    /// The checksum of the bytes, taken when the batch's CRC was right. A mapped page may since have been read from the disk again.
+    crc: u32,
 }
 
-impl RecordPosition {
-    pub(super) const FIRST: Self = Self { byte: 0, index: 0, last_delta: -1 };
+impl Block {
+    pub(super) fn is_intact(&self, records: &[u8]) -> bool {
+        crc32c(&records[self.bytes.clone()]) == self.crc
+    }
 }
 
 /// A batch whose CRC and records have been checked.
 #[derive(Debug)]
 pub(super) struct CheckedBatch {
-    /// The header as it was checked, which identifies the batch within its log.
-    header: Vec<u8>,
     /// The records of a compressed batch.
     pub(super) decompressed: Vec<u8>,
-    positions: Vec<RecordPosition>,
+    blocks: Vec<Block>,
 }
 
 impl CheckedBatch {
-    /// A position shortly before the record with an offset delta.
-    pub(super) fn position_before(&self, delta: i64) -> RecordPosition {
-        let earlier = self.positions.partition_point(|position| i64::from(position.last_delta) < delta);
-        self.positions[..earlier].last().copied().unwrap_or(RecordPosition::FIRST)
+    /// `None` if a record is malformed or out of order.
+    fn new(frame: &BatchFrame<'_>, records: &[u8]) -> Option<Self> {
+        let block_bytes = BLOCK_BYTES.get();
+        let mut blocks = Vec::new();
+        let mut start = 0;
+        let mut indexes = 0..0;
+        let is_valid = all_spans(frame, records, |span| {
+            indexes.end += 1;
+            if span.end - start >= block_bytes || span.end == records.len() {
+                let crc = crc32c(&records[start..span.end]);
+                blocks.push(Block {
+                    bytes: start..span.end,
+                    indexes: indexes.clone(),
+                    last_delta: span.offset_delta,
+                    crc,
+                });
+                start = span.end;
+                indexes.start = indexes.end;
+            }
+        });
+        let decompressed = if frame.is_packed() { records } else { &[] };
+        is_valid.then(|| Self { decompressed: decompressed.to_vec(), blocks })
+    }
+
+    /// The first block with a record at or after an offset delta.
+    pub(super) fn block_from(&self, delta: i64) -> Option<&Block> {
+        self.blocks.get(self.blocks.partition_point(|block| i64::from(block.last_delta) < delta))
     }
 
     fn memory_bytes(&self) -> usize {
-        self.decompressed.len() + size_of_val(&self.positions[..])
+        self.decompressed.len() + size_of_val(&self.blocks[..])
     }
 }
 
-/// The checked batches of one list of segments, oldest first.
+#[derive(Debug)]
+struct Entry {
+    /// The header as it was checked, which identifies the batch within its log.
+    header: Vec<u8>,
+    /// `None` after the first reader.
+    checked: Option<Arc<CheckedBatch>>,
+}
+
+impl Entry {
+    fn is_of(&self, frame: &BatchFrame<'_>) -> bool {
+        frame.bytes().starts_with(&self.header)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.checked.as_deref().map_or(0, CheckedBatch::memory_bytes)
+    }
+}
+
+/// The batches of one list of segments, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct LargeBatches(Mutex<Vec<Arc<CheckedBatch>>>);
+pub(crate) struct LargeBatches(Mutex<Vec<Entry>>);
 
 impl LargeBatches {
     pub(super) fn get(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
-        self.0.lock().iter().find(|batch| frame.bytes().starts_with(&batch.header)).cloned()
+        self.0.lock().iter().find(|entry| entry.is_of(frame))?.checked.clone()
     }
 
-    /// Adds a batch whose CRC is right, unless one of its `records` is malformed.
+    /// Notes that a reader starts inside a batch whose CRC is right, and returns the results if they are now shared.
     pub(super) fn insert(&self, frame: &BatchFrame<'_>, records: &[u8]) -> Option<Arc<CheckedBatch>> {
-        let stride = STRIDE.get();
-        let mut positions = Vec::new();
-        let mut index = 0;
-        let is_valid = all_spans(frame, records, |span| {
-            index += 1;
-            if index % stride == 0 {
-                positions.push(RecordPosition { byte: span.end, index, last_delta: span.offset_delta });
-            }
-        });
-        if !is_valid {
-            return None;
-        }
-        let header = frame.bytes()[..HEADER_LEN].to_vec();
-        let decompressed = if frame.is_packed() { records.to_vec() } else { Vec::new() };
-        let batch = Arc::new(CheckedBatch { header, decompressed, positions });
+        let is_repeated = self.0.lock().iter().any(|entry| entry.is_of(frame));
+        let checked = if is_repeated { CheckedBatch::new(frame, records).map(Arc::new) } else { None };
 
-        let mut batches = self.0.lock();
-        batches.push(Arc::clone(&batch));
-        let mut bytes: usize = batches.iter().map(|batch| batch.memory_bytes()).sum();
-        while batches.len() > BATCHES_MAX || batches.len() > 1 && bytes > BYTES_MAX {
-            bytes -= batches.remove(0).memory_bytes();
+        let mut entries = self.0.lock();
+        entries.retain(|entry| !entry.is_of(frame));
+        entries.push(Entry { header: frame.bytes()[..HEADER_LEN].to_vec(), checked: checked.clone() });
+        let mut bytes: usize = entries.iter().map(Entry::memory_bytes).sum();
+        while entries.len() > BATCHES_MAX || entries.len() > 1 && bytes > BYTES_MAX {
+            bytes -= entries.remove(0).memory_bytes();
         }
-        Some(batch)
+        checked
     }
 
-    pub(super) fn remove(&self, finished: &CheckedBatch) {
-        self.0.lock().retain(|batch| batch.header != finished.header);
+    pub(super) fn remove(&self, finished: &BatchFrame<'_>) {
+        self.0.lock().retain(|entry| !entry.is_of(finished));
     }
 }

@@ -71,6 +71,24 @@ impl Segment {
         Ok(position)
     }
 
+    /// The position after the batches that end below `offset`. It reads no batch that starts there, so that a follower can truncate a
+    /// corrupt one.
+    pub(super) fn position_of_truncation(&self, offset: Offset) -> Result<u64, Error> {
+        if offset <= self.base_offset() {
+            return Ok(0);
+        }
+        let last_kept = Offset(offset.0 - 1);
+        let start = self.index_entry(last_kept)?;
+        let bytes = self.bytes()?;
+        let mut walk = self.walk_from(&bytes, start)?;
+        let Some(found) = walk.skip_to(last_kept)? else { return Ok(walk.position()) };
+        if found.frame.base_offset() <= last_kept {
+            // Its length and last offset decide what is removed.
+            self.check_crc(&found)?;
+        }
+        Ok(if found.frame.last_offset() == last_kept { found.position + found.size } else { found.position })
+    }
+
     /// Reads from the first batch that ends at or after `start`, or returns `None` if there is none. Returns at most
     /// `bytes_max` bytes, or the whole first batch if it is larger and `at_least_one` is set. Stops at
     /// `position_max`, and returns no bytes if that is `None`. It copies nothing, and makes system calls only on the

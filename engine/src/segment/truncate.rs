@@ -1,6 +1,7 @@
 //! Truncation of the active segment.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::SegmentFileKind;
@@ -50,7 +51,7 @@ impl SegmentWriter {
         let segment = &self.segment;
         segment.write_buffered()?;
         let size = segment.size();
-        let kept = segment.find(offset)?.map_or(size, |found| found.position);
+        let kept = segment.position_of_truncation(offset)?;
         let storage = &*segment.storage;
         let location = segment.location();
         let log = if segment.file_size()? == kept {
@@ -104,6 +105,8 @@ impl SegmentWriter {
         assert!(size <= segment.size(), "a truncation to byte {size} extends the segment");
         log.reserve(self.config.segment_bytes_max.into());
         let prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
+        let offset_max = segment.offset_max.load(Ordering::Acquire);
+        prefix.set_offset_max(Offset(offset_max.min(offset.0.saturating_sub(1))));
         prefix.set_indexes(
             segment.offset_index()?.truncated(offset, index_bytes),
             segment.time_index()?.truncated(offset, index_bytes),

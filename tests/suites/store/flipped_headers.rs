@@ -200,12 +200,14 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
     let headers = headers(&image);
     assert!(headers.len() >= 4, "{} batches", headers.len());
 
-    // A log takes every flip. A store is slower to open, so by default it takes a share, which differs between the batches.
-    let readers = [(read_log as fn(&Image, &LogState) -> Answers, 1), (read_store, scaled(23, 1))];
     let mut wrong = Vec::new();
-    for (read, stride) in readers {
+    for is_store in [false, true] {
+        let read = if is_store { read_store } else { read_log };
+        // A store is slower to open, so by default it takes a share of the flips, which differs between the batches.
+        let stride = if is_store { scaled(23, 1) } else { 1 };
         let expected = read(&image, &state);
         assert!(expected.len() > 10 && expected.values().all(Option::is_some), "{expected:?}");
+        let mut opened = 0;
         for flip in (0..headers.len() * HEADER_BITS).step_by(stride) {
             let number = flip / HEADER_BITS;
             let bit = flip % HEADER_BITS;
@@ -218,6 +220,7 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
             };
             toggle(&mut image);
             let mut answers = read(&image, &state).into_iter();
+            opened += usize::from(answers.len() > 0);
             if let Some(answer) =
                 answers.find(|(question, answer)| answer.is_some() && expected.get(question) != Some(answer))
             {
@@ -225,6 +228,11 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
             }
             toggle(&mut image);
         }
+        // A store checks the end of each log when it opens, which may be all of a small one.
+        assert!(
+            is_store || opened > headers.len() * HEADER_BITS / 2,
+            "only {opened} flips have reached a reader"
+        );
     }
     assert!(wrong.is_empty(), "{} wrong answers:\n{}", wrong.len(), wrong.join("\n"));
     Ok(())

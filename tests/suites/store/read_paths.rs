@@ -1,7 +1,9 @@
 //! The fast paths of `read_committed` and `Table::iter`, against the simple loop and against what was written.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, EndTransactionMarker, NewRecord};
 use redrive::log::ReadUpTo;
@@ -158,19 +160,73 @@ fn a_large_commit_is_stored_as_small_batches_with_consecutive_sequences() -> Out
     Ok(())
 }
 
-#[test]
-fn later_pages_of_a_large_batch_do_not_read_it_again_until_one_has_finished_it() -> Outcome {
-    let dir = scratch_dir()?;
-    let store = Store::open(&dir)?;
-    let topic = store.topic("events", TopicConfig::partitions(1).set("compression.type", "lz4"))?;
-    commit_many(&store, &topic, 1000)?;
-    assert_eq!(collect(topic.read_committed(0, 100..200)?)?.len(), 100);
+/// Changes one byte of the first segment, which an open store sees through its mapping.
+fn flip(dir: &Path, position: u64, bits: u8) -> Outcome {
+    let file = File::options().read(true).write(true).open(dir.join("events-0/00000000000000000000.log"))?;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, position)?;
+    Ok(file.write_all_at(&[byte[0] ^ bits], position)?)
+}
 
-    // Damage shows whether the stored batch is read.
-    let segment = dir.path().join("events-0/00000000000000000000.log");
-    std::fs::File::options().write(true).open(segment)?.write_all_at(b"damage", 100)?;
-    let rest = collect(topic.read_committed(0, 200..)?)?;
-    assert_eq!((rest.len(), &rest[0].value), (800, &Some(vec![200; 100])));
-    assert!(collect(topic.read_committed(0, 200..)?).is_err_and(|error| error.to_string().contains("CRC")));
+/// Opens a follower whose topic has batches of so many records.
+fn follower(dir: &Path, codec: Compression, counts: &[u32]) -> Outcome<Topic> {
+    let topic = Store::options().replicated().open(dir)?.topic("events", TopicConfig::partitions(1))?;
+    let partition = topic.partition(0)?;
+    for count in counts {
+        let mut batch = BatchBuilder::new(partition.log().log_end_offset());
+        batch.leader_epoch(0).compression(codec);
+        for number in 0..*count {
+            batch.push(&NewRecord {
+                timestamp: 1,
+                value: Some(&[number as u8; 100]),
+                ..NewRecord::default()
+            })?;
+        }
+        partition.append_as_follower(&batch.build()?)?;
+    }
+    partition.log().sync()?;
+    partition.set_high_watermark(partition.log().log_end_offset())?;
+    Ok(topic)
+}
+
+#[test]
+fn later_pages_of_a_large_batch_check_only_their_own_records_until_one_has_finished_it() -> Outcome {
+    for codec in [Compression::None, Compression::Lz4] {
+        let dir = scratch_dir()?;
+        let topic = follower(dir.path(), codec, &[1000])?;
+        let read = |offsets| collect(topic.read_committed(0, offsets)?);
+        assert_eq!([read(100..150)?.len(), read(150..200)?.len()], [50, 50]);
+
+        // Damage near the start shows which reads check those bytes. A decompressed copy is still intact.
+        flip(dir.path(), 250, 1)?;
+        assert_eq!(read(1..2).is_ok(), codec == Compression::Lz4);
+        let rest = read(200..1000)?;
+        assert_eq!((rest.len(), &rest[0].value), (800, &Some(vec![200; 100])));
+        assert!(read(200..1000).is_err_and(|error| error.to_string().contains("CRC")));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_flipped_length_or_base_offset_under_an_open_log_is_reported_with_its_place() -> Outcome {
+    const BATCH_BYTES: u64 = 61 + 10 * 109;
+    let dir = scratch_dir()?;
+    let topic = follower(dir.path(), Compression::None, &[10; 12])?;
+    for (batch, bit) in (0..12).flat_map(|batch| (0..96).map(move |bit| (batch, bit))) {
+        let position = batch * BATCH_BYTES;
+        flip(dir.path(), position + bit / 8, 1 << (bit % 8))?;
+        let mut records = topic.read_committed(0, ..)?;
+        let error = collect(records.by_ref()).expect_err("a corrupt batch").to_string();
+        assert!(error.contains(&format!("at offset {}, byte {position}:", 10 * batch)), "bit {bit}: {error}");
+        assert_eq!(records.next_offset(), 10 * batch as i64);
+        flip(dir.path(), position + bit / 8, 1 << (bit % 8))?;
+    }
+
+    // A follower can truncate such a batch, after which the one before it is the last.
+    flip(dir.path(), 8 * BATCH_BYTES + 5, 1)?;
+    topic.partition(0)?.truncate_to(Offset(80))?;
+    assert_eq!(collect(topic.read_committed(0, ..)?)?.len(), 80);
+    flip(dir.path(), 7 * BATCH_BYTES + 5, 1)?;
+    assert!(collect(topic.read_committed(0, ..)?).is_err());
     Ok(())
 }

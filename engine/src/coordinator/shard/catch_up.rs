@@ -31,10 +31,10 @@ pub(super) fn read_from(
             let Frame::Batch(frame) = &found.frame else {
                 return Err(corrupt(Reason::LegacyFormat(1)));
             };
+            let batch = frame.verify().map_err(|fault| corrupt(fault.into()))?;
             if frame.is_control() {
                 return Ok(ControlFlow::Continue(()));
             }
-            let batch = frame.verify().map_err(|fault| corrupt(fault.into()))?;
             let records = batch.records(&mut decompressor, &limits);
             for record in records.map_err(|fault| corrupt(Reason::records(fault)))? {
                 let record = record.map_err(|fault| corrupt(fault.into()))?;

@@ -118,6 +118,7 @@ impl Completions {
         let mut found = None;
         for segment in &segments[holds_first.saturating_sub(1)..] {
             segment.visit_from(first.offset, |at| {
+                segment.check_crc(at)?;
                 let Frame::Batch(frame) = &at.frame else { return Ok(ControlFlow::Continue(())) };
                 if !frame.is_control() || !is_wanted(frame) {
                     return Ok(ControlFlow::Continue(()));

@@ -163,7 +163,7 @@ impl TableIter {
     fn decode(&mut self) -> Result<()> {
         if let Some((number, records)) = &mut self.current {
             let taken = records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded);
-            if !self.hidden.is_empty() {
+            if self.hidden.keys().next().is_some() {
                 self.decoded.queue.retain(|record| {
                     let hidden = self.hidden.get(record.key().unwrap_or_default());
                     hidden.is_none_or(|hidden| hidden.except == Some(*number))
