@@ -8,7 +8,7 @@ use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
 use super::name::SegmentFileKind;
 use super::reader::{Access, Next, SegmentReader};
 use super::segment::{Segment, TimestampOffset};
-use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::batch::cursor::BatchCursor;
 use crate::error::{Error, Reason};
 use crate::io::storage::read_full_at;
 use crate::threshold::Threshold;
@@ -80,30 +80,37 @@ impl Segment {
         Ok(Ok(end))
     }
 
-    /// Fails if the base offset of a closed log's last batch has changed, which would move the log end offset. No later batch can
-    /// contradict it, but the previous batch and the recovery point together can.
-    pub(crate) fn check_last_base_offset(&self, recovery_point: Offset) -> Result<(), Error> {
+    /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict that batch, but the
+    /// previous one and the recovery point can.
+    pub(crate) fn check_last_batch(&self, recovery_point: Offset) -> Result<(), Error> {
         let before_last_entry = Offset(self.offset_index_end()?.last_offset().0 - 1);
         let start = self.index_entry(before_last_entry)?;
         let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start));
         let mut expected = self.base_offset();
-        while let Ok(Some(FrameAt { position, frame, .. })) = cursor.next() {
-            let found = frame.base_offset();
-            if cursor.rest().is_empty() && found != expected && frame.verify().is_ok() {
-                let last = Offset(expected.0.saturating_add(frame.last_offset().0 - found.0));
-                let reason = if found < expected {
-                    Reason::OffsetGoesBack { expected, found }
-                } else {
-                    Reason::OffsetTooLarge { found: frame.last_offset(), last }
-                };
-                if last.next() == recovery_point {
-                    return Err(self.corrupt(position, expected, reason));
-                }
+        let last = loop {
+            let Ok(Some(batch)) = cursor.next() else { return Ok(()) };
+            if cursor.rest().is_empty() {
+                break batch;
             }
-            expected = frame.last_offset().next();
+            expected = batch.frame.last_offset().next();
+        };
+        let found = last.frame.base_offset();
+        let last_offset = last.frame.last_offset();
+        if last_offset.next() < recovery_point {
+            // A raised length may have swallowed the batches that followed.
+            self.check_crc(&last)?;
         }
-        Ok(())
+        let last_without_gap = Offset(expected.0.saturating_add(last_offset.0 - found.0));
+        if found == expected || last_without_gap.next() != recovery_point {
+            return Ok(());
+        }
+        let reason = if found < expected {
+            Reason::OffsetGoesBack { expected, found }
+        } else {
+            Reason::OffsetTooLarge { found: last_offset, last: last_without_gap }
+        };
+        Err(self.corrupt(last.position, expected, reason))
     }
 
     /// Loads only the entries that [`check_indexes`](Self::check_indexes) has accepted, of each index that has more.

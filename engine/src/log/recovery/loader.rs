@@ -388,7 +388,7 @@ impl LogLoader {
         // A store compares the end with its journal.
         let needs_check = is_active && !may_reset && !matches!(self.opener, Opener::Store { .. });
         if needs_check && recovery_point > segment.base_offset() && checked != Ok(recovery_point) {
-            segment.check_last_base_offset(recovery_point)?;
+            segment.check_last_batch(recovery_point)?;
         }
         Ok(checked.err())
     }
