@@ -115,7 +115,7 @@ impl<'a> BatchCursor<'a> {
     }
 
     /// Returns the next batch, or `None` at the end. The cursor does not advance after an error.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn next(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {
         if self.rest().is_empty() {
             return Ok(None);

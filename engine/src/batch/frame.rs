@@ -1,6 +1,7 @@
 //! Batch framing, header validation and CRC checks.
 
 use super::Compression;
+use crate::machine::cpu::{BLOCK, Cpu};
 use crate::types::{Offset, ProducerId};
 
 /// Bytes of base offset and length field, which every message format shares; `length` counts what follows.
@@ -13,6 +14,30 @@ pub const HEADER_LEN: usize = 61;
 pub(crate) const CRC_START: usize = 21;
 /// Smallest legal length field of any message format.
 const LENGTH_MIN: i32 = 14;
+
+/// The expected bits of a header for [`BatchFrame::plain`], and their mask.
+const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
+    let mut expected = [0; BLOCK];
+    let mut mask = [0; BLOCK];
+    let mut at = 0;
+    while at < BLOCK {
+        match at {
+            // The base offset is below 2^62, so the last offset does not overflow.
+            0 => mask[at] = 0xc0,
+            // The signs of the length, the leader epoch, the last offset delta, both timestamps and the record count.
+            8 | 12 | 23 | 27 | 35 | 57 => mask[at] = 0x80,
+            16 => {
+                expected[at] = 2;
+                mask[at] = 0xff;
+            }
+            // The codec.
+            22 => mask[at] = 0x07,
+            _ => {}
+        }
+        at += 1;
+    }
+    (expected, mask)
+};
 
 /// A batch framing error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -169,6 +194,20 @@ impl<'a> BatchFrame<'a> {
         }
         // Drop any bytes after the batch.
         Ok(Self { bytes: &bytes[..prefix.size as usize] })
+    }
+
+    /// The fast path of [`new`](Self::new), for an uncompressed batch with a leader epoch and timestamps. `None` decides nothing.
+    #[inline(always)]
+    pub(crate) fn plain(bytes: &'a [u8], cpu: impl Cpu) -> Option<Self> {
+        let head: &[u8; BLOCK] = bytes.first_chunk()?;
+        let header = BatchFrame { bytes: head };
+        let size = LOG_OVERHEAD + u32::from_be_bytes(*head[8..].first_chunk()?) as usize;
+        let is_plain = cpu.is_like(head, &PLAIN_HEADER.0, &PLAIN_HEADER.1)
+            && size >= HEADER_LEN
+            && header.producer_id().0 >= -1
+            && header.producer_epoch() >= -1
+            && header.base_sequence() >= -1;
+        if is_plain { bytes.get(..size).map(Self::already_parsed) } else { None }
     }
 
     /// Wraps the [`bytes`](Self::bytes) of a frame that was parsed before.
@@ -330,7 +369,7 @@ impl<'a> BatchFrame<'a> {
     /// Whether the records need decompression. A header-only batch never does.
     #[inline]
     pub(crate) fn is_packed(&self) -> bool {
-        self.compression() != Ok(Compression::None) && self.records_count() != 0
+        self.attributes() & 0x07 != 0 && self.records_count() != 0
     }
 
     /// CRC-32C of byte 21 to the end of the batch.

@@ -2,8 +2,8 @@
 //! consumer skips aborted ones and markers.
 //!
 //! [`CommittedRecords::next`] is the simple loop. [`CommittedRecords::take_run`] is the fast path, which is compiled for each CPU
-//! path, and uses the CRC kernels and record spans of a replay. Both take their batches from one function, and the fast path leaves
-//! every record that it does not accept to the simple loop.
+//! path, and uses the CRC kernels and record spans of a replay. It leaves every batch and record that it does not accept to the
+//! functions of the simple loop, which report the errors.
 
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -15,15 +15,17 @@ use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches};
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::{
     BatchFrame, Compression, ControlRecord, Decompressor, FrameError, HEADER_LEN, OffsetOrder, RecordSpan,
-    Records, common_span, has_valid_crc, record_span,
+    Records, all_spans, common_span, has_valid_crc, record_span,
 };
 use crate::io::Region;
-use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
-use crate::machine::prefetch::{prefetch_ahead, prefetch_far};
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
+use crate::machine::prefetch::{prefetch_ahead, prefetch_at, prefetch_far};
 use crate::types::{Offset, ProducerId};
 
 /// How far each batch prefetches ahead.
 const BATCH_AHEAD: usize = 2048;
+/// How far a run of whole batches prefetches ahead.
+const RUN_AHEAD: usize = 4 << 10;
 /// How far each record prefetches ahead. The CRC reads a whole batch first, so this is more than a store's batch.
 const RECORD_AHEAD: usize = 10 << 10;
 
@@ -34,6 +36,9 @@ pub(crate) trait RecordSink {
 
     /// Takes the record at `span` in `records`, which are the bytes after the header of `frame`, decompressed.
     fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan);
+
+    /// Removes the last records again.
+    fn take_back(&mut self, count: usize);
 }
 
 /// The records that a consumer receives from one fetch, in offset order. Each is borrowed until the next call.
@@ -229,6 +234,80 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     ) -> Result<usize, ConsumeError> {
         debug_assert!(self.segment.is_some() && count_max > 0);
         CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
+    }
+
+    /// Passes the records of the uncompressed batches that start up to the byte `until`, as long as all records of a batch are wanted.
+    /// Returns their number. Like the loop of a table's load, it stops before a batch that it does not accept, and reports no error.
+    #[inline(always)]
+    fn take_whole_batches(
+        &mut self,
+        cpu: impl Cpu,
+        count_max: usize,
+        until: usize,
+        sink: &mut impl RecordSink,
+    ) -> usize {
+        let Some(segment) = self.segment.as_mut().filter(|_| !self.options.control_records) else { return 0 };
+        let bytes = self.bytes.as_ref();
+        // Narrower than the segment's rule, so that the batch at the pause is declined.
+        let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
+        if self.next_offset > segment.order.next {
+            return 0;
+        }
+        let mut order = OffsetOrder { last, ..segment.order };
+        let mut at = self.at;
+        let mut prefetched = at + RUN_AHEAD;
+        let mut count = 0;
+        while at <= until
+            && let Some(frame) = BatchFrame::plain(&bytes[at..], cpu)
+        {
+            let end = at + frame.size();
+            let is_data = !frame.is_control();
+            if is_data && frame.records_count() as usize > count_max - count
+                || order.check(frame.base_offset(), frame.last_offset(), &bytes[end..]).is_err()
+            {
+                break;
+            }
+            // Each line once: more requests would only fill the queue for memory.
+            while prefetched < end.min(at + RUN_AHEAD) + RUN_AHEAD {
+                prefetch_at(bytes, prefetched);
+                prefetched += BLOCK;
+            }
+            prefetched = prefetched.max(end);
+            if !has_valid_crc(frame.bytes(), cpu) {
+                break;
+            }
+            match (is_data, self.aborted.contains(&frame)) {
+                (true, false) => {
+                    let records = &frame.bytes()[HEADER_LEN..];
+                    let mut pushed = 0;
+                    let is_valid = all_spans(
+                        &frame,
+                        records,
+                        #[inline(always)]
+                        |span| {
+                            sink.push(&frame, records, span);
+                            pushed += 1;
+                        },
+                    );
+                    if !is_valid {
+                        sink.take_back(pushed);
+                        break;
+                    }
+                    count += pushed;
+                }
+                // The marker must be decoded to end the aborted transaction.
+                (false, true) => break,
+                _ => {}
+            }
+            order.next = frame.last_offset().next();
+            at = end;
+        }
+        if at > self.at {
+            self.at = at;
+            self.next_offset = order.next;
+            segment.order.next = order.next;
+        }
+        count
     }
 
     /// Passes up to `count_max` records of the current batch to `sink`, and returns their number.
@@ -445,6 +524,13 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
         let mut count = 0;
         loop {
             count += reader.take_from_batch(count_max - count, sink)?;
+            if reader.batch.is_none() {
+                count += cpu.call(
+                    loops::ReadCommittedBatches,
+                    #[inline(always)]
+                    || reader.take_whole_batches(cpu, count_max - count, until, sink),
+                );
+            }
             if count == count_max || count > 0 && reader.at > until {
                 return Ok(count);
             }

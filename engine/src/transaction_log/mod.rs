@@ -76,7 +76,7 @@ pub(crate) use key::STRING_BYTES_MAX;
 pub use key::{IdTooLong, Key, KeyError, encode_key};
 pub use metadata::{EncodeError, TopicPartitions, TransactionMetadata};
 pub use partitioner::partition_for;
-pub(crate) use plain::{is_plain_tags, plain_producers, plain_state};
+pub(crate) use plain::{is_plain_tags, parse_view, plain_producers, plain_state};
 pub(crate) use reader::write_unsigned_varint;
 pub use schema::{ValueError, ValueVersion};
 pub use state::{TransactionState, UnknownStateName};

@@ -1,17 +1,24 @@
-//! The fast path for validating a value as coordinators write it.
+//! The fast path for validating and decoding a value as coordinators write it.
 
 use std::ops::Range;
 
+use super::reader::Reader;
+use super::schema::{ValueError, ValueVersion};
 use super::state::TransactionState;
+use super::tagged::TaggedFields;
+use super::topics::Topics;
 use super::value::{
-    KNOWN_TAG_SIZES, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID,
+    CLIENT_TRANSACTION_VERSION_DEFAULT, KNOWN_TAG_SIZES, NO_EPOCH, STATUS_POSITION,
+    TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH, TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID,
+    TransactionView, Value, ValueFields, ValueWarnings,
 };
 use crate::batch::short_varint;
+use crate::types::ProducerId;
 
 /// The smallest unsigned varint that takes two bytes.
 const ONE_BYTE_LIMIT: u8 = 0x80;
 
-/// The state of a well-formed value with nothing that [`Value`](super::Value) would warn about.
+/// The state of a well-formed value with nothing that [`Value`] would warn about.
 /// `None` only means that the slow path must decide.
 ///
 /// `accepts_tags` checks the tagged fields, which run from the position that it gets to the end of the value.
@@ -85,6 +92,20 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
 /// `free` gets the tag and the place of the data of each field that is valid whatever its data is.
 #[inline(always)]
 pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>)) -> bool {
+    each_plain_tag(
+        bytes,
+        #[inline(always)]
+        |tag, data| {
+            if tag != TAG_CLIENT_TRANSACTION_VERSION {
+                free(tag, data);
+            }
+        },
+    )
+}
+
+/// Like [`is_plain_tags`], but `visit` gets every field. Its data may be past the end if the result is false.
+#[inline(always)]
+fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> bool {
     let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };
     let mut at = 1;
     let mut next_tag = 0;
@@ -99,11 +120,10 @@ pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>
         let data = at + 2..at + 2 + usize::from(size);
         at = data.end;
         next_tag = tag + 1;
-        if tag != TAG_CLIENT_TRANSACTION_VERSION {
-            free(tag, data);
-        } else if !matches!(bytes.get(data), Some([0, 0..=2])) {
+        if tag == TAG_CLIENT_TRANSACTION_VERSION && !matches!(bytes.get(data.clone()), Some([0, 0..=2])) {
             return false;
         }
+        visit(tag, data);
     }
     at == bytes.len()
 }
@@ -128,11 +148,95 @@ pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
     (!has_next).then_some([id(2)?, previous_at.map_or(Some(-1), id)?])
 }
 
+/// [`Value::parse`] and [`ValueFields::transaction`], with a fast path.
+pub(crate) fn parse_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
+    match plain_view(value) {
+        Some(view) => Ok(view),
+        None => any_view(value),
+    }
+}
+
+#[inline(never)]
+fn any_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
+    match Value::parse(value)? {
+        Value::Known(fields) => fields.transaction(),
+        Value::Unknown { version } => Err(ValueError::Version(version)),
+    }
+}
+
+/// The view of a value that [`plain_state`] accepts. `None` decides nothing.
+#[inline(always)]
+fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
+    let mut tags_at = value.len();
+    // The position of each known field's data, or 0.
+    let mut known = [0; KNOWN_TAG_SIZES.len()];
+    let state = plain_state(
+        value,
+        #[inline(always)]
+        |at| {
+            tags_at = at;
+            each_plain_tag(
+                &value[at..],
+                #[inline(always)]
+                |tag, data| {
+                    if let Some(position) = known.get_mut(tag as usize) {
+                        *position = at + data.start;
+                    }
+                },
+            )
+        },
+    )?;
+    let long = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let int = |at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let short = |at: usize| Some(i16::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let tagged = |tag: u32| Some(known[tag as usize]).filter(|at| *at > 0);
+
+    let version = ValueVersion::from_code(short(0)?)?;
+    let count_at = STATUS_POSITION + 1;
+    // The plain value is valid, so a count that cannot be read is null.
+    let topic_count = match version {
+        ValueVersion::V0 => usize::try_from(int(count_at)?).ok().map(|count| (count, count_at + 4)),
+        ValueVersion::V1 => compact_length(value, count_at),
+    };
+    let tagged_fields = match value.get(tags_at) {
+        Some(&count) => TaggedFields {
+            reader: Reader::at(value, tags_at + 1),
+            left: count.into(),
+            known_sizes: &KNOWN_TAG_SIZES,
+        },
+        None => TaggedFields::NONE,
+    };
+    let fields = ValueFields {
+        version,
+        producer_id: ProducerId(long(2)?),
+        producer_epoch: short(10)?,
+        transaction_timeout_ms: int(12)?,
+        status: state.code(),
+        last_update_timestamp_ms: long(tags_at - 16)?,
+        start_timestamp_ms: long(tags_at - 8)?,
+        previous_producer_id: tagged(TAG_PREVIOUS_PRODUCER_ID)
+            .and_then(long)
+            .map_or(ProducerId::NONE, ProducerId),
+        next_producer_id: tagged(TAG_NEXT_PRODUCER_ID).and_then(long).map_or(ProducerId::NONE, ProducerId),
+        next_producer_epoch: tagged(TAG_NEXT_PRODUCER_EPOCH).and_then(short).unwrap_or(NO_EPOCH),
+        client_transaction_version: tagged(TAG_CLIENT_TRANSACTION_VERSION)
+            .and_then(short)
+            .unwrap_or(CLIENT_TRANSACTION_VERSION_DEFAULT),
+        warnings: ValueWarnings::default(),
+        topics: topic_count.map(|(count, at)| Topics {
+            reader: Reader::at(value, at),
+            left: count as u32,
+            version,
+        }),
+        tagged_fields,
+    };
+    Some(TransactionView { state, fields })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction_log::{TaggedField, TopicPartitions, TransactionMetadata, Value, ValueVersion};
-    use crate::types::ProducerId;
+    use crate::transaction_log::{TaggedField, TopicPartitions, TransactionMetadata};
 
     fn fast_path(value: &[u8]) -> Option<TransactionState> {
         plain_state(value, |tags_at| is_plain_tags(&value[tags_at..], |_, _| {}))
@@ -215,6 +319,7 @@ mod tests {
         let mut check = |value: &[u8]| {
             if let Some(state) = fast_path(value) {
                 assert_eq!(slow_path(value), Some(state), "{value:02x?}");
+                assert_eq!(plain_view(value), any_view(value).ok(), "{value:02x?}");
                 plain += 1;
             }
         };

@@ -16,6 +16,13 @@ impl<'a> Reader<'a> {
         Self { bytes, position: 0 }
     }
 
+    /// A reader that has read `position` bytes.
+    #[inline]
+    pub(super) const fn at(bytes: &'a [u8], position: usize) -> Self {
+        debug_assert!(position <= bytes.len());
+        Self { bytes, position }
+    }
+
     pub(super) const fn position(&self) -> usize {
         self.position
     }
@@ -75,25 +82,15 @@ impl<'a> Reader<'a> {
 
     /// Reads an unsigned 32-bit varint. Like Kafka's ByteUtils, accepts overlong encodings, drops the excess
     /// bits of the fifth byte, and rejects a continuation bit there.
-    #[inline(always)]
+    #[inline]
     pub(super) fn unsigned_varint(&mut self, field: &'static str) -> Result<u32, ValueError> {
-        let (value, len) = match self.bytes.get(self.position) {
-            Some(&byte @ ..0x80) => (byte.into(), 1),
-            _ => self.long_varint(field)?,
-        };
-        self.position += len;
-        Ok(value)
-    }
-
-    /// The next varint and its length. It takes a copy, so that the caller's reader can stay in registers.
-    #[cold]
-    fn long_varint(self, field: &'static str) -> Result<(u32, usize), ValueError> {
         let rest = &self.bytes[self.position..];
         let mut value = 0u32;
         for (i, &byte) in rest.iter().take(5).enumerate() {
             value |= u32::from(byte & 0x7f) << (7 * i);
             if byte < 0x80 {
-                return Ok((value, i + 1));
+                self.position += i + 1;
+                return Ok(value);
             }
         }
         Err(match rest.len() {

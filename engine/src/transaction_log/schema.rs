@@ -13,6 +13,7 @@ pub enum ValueVersion {
 
 impl ValueVersion {
     /// The version with this number; `None` for any but 0 and 1.
+    #[inline]
     pub const fn from_code(code: i16) -> Option<Self> {
         match code {
             0 => Some(Self::V0),

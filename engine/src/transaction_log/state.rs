@@ -39,6 +39,7 @@ impl TransactionState {
     ];
 
     /// Returns the state with this status code, 0 … 7.
+    #[inline]
     pub const fn from_code(code: i8) -> Option<Self> {
         match code {
             0..8 => Some(Self::ALL[code as usize]),

@@ -26,9 +26,9 @@ pub struct TaggedField {
 /// last one takes effect. The bytes were validated during parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaggedFields<'a> {
-    reader: Reader<'a>,
-    left: u32,
-    known_sizes: &'static [u8],
+    pub(super) reader: Reader<'a>,
+    pub(super) left: u32,
+    pub(super) known_sizes: &'static [u8],
 }
 
 impl<'a> TaggedFields<'a> {
@@ -79,7 +79,7 @@ fn read_field<'a>(reader: &mut Reader<'a>, known_sizes: &[u8]) -> Result<TaggedF
 
 /// Reads a tagged-field section, calling `known` with each field whose tag is an index of `known_sizes`.
 /// Returns the unknown fields and whether any tag is repeated.
-#[inline(always)]
+#[inline]
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut Reader<'a>,
     known_sizes: &'static [u8],

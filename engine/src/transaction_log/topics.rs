@@ -61,9 +61,9 @@ impl ExactSizeIterator for PartitionIds<'_> {}
 /// Iterator over the topics of a value, in stored order. The bytes were checked when the value was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Topics<'a> {
-    reader: Reader<'a>,
-    left: u32,
-    version: ValueVersion,
+    pub(super) reader: Reader<'a>,
+    pub(super) left: u32,
+    pub(super) version: ValueVersion,
 }
 
 impl<'a> Iterator for Topics<'a> {
@@ -83,7 +83,7 @@ impl<'a> Iterator for Topics<'a> {
 impl ExactSizeIterator for Topics<'_> {}
 
 /// Reads the partition array (`None` if null). Also returns whether any topic repeats a tag.
-#[inline(always)]
+#[inline]
 pub(super) fn read_topics<'a>(
     reader: &mut Reader<'a>,
     version: ValueVersion,
@@ -99,7 +99,6 @@ pub(super) fn read_topics<'a>(
     Ok((Some(topics), repeated_tag))
 }
 
-#[inline(always)]
 fn read_topic<'a>(
     reader: &mut Reader<'a>,
     version: ValueVersion,
@@ -129,7 +128,7 @@ fn read_topic<'a>(
 
 /// Reads an array length (`None` if null). Every element takes at least one byte, so a length above the
 /// remaining bytes is rejected and callers can trust the result.
-#[inline(always)]
+#[inline]
 fn read_count(
     reader: &mut Reader<'_>,
     version: ValueVersion,

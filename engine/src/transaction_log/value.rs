@@ -110,8 +110,8 @@ pub struct ValueFields<'a> {
     pub client_transaction_version: i16,
     /// Anomalies found during parsing.
     pub warnings: ValueWarnings,
-    topics: Option<Topics<'a>>,
-    tagged_fields: TaggedFields<'a>,
+    pub(super) topics: Option<Topics<'a>>,
+    pub(super) tagged_fields: TaggedFields<'a>,
 }
 
 impl<'a> Value<'a> {
@@ -133,7 +133,6 @@ impl<'a> Value<'a> {
 }
 
 impl<'a> ValueFields<'a> {
-    #[inline(always)]
     fn read(mut reader: Reader<'a>, version: ValueVersion) -> Result<Self, ValueError> {
         let producer_id = ProducerId(reader.i64("producer id")?);
         let producer_epoch = reader.i16("producer epoch")?;
@@ -176,7 +175,6 @@ impl<'a> ValueFields<'a> {
         Ok(fields)
     }
 
-    #[inline(always)]
     fn read_known_tag(&mut self, field: TaggedFieldView<'a>) -> Result<(), ValueError> {
         const NAME: &str = "tagged field";
         let mut data = Reader::new(field.data);
@@ -215,7 +213,6 @@ impl<'a> ValueFields<'a> {
     /// # Errors
     /// [`ValueError::Status`] for an undefined status, and [`ValueError::NullPartitions`] for null partitions
     /// in a state other than Empty. Kafka stops loading in both cases.
-    #[inline]
     pub fn transaction(&self) -> Result<TransactionView<'a>, ValueError> {
         let state = self.state().ok_or(ValueError::Status(self.status))?;
         if self.topics.is_none() && state != TransactionState::Empty {
@@ -242,19 +239,11 @@ pub fn status_code(value: &[u8]) -> Option<i8> {
 /// A validated, zero-copy view of a transaction: its state is defined and consistent with its partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionView<'a> {
-    state: TransactionState,
-    fields: ValueFields<'a>,
+    pub(super) state: TransactionState,
+    pub(super) fields: ValueFields<'a>,
 }
 
 impl<'a> TransactionView<'a> {
-    /// [`Value::parse`] and [`ValueFields::transaction`] in one function, which saves two copies of the fields.
-    pub(crate) fn parse(value: &'a [u8]) -> Result<Self, ValueError> {
-        let mut reader = Reader::new(value);
-        let code = reader.i16("version")?;
-        let version = ValueVersion::from_code(code).ok_or(ValueError::Version(code))?;
-        ValueFields::read(reader, version)?.transaction()
-    }
-
     /// State of the transaction.
     pub fn state(&self) -> TransactionState {
         self.state

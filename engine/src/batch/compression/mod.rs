@@ -72,6 +72,7 @@ impl Compression {
     ///
     /// # Errors
     /// Returns the id if it is undefined.
+    #[inline]
     pub fn from_id(id: u8) -> Result<Self, u8> {
         Self::ALL.get(usize::from(id)).copied().ok_or(id)
     }

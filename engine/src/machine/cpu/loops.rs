@@ -66,7 +66,7 @@ loops!(ReadOffsetBatches, ReadOffsetCommits, ApplyOffsets, ApplyCachedOffsets, A
 // The scan of a table.
 loops!(ReadTableBatches, ReadTableRecords, HashKey);
 // A user's reads.
-loops!(ReadCommitted, IterateTable);
+loops!(ReadCommitted, ReadCommittedBatches, IterateTable);
 // The hash index.
 loops!(Upsert, ProbeIndex, UpdateIndex, SearchIndex, SearchCheckpoint);
 // Compaction, verification and appends.

@@ -228,8 +228,8 @@ impl PartitionMap {
 /// Owned entries in log order.
 pub(crate) type Entries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
 
-/// The bytes of log that an iterator reads in one loop. The allocator's per-thread cache holds about that many entries.
-const RUN_BYTES: u64 = 1 << 10;
+/// The bytes of log whose entries an iterator reads at once.
+const RUN_BYTES: u64 = 128 << 10;
 
 /// Reads entries from the log.
 struct Reader {

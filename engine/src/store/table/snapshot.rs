@@ -125,10 +125,13 @@ impl TopicSnapshot {
 /// An iterator over the latest record of each key that has a value. It ends after an error.
 #[derive(Debug)]
 pub struct TableIter {
-    /// The partition that is being read, with its number.
-    current: Option<(i32, TableRecords)>,
+    /// The partition that is being read.
+    current: Option<TableRecords>,
+    /// The number of that partition.
+    number: i32,
     later: VecDeque<Arc<Version>>,
-    hidden: Arc<HiddenKeys>,
+    /// `None` if no key is hidden.
+    hidden: Option<Arc<HiddenKeys>>,
     decoded: DecodedRecords,
     /// The error that follows the decoded records.
     error: Option<StoreError>,
@@ -136,8 +139,10 @@ pub struct TableIter {
 
 impl TableIter {
     pub(super) fn new(versions: Vec<Arc<Version>>, hidden: Arc<HiddenKeys>) -> Self {
+        let hidden = Some(hidden).filter(|hidden| hidden.keys().next().is_some());
         Self {
             current: None,
+            number: 0,
             later: versions.into(),
             hidden,
             decoded: DecodedRecords::default(),
@@ -147,33 +152,24 @@ impl TableIter {
 
     /// Decodes until a record is ready or the table has ended.
     fn fill(&mut self) {
-        while self.decoded.queue.is_empty() && (self.current.is_some() || !self.later.is_empty()) {
+        while self.decoded.is_empty() && (self.current.is_some() || !self.later.is_empty()) {
             if let Err(error) = self.decode() {
                 self.error = Some(error);
                 self.current = None;
                 self.later.clear();
-            }
-            if self.current.is_none() {
-                self.decoded.release();
             }
         }
     }
 
     /// Decodes a run of records, or moves on to the next partition.
     fn decode(&mut self) -> Result<()> {
-        if let Some((number, records)) = &mut self.current {
-            let taken = records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded);
-            if self.hidden.keys().next().is_some() {
-                self.decoded.queue.retain(|record| {
-                    let hidden = self.hidden.get(record.key().unwrap_or_default());
-                    hidden.is_none_or(|hidden| hidden.except == Some(*number))
-                });
-            }
-            if taken? == 0 {
+        if let Some(records) = &mut self.current {
+            if records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded)? == 0 {
                 self.current = None;
             }
         } else if let Some(version) = self.later.pop_front() {
-            self.current = Some((version.number, version.snapshot.records()?));
+            self.current = Some(version.snapshot.records()?);
+            self.number = version.number;
         }
         Ok(())
     }
@@ -184,16 +180,19 @@ impl Iterator for TableIter {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.decoded.queue.is_empty() {
-            self.fill();
-        }
-        match self.decoded.queue.pop_front() {
-            Some(record) => Some(Ok(record)),
-            None => self.error.take().map(Err),
+        loop {
+            if self.decoded.is_empty() {
+                self.fill();
+            }
+            let Some(record) = self.decoded.pop() else { return self.error.take().map(Err) };
+            let hidden = self.hidden.as_ref().and_then(|hidden| hidden.get(record.key().unwrap_or_default()));
+            if hidden.is_none_or(|hidden| hidden.except == Some(self.number)) {
+                return Some(Ok(record));
+            }
         }
     }
 }
 
 pub(super) fn to_record(record: &TableRecord) -> Record {
-    Record::new(&record.frame(), record.bytes(), record.span(), &Arc::new(record.bytes().clone()))
+    Record::new(&record.frame(), record.bytes(), record.span())
 }

@@ -1,6 +1,5 @@
 //! A record that owns its bytes, or shares them with its segment.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,10 +12,16 @@ use crate::threshold::Threshold;
 /// valid after compaction, retention and closing.
 #[derive(Clone)]
 pub struct Record {
-    offset: i64,
-    timestamp: i64,
     /// Cloning an `Arc` is inlined, and cloning a region is an indirect call.
     bytes: Arc<Region>,
+    fields: Fields,
+}
+
+/// A record without its bytes.
+#[derive(Clone, Copy, Debug)]
+struct Fields {
+    offset: i64,
+    timestamp: i64,
     key: Field,
     value: Field,
     /// The position of the whole record, whose headers are decoded on demand.
@@ -24,7 +29,7 @@ pub struct Record {
 }
 
 /// A range of a record's bytes. They are part of one segment or batch, so they have less than 2 GiB.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct Field {
     start: u32,
     /// Negative for null.
@@ -39,62 +44,38 @@ impl Record {
     /// The offset in its partition.
     #[inline]
     pub fn offset(&self) -> i64 {
-        self.offset
+        self.fields.offset
     }
 
     /// The Unix time in ms.
     #[inline]
     pub fn timestamp(&self) -> i64 {
-        self.timestamp
+        self.fields.timestamp
     }
 
     /// The key, unless it is null.
     #[inline]
     pub fn key(&self) -> Option<&[u8]> {
-        self.field(self.key)
+        self.field(self.fields.key)
     }
 
     /// The value, or `None` for a tombstone.
     #[inline]
     pub fn value(&self) -> Option<&[u8]> {
-        self.field(self.value)
+        self.field(self.fields.value)
     }
 
     /// The names and values of the headers.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        let record = Records::first_of(None, &self.bytes[self.start..]);
+        let record = Records::first_of(None, &self.bytes[self.fields.start..]);
         debug_assert!(record.is_ok(), "a record with a span is well-formed");
         record.into_iter().flat_map(|record| record.headers()).map(|header| (header.key, header.value))
     }
 
-    /// The record at `span` in the `records` of a batch. Unless that is compressed, they are a part of `shared`.
-    #[inline(always)]
-    pub(crate) fn new(
-        frame: &BatchFrame<'_>,
-        records: &[u8],
-        span: &RecordSpan,
-        shared: &Arc<Region>,
-    ) -> Self {
-        let bytes;
-        let start;
-        if frame.is_packed() {
-            bytes = copy(&records[span.start..span.end]);
-            start = 0;
-        } else {
-            bytes = Arc::clone(shared);
-            start = records.as_ptr().addr() - shared.as_ptr().addr() + span.start;
-        }
-        debug_assert!(start + span.end - span.start <= bytes.len());
-        let field =
-            |at: usize, len: usize| Field { start: (start + at - span.start) as u32, len: len as i32 };
-        Self {
-            offset: frame.base_offset().0.wrapping_add(span.offset_delta.into()),
-            timestamp: span.timestamp(frame, records),
-            key: if span.has_key { field(span.key_at, span.key_len) } else { Field::NULL },
-            value: if span.has_value { field(span.value_at, span.value_len) } else { Field::NULL },
-            start,
-            bytes,
-        }
+    /// The record at `span` in the `records` of a batch.
+    pub(crate) fn new(frame: &BatchFrame<'_>, records: &Region, span: &RecordSpan) -> Self {
+        let Decoded { fields, copy } = Decoded::new(frame, records, span, records.as_ptr().addr());
+        Self { bytes: copy.unwrap_or_else(|| Arc::new(records.clone())), fields }
     }
 
     #[inline]
@@ -108,7 +89,7 @@ impl Record {
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Record")
-            .field("offset", &self.offset)
+            .field("offset", &self.fields.offset)
             .field("key", &self.key().map(String::from_utf8_lossy))
             .field("value", &self.value().map(String::from_utf8_lossy))
             .finish_non_exhaustive()
@@ -121,34 +102,89 @@ fn copy(record: &[u8]) -> Arc<Region> {
     Arc::new(Region::from(record.to_vec()))
 }
 
-/// The records that an iterator has decoded ahead.
+/// A record that does not refer to its segment yet. The atomic increment would keep the CPU from overlapping the CRCs of batches.
+#[derive(Debug)]
+struct Decoded {
+    fields: Fields,
+    /// The bytes of a record from a compressed batch.
+    copy: Option<Arc<Region>>,
+}
+
+impl Decoded {
+    /// `region_address` is the memory address of the region that an uncompressed record will share.
+    #[inline(always)]
+    fn new(frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan, region_address: usize) -> Self {
+        let copy = if frame.is_packed() { Some(copy(&records[span.start..span.end])) } else { None };
+        let start = if copy.is_some() { 0 } else { records.as_ptr().addr() - region_address + span.start };
+        let field =
+            |at: usize, len: usize| Field { start: (start + at - span.start) as u32, len: len as i32 };
+        let fields = Fields {
+            offset: frame.base_offset().0.wrapping_add(span.offset_delta.into()),
+            timestamp: span.timestamp(frame, records),
+            key: if span.has_key { field(span.key_at, span.key_len) } else { Field::NULL },
+            value: if span.has_value { field(span.value_at, span.value_len) } else { Field::NULL },
+            start,
+        };
+        Self { fields, copy }
+    }
+}
+
+/// The records that an iterator has decoded ahead, all from one segment.
 #[derive(Debug, Default)]
 pub(crate) struct DecodedRecords {
-    pub(crate) queue: VecDeque<Record>,
-    /// The bytes of the segment that is being read, which its records share.
+    records: Vec<Decoded>,
+    /// The index of the next record.
+    next: usize,
+    /// The bytes of the segment, which its records share.
     segment: Option<Arc<Region>>,
+    /// The memory address of those bytes.
+    segment_address: usize,
 }
 
 impl DecodedRecords {
-    /// The most records that are decoded in one loop. They fit in the L1 cache.
-    pub(crate) const RUN_MAX: Threshold<usize> = Threshold::new(64, &[1, 3]);
+    /// The most records that are decoded in one loop. They and their bytes usually fit in the L1 cache.
+    pub(crate) const RUN_MAX: Threshold<usize> = Threshold::new(48, &[1, 3]);
 
-    /// Stops pinning the segment.
-    pub(crate) fn release(&mut self) {
-        self.segment = None;
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.next == self.records.len()
+    }
+
+    /// The offsets of the records that are left.
+    pub(crate) fn offsets(&self) -> impl DoubleEndedIterator<Item = i64> + ExactSizeIterator {
+        self.records[self.next..].iter().map(|record| record.fields.offset)
+    }
+
+    /// Takes the next record. Without one, it stops pinning the segment.
+    #[inline]
+    pub(crate) fn pop(&mut self) -> Option<Record> {
+        let Some(record) = self.records.get_mut(self.next) else {
+            self.segment = None;
+            return None;
+        };
+        self.next += 1;
+        let bytes = record.copy.take().or_else(|| self.segment.clone());
+        Some(Record { bytes: bytes.expect("the segment is set before its records"), fields: record.fields })
     }
 }
 
 impl RecordSink for DecodedRecords {
     fn set_segment(&mut self, bytes: &Region) {
+        assert!(self.is_empty(), "the records of the previous run have been taken");
+        self.records.clear();
+        self.next = 0;
         if !self.segment.as_ref().is_some_and(|segment| std::ptr::eq::<[u8]>(&***segment, &**bytes)) {
             self.segment = Some(Arc::new(bytes.clone()));
+            self.segment_address = bytes.as_ptr().addr();
         }
     }
 
     #[inline(always)]
     fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan) {
-        let segment = self.segment.as_ref().expect("the segment is set before its records");
-        self.queue.push_back(Record::new(frame, records, span, segment));
+        self.records.push(Decoded::new(frame, records, span, self.segment_address));
+    }
+
+    fn take_back(&mut self, count: usize) {
+        self.records.truncate(self.records.len() - count);
     }
 }

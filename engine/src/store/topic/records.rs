@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::record::{DecodedRecords, Record};
 use crate::log::LogRecords;
+use crate::producer_state::RecordSink;
 use crate::store::error::{Result, StoreError};
 use crate::types::Offset;
 
@@ -48,7 +49,7 @@ impl Records {
     /// follow them, so a reader that has caught up is at the end of the partition.
     pub fn next_offset(&mut self) -> i64 {
         self.fill();
-        self.decoded.queue.front().map_or(self.next_offset, Record::offset)
+        self.decoded.offsets().next().unwrap_or(self.next_offset)
     }
 
     /// `source` starts at the start of `offsets`.
@@ -68,20 +69,20 @@ impl Records {
 
     /// Decodes until a record is ready or the source has ended.
     fn fill(&mut self) {
-        let Some(source) = self.source.as_mut().filter(|_| self.decoded.queue.is_empty()) else { return };
+        let Some(source) = self.source.as_mut().filter(|_| self.decoded.is_empty()) else { return };
         // Runs grow with what the caller has taken, so a reader that stops early wastes a small share.
         let count_max = (FIRST_RUN + self.count / 2).min(DecodedRecords::RUN_MAX.get());
         let mut taken = source.take_run(count_max, count_max * RUN_BYTES_PER_RECORD, &mut self.decoded);
-        let queue = &mut self.decoded.queue;
-        while queue.back().is_some_and(|last| last.offset() >= self.end) {
-            queue.pop_back();
+        let past_end = self.decoded.offsets().rev().take_while(|offset| *offset >= self.end).count();
+        if past_end > 0 {
+            self.decoded.take_back(past_end);
             // A malformed record after the end of the range is not this reader's concern.
             taken = Ok(0);
         }
-        if let Some(last) = queue.back() {
-            self.next_offset = last.offset() + 1;
+        if let Some(last) = self.decoded.offsets().next_back() {
+            self.next_offset = last + 1;
         }
-        self.count += queue.len();
+        self.count += self.decoded.offsets().len();
         match taken {
             Ok(0) => self.next_offset = self.next_offset.max(self.end),
             Ok(_) => return,
@@ -89,7 +90,9 @@ impl Records {
         }
         // An iterator that has ended pins no segments.
         self.source = None;
-        self.decoded.release();
+        if self.decoded.is_empty() {
+            self.decoded = DecodedRecords::default();
+        }
     }
 }
 
@@ -98,10 +101,10 @@ impl Iterator for Records {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.decoded.queue.is_empty() {
+        if self.decoded.is_empty() {
             self.fill();
         }
-        match self.decoded.queue.pop_front() {
+        match self.decoded.pop() {
             Some(record) => Some(Ok(record)),
             None => self.error.take().map(Err),
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::transaction_log::{
-    TransactionMetadata, TransactionState, TransactionView, ValueError, decode_utf8,
+    TransactionMetadata, TransactionState, TransactionView, ValueError, decode_utf8, parse_view,
 };
 use crate::types::Offset;
 
@@ -154,6 +154,6 @@ impl<'a> EntryRef<'a> {
     /// As [`TransactionEntry::view`].
     #[inline]
     pub fn view(&self) -> Result<TransactionView<'a>, ValueError> {
-        TransactionView::parse(self.value)
+        parse_view(self.value)
     }
 }

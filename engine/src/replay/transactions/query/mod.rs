@@ -1,5 +1,6 @@
 //! Lookups in the index of one replayed range, which read the values back from the log.
 
+mod dense;
 mod entry;
 mod layer;
 mod live;

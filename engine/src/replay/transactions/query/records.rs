@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
+use super::dense::visit_dense;
 use super::entry::{EntryRef, TransactionEntry};
 use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
 use crate::compaction::types::LivePosition;
@@ -13,9 +14,11 @@ use crate::log::{Addresses, LogListing};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
 use crate::replay::open_log::PinnedFiles;
-use crate::replay::scan::ReadBuffer;
+use crate::replay::scan::{ReadBuffer, Window};
 use crate::replay::transactions::checkpoint::Location;
+use crate::replay::transactions::fast_path::Scratch;
 use crate::segment::segment::Segment;
+use crate::threshold::Threshold;
 use crate::transaction_log::value::status_code;
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
@@ -36,6 +39,9 @@ const CACHE_SAMPLES: usize = 4;
 /// How many records ahead a mapped batch is prefetched.
 const PREFETCHED_RECORDS: usize = 8;
 
+/// Fewer records do not pay for the memory of the replay's loops.
+const RUNS_FROM_RECORDS: Threshold<usize> = Threshold::new(1024, &[2]);
+
 /// The segments that a layer's addresses refer to.
 #[derive(Clone, Debug)]
 pub(crate) struct LogRecords {
@@ -55,6 +61,8 @@ pub(crate) struct Cursor {
     file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
+    /// The memory of the replay's loops, once a read was long enough to use them.
+    scratch: Option<Box<Scratch>>,
     /// Set if the records are scattered over parts of the log that the load has not read.
     scattered: Option<LogAccess>,
     /// How `file` is read.
@@ -240,7 +248,15 @@ impl LogRecords {
         wanted: &[Location],
         visit: Visitor<'_>,
     ) -> Result<(), Error> {
-        cpu.run(Read { records: self, cursor, wanted, visit })
+        let mut scratch = cursor.scratch.take();
+        if let Some(scratch) = &mut scratch {
+            scratch.forget_window();
+        } else if wanted.len() >= RUNS_FROM_RECORDS.get() {
+            scratch = Some(Scratch::boxed());
+        }
+        let read = cpu.run(Read { records: self, cursor, scratch: scratch.as_deref_mut(), wanted, visit });
+        cursor.scratch = scratch;
+        read
     }
 
     /// Reads one record.
@@ -297,6 +313,7 @@ pub(crate) const REPLACED: &str = "a different record is at this position";
 struct Read<'a> {
     records: &'a LogRecords,
     cursor: &'a mut Cursor,
+    scratch: Option<&'a mut Scratch>,
     wanted: &'a [Location],
     visit: Visitor<'a>,
 }
@@ -307,12 +324,17 @@ impl Work for Read<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
-        let Self { records, cursor, mut wanted, visit } = self;
+        let Self { records, cursor, mut scratch, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
         while let Some(&Location { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
             // The fast path takes the single-record batches that are in the buffer.
             let buffered = records.batch(cursor, address, wanted)?;
             let left_before = wanted.len();
+            if let Some(scratch) = &mut scratch
+                && visit_dense(cpu, scratch, Window::exact(buffered, address), &mut wanted, visit).is_break()
+            {
+                return Ok(());
+            }
             while let [Location { batch: next, ordinal: 0, state }, rest @ ..] = wanted
                 && let Some(batch) = buffered.get(next.wrapping_sub(address) as usize..)
                 && let Some(record) = single_record(batch, cpu)

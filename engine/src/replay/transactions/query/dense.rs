@@ -1,0 +1,76 @@
+//! Reads entries with the framing and CRC loops of the replay, where most batches of the log are wanted.
+
+use std::ops::ControlFlow;
+
+use super::entry::EntryRef;
+use crate::batch::LOG_OVERHEAD;
+use crate::machine::cpu::Cpu;
+use crate::replay::scan::Window;
+use crate::replay::transactions::checkpoint::Location;
+use crate::replay::transactions::fast_path::Scratch;
+use crate::replay::transactions::framing::Single;
+use crate::replay::transactions::layout::{LEAD, LENGTH_AT, View, bytes};
+use crate::threshold::Threshold;
+use crate::transaction_log::TransactionState;
+use crate::transaction_log::value::status_code;
+use crate::types::Offset;
+
+/// Those loops check every batch, at about a third of the cost of a lone one. They are used while this many wanted records are within
+/// [`DENSE_BYTES`].
+const DENSE_RECORDS: Threshold<usize> = Threshold::new(16, &[1]);
+const DENSE_BYTES: u64 = 6 << 10;
+
+/// Visits and removes the first records of `wanted`, from a window whose position is an address. The caller reads whatever is left,
+/// and reports any error.
+#[inline(always)]
+pub(super) fn visit_dense(
+    cpu: impl Cpu,
+    scratch: &mut Scratch,
+    window: Window<'_>,
+    wanted: &mut &[Location],
+    visit: &mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    while let Some([first, .., last]) = wanted.get(..=DENSE_RECORDS.get())
+        && last.batch < (first.batch + DENSE_BYTES).min(window.at + window.len as u64)
+        && let Some((view, singles, _)) = scratch.frame(cpu, window, (first.batch - window.at) as usize, true)
+    {
+        let mut left = *wanted;
+        let mut start = LEAD;
+        for single in singles {
+            let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
+            if let [Location { batch, ordinal: 0, state }, rest @ ..] = left
+                && *batch == first.batch + (start - LEAD) as u64
+            {
+                let Some(entry) = entry(view, single, start, size, *state) else { break };
+                visit(entry)?;
+                left = rest;
+            }
+            start += size;
+        }
+        if left.len() == wanted.len() {
+            break;
+        }
+        *wanted = left;
+    }
+    ControlFlow::Continue(())
+}
+
+/// The record of the batch at `start`, if it has a value in the expected state and no headers.
+#[inline(always)]
+fn entry<'v>(
+    view: &'v View,
+    single: &Single,
+    start: usize,
+    size: usize,
+    state: TransactionState,
+) -> Option<EntryRef<'v>> {
+    let value_at = usize::from(single.value_at);
+    let is_tombstone = value_at == start;
+    let value = view.get(value_at..start + size)?.strip_suffix(&[0])?;
+    if is_tombstone || status_code(value) != Some(state.code()) {
+        return None;
+    }
+    let id = view[single.id_at.into()..].get(..single.id_len.into())?;
+    let offset = Offset(i64::from_be_bytes(*bytes(view, start)));
+    Some(EntryRef { offset, state, stored_bytes: size as u32, id, value })
+}
