@@ -449,7 +449,8 @@ impl WritableFile for File<Arc<dyn WritableFile>> {
             return self.tear(position, bytes, fault);
         }
         self.call(Call::Write, || self.file.write_at(position, bytes))?;
-        if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp") && bytes[4..8] == 3_u32.to_be_bytes()
+        if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp")
+            && bytes.get(4..8) == Some(&3_u32.to_be_bytes())
         {
             *lock(&self.mount.disk.state).events.entry("checkpoints with idle producers").or_default() += 1;
         }

@@ -20,6 +20,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+mod damage;
 mod disk;
 mod events;
 mod faults;

@@ -20,7 +20,7 @@ use crate::world::{DIRECTORY, World};
 /// The damaged copies that are tried of a directory.
 const LOST_SEGMENTS: usize = 3;
 /// The state after an open with the default options.
-const OPENED: Moment = Moment { is_recovered: true, is_settled: true };
+pub(crate) const OPENED: Moment = Moment { is_recovered: true, is_settled: true };
 
 /// Runs an operation on the closed or crashed store.
 pub(crate) fn run(world: &World, operation: Operation, fault: Option<Fault>, random: &mut Rng) -> Checked {
@@ -59,7 +59,7 @@ fn open_read_only(world: &World, directory: &Path, mut model: Model, fault: Opti
     Ok(true)
 }
 
-fn check_opened(world: &World, store: &Store, model: &mut Model, is_read_only: bool) -> Checked {
+pub(crate) fn check_opened(world: &World, store: &Store, model: &mut Model, is_read_only: bool) -> Checked {
     // A fault that is still armed may strike during the reads.
     let may_fail = world.disk.is_armed();
     model.check(
@@ -170,29 +170,5 @@ pub(crate) fn corrupt_segment(world: &World) {
             .open_writable(path)
             .and_then(|file| file.write_at(30, &[byte ^ 1]))
             .expect("a disk without faults");
-    }
-}
-
-/// Flips a bit in some of the checkpoints, in any of their blocks. They are caches, so no answer may change.
-pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
-    /// A file, one in how many of them is damaged, and the event that counts it.
-    const CHECKPOINTS: [(&str, u64, &str); 5] = [
-        ("redrive-id-offsets", 3, "damaged id offsets"),
-        ("redrive-table-checkpoint", 2, "damaged table checkpoints"),
-        ("redrive-checkpoint", 5, "damaged index checkpoints"),
-        ("redrive-offsets-checkpoint", 3, "damaged offsets checkpoints"),
-        ("redrive-recovery-checkpoint", 4, "damaged recovery checkpoints"),
-    ];
-    let storage = &world.disk.storage;
-    for (path, _) in world.disk.walk(Path::new(DIRECTORY)) {
-        let kind = CHECKPOINTS.iter().find(|(name, ..)| path.ends_with(name));
-        let Some(&(_, _, event)) = kind.filter(|(_, rarity, _)| random.once_in(*rarity)) else { continue };
-        let Some(bytes) = storage.content(&path).filter(|bytes| !bytes.is_empty()) else { continue };
-        let position = random.below(bytes.len() as u64);
-        let byte = bytes[position as usize] ^ 1 << random.below(8);
-        trace(|| format!("  byte {position} of {} is damaged", path.display()));
-        // A snapshot that a client has kept may still map the file, which then refuses the write.
-        let written = storage.open_writable(&path).and_then(|file| file.write_at(position, &[byte]));
-        world.count_event(event, written.is_ok().into());
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use redrive::internals::vary_thresholds;
 use redrive_tests::logs::Rng;
 
+use crate::damage::{self, Image};
 use crate::events;
 use crate::faults::{Fault, FaultKind};
 use crate::history::{Focus, History, Mode, Operation, Step, Tables};
@@ -52,7 +53,7 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
         events::take_counts();
         jobs::take_runs();
         let world = World::new(scheduler, &history, bug);
-        let mut runner = Runner { world: &world, process: None, backups: Vec::new() };
+        let mut runner = Runner { world: &world, process: None, backups: Vec::new(), images: Vec::new() };
         let result = runner.run(&history);
         // After a violation, this only stops the threads.
         world.disk.crash(FaultKind::Kill, 0);
@@ -79,6 +80,8 @@ struct Runner<'a> {
     world: &'a World<'a>,
     process: Option<Process>,
     backups: Vec<Backup>,
+    /// The directory after each process.
+    images: Vec<Image>,
 }
 
 struct Backup {
@@ -106,7 +109,7 @@ impl Runner<'_> {
             self.world.scheduler.reseed(random.draw());
             offline::check_backup(self.world, &directory, is_complete, model, &mut random)?;
         }
-        Ok(())
+        damage::check_copies(self.world, &self.images, &mut random)
     }
 
     /// A store that reports no failure some time after a fault must work without a restart.
@@ -360,8 +363,12 @@ impl Runner<'_> {
         if random.once_in(2) {
             world.crash(random.draw());
         }
+        // A replica has no journal, and is replaced if it is damaged.
+        if !world.is_replicated() {
+            self.images.push(Image::take(world));
+        }
         let seed = world.model().step as u64;
-        offline::damage_checkpoints(world, &mut Rng::new(seed));
+        damage::damage_checkpoints(world, &mut Rng::new(seed));
         Ok(())
     }
 

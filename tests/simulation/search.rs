@@ -16,7 +16,7 @@ use crate::planted::{self, Bug};
 use crate::rules::Invariant;
 use crate::runner::run;
 use crate::world::Coverage;
-use crate::{IS_TRACING, jobs};
+use crate::{IS_TRACING, damage, jobs};
 
 pub(crate) const SHORT_RUN: u64 = 120;
 /// A run stops after so many failed histories.
@@ -109,6 +109,11 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "diverged followers",
         "ended waits",
         "expired ids",
+        "files of an older version",
+        "files that are missing",
+        "files that are truncated",
+        "files with a flipped bit",
+        "files with a zeroed block",
         "index checkpoints",
         "interrupted opens",
         "journal switches",
@@ -133,7 +138,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "verified directories",
     ];
     let usual = EVENTS.iter().map(|event| (*event, histories / 50));
-    let rare = COUNTED.iter().map(|(_, event)| *event).chain(jobs::kinds());
+    let rare = COUNTED.iter().map(|(_, event)| *event).chain(jobs::kinds()).chain(damage::usual_files());
     for (event, floor) in usual.chain(rare.map(|event| (event, histories / 200))) {
         let count = coverage.events.get(event).copied().unwrap_or(0);
         assert!(count >= floor, "only {count} {event}");

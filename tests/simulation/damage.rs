@@ -1,0 +1,289 @@
+//! Damage to files that no store has open.
+//!
+//! Checkpoints are damaged in place, because they treat a copy differently, and the history goes on with them. Any other damage
+//! may end in a refusal, so it is made in a copy of a closed or crashed directory, one file at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use redrive::Offset;
+use redrive::internals::{AfterDamage, StoreFile};
+use redrive::io::Storage;
+use redrive_tests::logs::Rng;
+
+use crate::lookups::frames;
+use crate::model::Model;
+use crate::observe::Observer;
+use crate::offline::{OPENED, check_opened};
+use crate::rules::{Checked, Invariant};
+use crate::tables::check_tables;
+use crate::trace;
+use crate::world::{DIRECTORY, World};
+
+/// The damaged copies that are opened in a history.
+const COPIES: usize = 3;
+const BLOCK_BYTES: usize = 512;
+const BASE_OFFSET_BYTES: usize = 8;
+const JOURNAL_HEADER_BYTES: usize = 40;
+
+/// The directory between two processes.
+pub(crate) struct Image {
+    /// Contents by path below the directory.
+    files: BTreeMap<PathBuf, Vec<u8>>,
+    /// The partition directories, which may be empty.
+    partitions: Vec<PathBuf>,
+    /// The states that the directory may have.
+    model: Model,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Damage {
+    FlippedBit {
+        position: usize,
+        bit: u64,
+    },
+    ZeroedBlock {
+        position: usize,
+    },
+    Truncated {
+        len: usize,
+    },
+    Missing,
+    /// The file of an earlier image.
+    Older {
+        image: usize,
+    },
+}
+
+impl Damage {
+    fn choose(name: &Path, bytes: &[u8], earlier: &[Image], random: &mut Rng) -> Self {
+        // The zeros at the end may be preallocated.
+        let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else { return Self::Missing };
+        let position = random.below(last as u64 + 1) as usize;
+        let older = earlier.iter().rposition(|image| image.files.get(name).is_some_and(|old| old != bytes));
+        match (random.below(7), older) {
+            (0, _) => Self::ZeroedBlock { position: position / BLOCK_BYTES * BLOCK_BYTES },
+            (1, _) => Self::Truncated { len: position },
+            (2, _) => Self::Missing,
+            (3 | 4, Some(image)) => Self::Older { image },
+            _ => Self::FlippedBit { position, bit: random.below(8) },
+        }
+    }
+
+    /// Returns the damaged file, unless it is missing.
+    fn apply(self, name: &Path, mut bytes: Vec<u8>, earlier: &[Image]) -> Option<Vec<u8>> {
+        trace(|| format!("  {} is damaged: {self:?}", name.display()));
+        match self {
+            Self::FlippedBit { position, bit } => bytes[position] ^= 1 << bit,
+            Self::ZeroedBlock { position } => {
+                bytes[position..].iter_mut().take(BLOCK_BYTES).for_each(|byte| *byte = 0)
+            }
+            Self::Truncated { len } => bytes.truncate(len),
+            Self::Missing => return None,
+            Self::Older { image } => bytes.clone_from(&earlier[image].files[name]),
+        }
+        Some(bytes)
+    }
+
+    fn event(self) -> &'static str {
+        match self {
+            Self::FlippedBit { .. } => "files with a flipped bit",
+            Self::ZeroedBlock { .. } => "files with a zeroed block",
+            Self::Truncated { .. } => "files that are truncated",
+            Self::Missing => "files that are missing",
+            Self::Older { .. } => "files of an older version",
+        }
+    }
+}
+
+impl Image {
+    pub(crate) fn take(world: &World) -> Self {
+        let mut files = BTreeMap::new();
+        let mut partitions = Vec::new();
+        for (path, _) in world.disk.walk(Path::new(DIRECTORY)) {
+            let name = path.strip_prefix(DIRECTORY).expect("a path in the directory").to_owned();
+            match world.disk.storage.content(&path) {
+                Some(bytes) => _ = files.insert(name, bytes),
+                None => partitions.push(name),
+            }
+        }
+        Self { files, partitions, model: world.model().clone() }
+    }
+
+    /// Writes the image to a new directory, with other bytes for one file or without that file.
+    fn write(
+        &self,
+        storage: &dyn Storage,
+        directory: &Path,
+        damaged: &Path,
+        bytes: Option<&[u8]>,
+    ) -> std::io::Result<()> {
+        storage.create_dir(directory)?;
+        self.partitions.iter().try_for_each(|name| storage.create_dir(&directory.join(name)))?;
+        for (name, intact) in &self.files {
+            let content = if name == damaged { bytes } else { Some(&intact[..]) };
+            if let Some(content) = content {
+                storage.create_file(&directory.join(name))?.write_at(0, content)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn kinds(&self) -> BTreeSet<StoreFile> {
+        self.files.keys().map(|name| kind_of(name)).collect()
+    }
+
+    /// Whether a byte of a segment is in the base offset of a batch that has unused offsets before or after it.
+    fn is_offset_beside_gap(&self, segment: &Path, position: usize) -> bool {
+        let base_of = |name: &Path| name.file_stem()?.to_str()?.parse().ok().map(Offset);
+        let is_later = |name: &&PathBuf| {
+            name.parent() == segment.parent()
+                && kind_of(name) == StoreFile::Segment
+                && base_of(name) > base_of(segment)
+        };
+        let next_segment = self.files.keys().find(is_later).and_then(|name| base_of(name));
+        let mut batches = frames(&self.files[segment]);
+        let mut previous_end = base_of(segment);
+        let mut start = 0;
+        while let Some(batch) = batches.next() {
+            let end = Offset(batch.last_offset().0 + 1);
+            if (start..start + BASE_OFFSET_BYTES).contains(&position) {
+                let next = batches.next().map(|next| next.base_offset()).or(next_segment);
+                return previous_end != Some(batch.base_offset()) || next > Some(end);
+            }
+            previous_end = Some(end);
+            start += batch.size();
+        }
+        false
+    }
+
+    /// Whether the other files need not show the damage. `docs/design/crash-recovery.md` lists these cases.
+    fn may_lack_evidence(&self, name: &Path, damage: Damage) -> bool {
+        let has_crashed = !self.kinds().contains(&StoreFile::CleanShutdown);
+        match (kind_of(name), damage) {
+            // An offset can move within a gap that compaction has left.
+            (StoreFile::Segment, Damage::FlippedBit { position, .. }) => {
+                self.is_offset_beside_gap(name, position)
+            }
+            // The loss of the last frames looks like a torn write.
+            (StoreFile::Journal, Damage::FlippedBit { position, .. } | Damage::ZeroedBlock { position }) => {
+                has_crashed && position >= JOURNAL_HEADER_BYTES
+            }
+            (StoreFile::Journal, Damage::Older { .. }) => has_crashed,
+            _ => false,
+        }
+    }
+}
+
+fn kind_of(path: &Path) -> StoreFile {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    StoreFile::of(&name).unwrap_or_else(|| panic!("{name} is not a listed file"))
+}
+
+/// The name of each kind of file that histories leave often. It is the event that counts the kind's damaged copies.
+pub(crate) fn usual_files() -> impl Iterator<Item = &'static str> {
+    use StoreFile::{
+        AbortCounts, CleanShutdown, CleanerOffsets, HighWatermarks, Journal, LeaderEpochs, LogStarts,
+        OffsetIndex, PartitionsAdded, ProducerIds, ProducerSnapshot, RecoveryPoints, Segment, Settings,
+        TimeIndex, TopicId, TransactionIndex, Witness,
+    };
+    let kinds = [
+        AbortCounts,
+        CleanShutdown,
+        CleanerOffsets,
+        HighWatermarks,
+        Journal,
+        LeaderEpochs,
+        LogStarts,
+        OffsetIndex,
+        PartitionsAdded,
+        ProducerIds,
+        ProducerSnapshot,
+        RecoveryPoints,
+        Segment,
+        Settings,
+        TimeIndex,
+        TopicId,
+        TransactionIndex,
+        Witness,
+    ];
+    kinds.into_iter().map(|kind| kind.facts().name)
+}
+
+/// Flips a bit in some of the checkpoints, in any of their blocks. They are caches, so no answer may change.
+pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
+    /// A file, one in how many of them is damaged, and the event that counts it.
+    const CHECKPOINTS: [(&str, u64, &str); 5] = [
+        ("redrive-id-offsets", 3, "damaged id offsets"),
+        ("redrive-table-checkpoint", 2, "damaged table checkpoints"),
+        ("redrive-checkpoint", 5, "damaged index checkpoints"),
+        ("redrive-offsets-checkpoint", 3, "damaged offsets checkpoints"),
+        ("redrive-recovery-checkpoint", 4, "damaged recovery checkpoints"),
+    ];
+    let storage = &world.disk.storage;
+    for (path, _) in world.disk.walk(Path::new(DIRECTORY)) {
+        let kind = CHECKPOINTS.iter().find(|(name, ..)| path.ends_with(name));
+        let Some(&(_, _, event)) = kind.filter(|(_, rarity, _)| random.once_in(*rarity)) else { continue };
+        let Some(bytes) = storage.content(&path).filter(|bytes| !bytes.is_empty()) else { continue };
+        let position = random.below(bytes.len() as u64);
+        let byte = bytes[position as usize] ^ 1 << random.below(8);
+        trace(|| format!("  byte {position} of {} is damaged", path.display()));
+        // A snapshot that a client has kept may still map the file, which then refuses the write.
+        let written = storage.open_writable(&path).and_then(|file| file.write_at(position, &[byte]));
+        world.count_event(event, written.is_ok().into());
+    }
+}
+
+/// Opens damaged copies of some images.
+pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) -> Checked {
+    for _ in 0..COPIES.min(images.len()) {
+        let number = random.below(images.len() as u64) as usize;
+        let image = &images[number];
+        let earlier = &images[..number];
+        // The kind is chosen first, because some kinds have a file for each segment.
+        let kind = *random.pick(&Vec::from_iter(image.kinds()));
+        let name = *random.pick(&Vec::from_iter(image.files.keys().filter(|name| kind_of(name) == kind)));
+        let damage = Damage::choose(name, &image.files[name], earlier, random);
+        if image.may_lack_evidence(name, damage) {
+            continue;
+        }
+        let copy = PathBuf::from(format!("/damaged-{:x}", random.draw()));
+        let bytes = damage.apply(name, image.files[name].clone(), earlier);
+        image.write(&world.disk.storage, &copy, name, bytes.as_deref()).expect("a disk without faults");
+        world.count_event(kind.facts().name, 1);
+        world.count_event(damage.event(), 1);
+        world.scheduler.reseed(random.draw());
+        check_copy(world, &copy, image, kind).map_err(|violation| {
+            let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
+            let case = format!("{}, {damage:?}, clean shutdown {has_closed}", name.display());
+            violation.invariant.violated(format!("{case}: {}", violation.detail))
+        })?;
+    }
+    Ok(())
+}
+
+/// No call may give a wrong answer. One may fail only if no other file can replace the damaged one.
+fn check_copy(world: &World, copy: &Path, image: &Image, kind: StoreFile) -> Checked {
+    let is_replaceable = matches!(
+        kind.facts().after_damage,
+        AfterDamage::Restored | AfterDamage::Rebuilt | AfterDamage::Harmless
+    );
+    let store = match world.options().open(copy) {
+        Ok(store) => store,
+        Err(error) => {
+            return Invariant::Availability.require(!is_replaceable, || format!("open failed: {error}"));
+        }
+    };
+    let mut model = image.model.clone();
+    if is_replaceable {
+        return check_opened(world, &store, &mut model, false);
+    }
+    let observer =
+        Observer { world, store: &store, may_fail: true, is_read_only: false, may_be_truncated: true };
+    // Only these files have the topics' properties, and the changes that have begun.
+    let may_change_topics = matches!(kind, StoreFile::Settings | StoreFile::TopicChanges);
+    match model.check(&observer.observe()?, OPENED) {
+        Err(violation) if may_change_topics && violation.invariant == Invariant::Topics => Ok(()),
+        checked => checked.and_then(|()| check_tables(world, &store, true)),
+    }
+}
