@@ -140,7 +140,7 @@ impl Contents {
         Ok(contents)
     }
 
-    /// Whether the newest file is known to be the one that the store wrote, and not a copy.
+    /// Whether the newest file has the identity that it was written with. A storage without identities cannot show a copy.
     pub(crate) fn is_original(&self, files: &JournalFiles) -> Result<bool, Error> {
         let id = files.storage().file_id(&self.path).map_err(Error::io("open", &self.path))?;
         Ok(self.identity == Some(identity(id)))

@@ -1,10 +1,12 @@
 //! Bytes without a checksum decide neither what a store shows nor what it deletes.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use redrive::io::Storage;
+use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::testing::{CrashStorage, Operation};
 use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
+use redrive_tests::corpus::fixtures;
 
 use super::image::{Image, capture, crash, restore, restore_into, without_journal};
 use super::journal::{open_manager, quiet};
@@ -285,6 +287,9 @@ fn a_changed_retention_in_the_settings_file_is_refused_with_a_remedy_that_works(
         let storage = restore(&image);
         let error = options(&storage).open(DIR).err().ok_or("the directory opened")?;
         assert!(error.to_string().contains("retention of [events]"), "{error}");
+        assert!(options(&storage).accept_data_loss().open(DIR).is_err());
+        assert!(open_manager(&storage).is_err());
+        assert!(assert_verifies(&storage, DIR).is_err_and(|error| error.to_string().contains("[events]")));
         assert!(capture(&storage) == image);
         let settings = text(Some(&image[Path::new(SETTINGS)]));
         let section =
@@ -314,6 +319,24 @@ fn a_copy_that_was_never_synced_survives_a_power_loss_after_its_first_commit() -
             let _store = options(&storage).open(DIR)?;
             let settings = PathBuf::from(DIR).join(SETTINGS);
             assert!(!storage.trace()[start..].contains(&Operation::SyncData(settings)));
+        }
+    }
+    Ok(())
+}
+
+/// The fixtures were written by [`directory`], and lack every file that the journal can restore.
+#[test]
+fn the_facts_of_journal_version_3_are_read() -> Outcome {
+    for name in ["closed", "killed"] {
+        let path = fixtures().join("journal-v3").join(name).canonicalize()?;
+        let storage = Arc::new(Overlay::new(Arc::new(FileSystem)));
+        let store = Store::options().storage(storage.clone()).open(&path)?;
+        let events = store.get_topic("events").ok_or("a topic")?;
+        assert_eq!(values(&events, 0), ["a", "b", "c"], "{name}");
+        assert_eq!(store.position("reader", &events, 0)?, Some(3), "{name}");
+        for (file, line) in [(CLEANER_OFFSETS, "prices 0 2\n"), (EPOCHS, "0 2\n"), (ADDITION, "prices 0 3\n")]
+        {
+            assert!(storage.open(&path.join(file))?.map()?.ends_with(line.as_bytes()), "{name}: {file}");
         }
     }
     Ok(())

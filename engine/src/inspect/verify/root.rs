@@ -17,7 +17,7 @@ use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{IdentityError, MetaProperties, OffsetCheckpoint};
-use crate::log_dir::{FileFault, JournalStatus, LogDir, NoticeKind};
+use crate::log_dir::{FileFault, JournalRecovery, JournalStatus, LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
@@ -203,10 +203,14 @@ fn check_lookups(dir: &LogDir, findings: &mut Findings) {
     }
 }
 
-fn check_journal(dir: &LogDir, findings: &mut Findings) {
-    let is_selected = |name: &TopicPartition| dir.partitions().iter().any(|one| one.topic_partition == *name);
-    let compared = dir.compare_with_journal();
-    for repair in compared.iter().flat_map(|(_, repairs)| repairs) {
+/// Reports the files that contradict a store's journal.
+fn check_small_files(dir: &LogDir, plan: &JournalRecovery, findings: &mut Findings) {
+    match plan.check_policies() {
+        Ok(()) => {}
+        Err(Error::Io { path, source, .. }) => findings.push_io(Location::file(&path), &source),
+        Err(error) => findings.push(Location::file(dir.root()), FindingKind::Journal(error.to_string())),
+    }
+    for repair in plan.repairs() {
         let severity = match repair.fault {
             // The file's own check reports it.
             FileFault::Malformed(_) => continue,
@@ -220,7 +224,15 @@ fn check_journal(dir: &LogDir, findings: &mut Findings) {
             findings.push_as(severity, Location::file(&repair.path), FindingKind::Journal(text));
         }
     }
-    match compared.map(|(status, _)| status) {
+}
+
+fn check_journal(dir: &LogDir, findings: &mut Findings) {
+    let is_selected = |name: &TopicPartition| dir.partitions().iter().any(|one| one.topic_partition == *name);
+    let compared = dir.compare_with_journal();
+    if let Ok(Some(plan)) = &compared {
+        check_small_files(dir, plan, findings);
+    }
+    match compared.map(|plan| plan.map_or(JournalStatus::Complete, JournalRecovery::into_status)) {
         Ok(JournalStatus::Unapplied(partitions)) => {
             for name in partitions.iter().filter(|name| !dir.is_single_partition() || is_selected(name)) {
                 let text = "its last records are only in the store's journal, which a broker ignores; open the store or \

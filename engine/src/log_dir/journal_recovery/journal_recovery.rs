@@ -4,13 +4,13 @@
 //! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
 //! bytes again, even those that a segment seems to have.
 
-use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::case::{AcknowledgedEnds, Findings, examine};
 use super::comparison::{Patch, Scan};
+use super::policies;
 use super::repairs::{Repair, Repairs};
 use super::witness::{Witness, remove_durably};
 use crate::cold::ColdSort;
@@ -69,31 +69,23 @@ impl LogDir {
     /// # Errors
     /// [`Error::Io`]
     pub fn journal_status(&self) -> Result<JournalStatus, Error> {
-        Ok(self.compare_with_journal()?.0)
+        Ok(self.compare_with_journal()?.map_or(JournalStatus::Complete, JournalRecovery::into_status))
     }
 
-    /// Like [`journal_status`](Self::journal_status), with the small files that the next open replaces.
-    pub(crate) fn compare_with_journal(&self) -> Result<(JournalStatus, Vec<Repair>), Error> {
+    /// The plan for the whole log directory, or `None` if a running store holds it.
+    pub(crate) fn compare_with_journal(&self) -> Result<Option<JournalRecovery>, Error> {
         if self.is_held() {
-            return Ok((JournalStatus::Complete, Vec::new()));
+            return Ok(None);
         }
         let whole = Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?;
-        let recovery = JournalRecovery::plan(&whole, true)?;
-        let mut unapplied: Vec<_> = recovery.missing().map(|patch| patch.partition.clone()).collect();
-        unapplied.cold_sort();
-        let status = match recovery.findings.refusal {
-            Some(error) => JournalStatus::Inconsistent(error),
-            None if unapplied.is_empty() => JournalStatus::Complete,
-            None => JournalStatus::Unapplied(unapplied),
-        };
-        Ok((status, recovery.repairs.list))
+        JournalRecovery::plan(&whole, true).map(Some)
     }
 
     /// Adds what the journal of a crashed [`Store`](crate::Store) still can to the logs, and removes it, even if
     /// acknowledged data is missing. Recover the directory next.
     ///
     /// # Errors
-    /// [`Error::HeldByBroker`]; [`Error::Io`]
+    /// [`Error::HeldByBroker`]; [`Error::Config`] for a damaged topic policy; [`Error::Io`]
     pub fn discard_journal(&self) -> Result<(), Error> {
         let _lock = lock_root(&**self.storage(), self.root())?;
         JournalRecovery::take_over(
@@ -180,11 +172,26 @@ impl JournalRecovery {
         std::mem::take(&mut self.repairs).apply(&*self.storage, &self.root)
     }
 
-    /// The checksums of the topics' policies, by topic.
-    pub(crate) fn policies(&self) -> HashMap<&str, u32> {
-        let current = self.contents.iter().filter(|contents| is_current(contents, &self.witness));
-        let logs = current.flat_map(|contents| contents.logs.values());
-        logs.filter_map(|log| Some((&*log.entry.partition.topic, log.facts.policy?))).collect()
+    /// Fails with [`Error::Config`] if the settings file has a policy that the store has not written. Accepting a loss does not
+    /// override that, because such a policy would delete intact records.
+    pub(crate) fn check_policies(&self) -> Result<(), Error> {
+        let current = self.contents.as_ref().filter(|contents| is_current(contents, &self.witness));
+        current.map_or(Ok(()), |contents| policies::check(&*self.storage, &self.root, contents))
+    }
+
+    /// The small files that [`repair_files`](Self::repair_files) would replace.
+    pub(crate) fn repairs(&self) -> &[Repair] {
+        &self.repairs.list
+    }
+
+    pub(crate) fn into_status(self) -> JournalStatus {
+        let mut unapplied: Vec<_> = self.missing().map(|patch| patch.partition.clone()).collect();
+        unapplied.cold_sort();
+        match self.findings.refusal {
+            Some(error) => JournalStatus::Inconsistent(error),
+            None if unapplied.is_empty() => JournalStatus::Complete,
+            None => JournalStatus::Unapplied(unapplied),
+        }
     }
 
     /// Whether the journal shows that the directory is not a copy.
@@ -232,7 +239,12 @@ impl JournalRecovery {
         ignored: &[TopicPartition],
         accepts_loss: bool,
     ) -> Result<(), Error> {
+        if dir.has_file("redrive-salvaging")? {
+            let reason = "its salvage was interrupted".to_owned();
+            return Err(Error::Inconsistent { path: dir.root().to_owned(), reason });
+        }
         let mut plan = Self::plan_as(caller, dir, false, ignored, 1)?;
+        plan.check_policies()?;
         if !accepts_loss {
             plan.check_repairable()?;
         }

@@ -5,6 +5,7 @@
 //! | `case` | tells what has happened to the directory, and decides whether it is refused |
 //! | `comparison` | checks one log |
 //! | `journal_recovery` | writes what the logs lack |
+//! | `policies` | checks the settings that delete records |
 //! | `repairs` | replaces the small files that are damaged |
 //! | `witness` | tells an interrupted open from the work of another program |
 //!
@@ -14,11 +15,13 @@
 mod case;
 mod comparison;
 mod journal_recovery;
+mod policies;
 mod repairs;
 mod witness;
 
 pub(crate) use case::AcknowledgedEnds;
 pub(crate) use journal_recovery::JournalRecovery;
 pub use journal_recovery::JournalStatus;
+pub(crate) use policies::policy_checksum;
 pub(crate) use repairs::FileFault;
 pub(crate) use witness::restore_witness;

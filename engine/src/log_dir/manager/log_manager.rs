@@ -516,18 +516,21 @@ impl LogManager {
         }
         let mut recovery_file = self.points.recovery_points.lock();
         let mut files = self.kept.lock().clone();
+        let mut raised = None;
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
             let log_start = log.log_start_offset().min(log.recovery_point());
             // The journal may keep an entry that the file drops, because the first segment has then passed it.
             if let Some(start) = self.log_start_entry(log, log_start) {
                 if log.vouch(Fact::LogStart(Some(start))) {
-                    log.sync_facts()?;
+                    raised = Some(log);
                 }
                 files[1].insert(partition.clone(), start);
             }
             files[2].insert(partition.clone(), log.high_watermark());
         }
+        // The logs share their journal, so one sync serves all.
+        raised.map_or(Ok(()), |log| log.sync_facts())?;
         self.points.write_offsets(&mut recovery_file, files, threads)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));
         Ok(())

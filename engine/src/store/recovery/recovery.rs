@@ -8,7 +8,6 @@
 //! | check | refuses | files are changed |
 //! |---|---|---|
 //! | [`JournalRecovery::check_repairable`] | malformed log start offsets, of which the journal has no copy | no |
-//! | [`policies::check`] | a topic's policy that the store has not written | no |
 //! | [`missing_partitions`] | a stored topic that lacks a partition | no |
 //! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
 //! | [`JournalRecovery::plan_without`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
@@ -18,8 +17,9 @@
 //! | [`state_partitions`] | a partition count of `__transaction_state` other than the configured one | yes |
 //! | [`finish_transactions`] | a partition of `__transaction_state` that does not load, or a transaction that does not end | yes |
 //!
-//! So is a directory that is locked or has a malformed settings file or file of producer ids.
-//! `accept_data_loss` overrides the first six checks and `check_recovered`. The losses that no check can see are listed
+//! So is a directory that is locked or has a malformed settings file or file of producer ids, or a topic's
+//! policy that the store has not written.
+//! `accept_data_loss` overrides the first five checks and `check_recovered`. The losses that no check can see are listed
 //! in `docs/design/crash-recovery.md`.
 
 use std::collections::{BTreeMap, HashMap};
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use super::interrupted::{Interrupted, topic_id};
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
-use super::{consistency, copied, policies};
+use super::{consistency, copied};
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::io::storage::exists;
@@ -201,8 +201,8 @@ fn prepare(
         JournalRecovery::plan_without(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
     if !options.accepts_data_loss {
         plan.check_repairable()?;
-        policies::check(dir.root(), file, &plan)?;
     }
+    plan.check_policies()?;
     let repaired = plan.repaired(unlocked)?;
     let unlocked = repaired.as_ref().unwrap_or(unlocked);
     let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan, threads) {
