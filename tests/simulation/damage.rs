@@ -264,10 +264,10 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
 
 /// No call may give a wrong answer. One may fail only if no other file can replace the damaged one.
 fn check_copy(world: &World, copy: &Path, image: &Image, kind: StoreFile) -> Checked {
-    let is_replaceable = matches!(
-        kind.facts().after_damage,
-        AfterDamage::Restored | AfterDamage::Rebuilt | AfterDamage::Harmless
-    );
+    let is_replaceable = match kind.facts().after_damage {
+        AfterDamage::LosesRecords | AfterDamage::LosesEvidence => false,
+        _ => !matches!(kind, StoreFile::Settings | StoreFile::ProducerIds | StoreFile::TopicChanges),
+    };
     let store = match world.options().open(copy) {
         Ok(store) => store,
         Err(error) => {
