@@ -373,7 +373,7 @@ async fn all_appends_of_a_buffered_stream_succeed_if_its_task_awaits_other_commi
 }
 
 #[tokio::test]
-async fn a_future_that_select_leaves_unpolled_during_other_commits_uses_up_no_attempts() -> Outcome {
+async fn a_future_that_select_leaves_unpolled_during_other_commits_gets_more_attempts() -> Outcome {
     let shop = Shop::new()?;
     let producer = shop.producer()?;
     let mut runs = 0;
@@ -394,6 +394,19 @@ async fn a_future_that_select_leaves_unpolled_during_other_commits_uses_up_no_at
         }
     };
     assert_eq!(sum, 11);
+    Ok(())
+}
+
+#[test]
+fn a_future_that_is_always_polled_too_late_ends_with_its_lasting_conflict() -> Outcome {
+    let shop = Shop::new()?;
+    let producer = shop.producer()?;
+    shop.open_as_client("x", "0")?;
+    let mut update = pin!(producer.transact_async(|txn| shop.add(txn, "x", 1)));
+    eventually(|| {
+        producer.begin().and_then(Transaction::commit).expect("a commit after the update's turn");
+        update.as_mut().now_or_never().map(|result| assert_conflict(result, "x")).is_some()
+    });
     Ok(())
 }
 

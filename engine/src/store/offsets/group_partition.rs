@@ -175,7 +175,11 @@ impl GroupPartition {
         let indexed = self.0.lock()?.groups.ids_for(topic);
         let groups = match indexed {
             Some(groups) => groups,
-            None => self.0.listing()?.ids_for(topic),
+            None => {
+                // The index may still count the many groups of an earlier topic with this name. The listing completes a new one.
+                self.0.lock()?.groups.restart_topic_index();
+                self.0.listing()?.ids_for(topic)
+            }
         };
         self.delete_in_groups(&Vec::from_iter(groups), &|name| name.topic == topic)
     }

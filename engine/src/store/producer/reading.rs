@@ -44,6 +44,7 @@ impl Transaction {
     ///
     /// A key can guard a scan. Every read after this call, also outside the transaction, sees all of the commit that wrote the key,
     /// unless an open transaction hides that. So a scan holds at the commit if each writer of its data reads and writes the key.
+    /// For that, the call blocks while a commit shows in only some of its partitions: usually for microseconds, at most for one sync.
     ///
     /// | after the read | conflict |
     /// |---|---|
@@ -94,7 +95,7 @@ impl Transaction {
     /// Markers, aborted records and the transaction's own records do not count. These do conflict: a record in a transaction that a
     /// [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and any offset from `offset` on that retention or
     /// compaction has removed, because it may have had a record. So pass [`Records::next_offset`](crate::store::Records::next_offset),
-    /// which is beyond the last markers.
+    /// which is beyond the last markers. Like `get`, the call can guard a scan, and may block briefly.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset; [`StoreError::OffsetBeyondEnd`] for an

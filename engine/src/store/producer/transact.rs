@@ -25,6 +25,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const FIRST_OFFER: Duration = Duration::from_millis(1);
 /// After an expired offer the next one is twice as long, up to this, so that a future on a busy runtime does not starve.
 const OFFER_MAX: Duration = Duration::from_millis(32);
+/// The expired offers after which a conflict fails the call. Other commits have then waited for about a second in all.
+const MISSED_OFFERS_MAX: u32 = 32;
 
 /// How an attempt has ended.
 enum Attempt<T> {
@@ -110,8 +112,8 @@ impl Producer {
     /// Like [`transact`](Self::transact), as a future. `body` runs where the future is polled. If the future is dropped, a commit that
     /// has started continues, and is not repeated.
     ///
-    /// A future that is not polled within 1 ms of its turn for priority loses that turn, and its next attempt has none. A conflict in
-    /// such an attempt never fails the call. Each time that this happens, the future gets twice as long, up to 32 ms.
+    /// A future that is not polled within 1 ms of its turn for priority loses that turn, and its next attempt has none. It gets twice as
+    /// long each time, up to 32 ms, and returns the conflict once it has let 32 turns expire.
     pub async fn transact_async<T, E: From<StoreError>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -134,6 +136,7 @@ impl Producer {
 
         let queue = &self.engine.commits;
         let mut offer_time = FIRST_OFFER;
+        let mut missed_offers = 0;
         let mut conflicts = 0;
         loop {
             let scope = history.scope.get_or_insert_default();
@@ -147,12 +150,16 @@ impl Producer {
             };
             if let Err(Missed::Offer) = priority {
                 offer_time = OFFER_MAX.min(offer_time * 2);
+                missed_offers += 1;
             }
             let has_priority = priority.is_ok();
             let conflict = match self.attempt(&mut body, priority.ok(), &mut history, caller).await? {
                 Attempt::Done(result) => return Ok(result),
                 Attempt::Conflict(conflict) => conflict,
             };
+            if missed_offers == MISSED_OFFERS_MAX {
+                return Err(conflict);
+            }
             let has_new_topics = history.scope.as_ref().is_some_and(|scope| scope.topics.len() > topic_count);
             if !has_priority || has_new_topics {
                 // Priority on all its topics may yet help.

@@ -69,7 +69,9 @@ pub(crate) fn wait_for_whole_commits(partition: &Partition) -> Result<()> {
         return Ok(());
     }
     tracing::trace!("waited for the other markers of a commit");
-    block_on(partition.wait_until(partition.role(), |_| are_whole()))
+    let waited = block_on(partition.wait_until(partition.role(), |_| are_whole()));
+    // The reader's commit reports a deletion as a conflict.
+    if partition.is_deleted() { Ok(()) } else { waited }
 }
 
 /// The logs of a topic at one moment. Each transaction has its markers below all their high watermarks, or below none.
