@@ -46,6 +46,7 @@ pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, Timestamp
 pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
 pub use crate::store::config_file::stored_topics;
 pub use crate::store::partitioner::partition_for as partition_for_key;
+pub use crate::store::salvage::{SalvageReport, SalvagedLog, can_salvage, refuse_damaged, salvage};
 pub use crate::store::tombstones::ExpiredTombstones;
 pub use crate::threshold::vary_thresholds;
 pub use crate::transaction_log::outline::ValueOutline;

@@ -60,6 +60,12 @@ pub enum StoreFile {
     Reserve,
     /// A segment as it was before the repair of an overlap.
     OverlapBackup,
+    /// The sign of an unfinished salvage.
+    Salvaging,
+    /// The future contents of a file, during a salvage.
+    Staged,
+    /// Bytes that a salvage has removed.
+    Removed,
 }
 
 /// The meaning of damage to a file, or of its loss.
@@ -67,10 +73,12 @@ pub enum StoreFile {
 pub enum AfterDamage {
     /// The file may have the only copy of some records. The open or the read that needs them fails.
     LosesRecords,
-    /// The logs lack the file's contents, so only a copy in another file can restore them.
+    /// No other file has all its contents. The open is refused, or continues without them.
     LosesFacts,
     /// The file is a sign of an event, which recovery no longer knows of once the file is gone.
     LosesEvidence,
+    /// The journal's copy replaces the file, unless another program has opened the directory since.
+    Restored,
     /// The logs replace the file, and every answer stays the same.
     Rebuilt,
     /// Nothing reads the file's contents.
@@ -124,11 +132,14 @@ impl StoreFile {
         Self::SpareJournal,
         Self::Reserve,
         Self::OverlapBackup,
+        Self::Salvaging,
+        Self::Staged,
+        Self::Removed,
     ];
 
     /// The description of this kind.
     pub fn facts(self) -> FileFacts {
-        use AfterDamage::{Harmless, LosesEvidence, LosesFacts, LosesRecords, Rebuilt};
+        use AfterDamage::{Harmless, LosesEvidence, LosesFacts, LosesRecords, Rebuilt, Restored};
         match self {
             Self::Segment => FileFacts::new("#.log", LosesRecords)
                 .checked_by("a CRC of each batch, without its base offset, length, leader epoch and magic")
@@ -178,16 +189,14 @@ impl StoreFile {
                 FileFacts::new("cleaner-offset-checkpoint", Rebuilt).tied_by("a copy in the journal")
             }
             Self::LogStarts => {
-                FileFacts::new("log-start-offset-checkpoint", LosesFacts).tied_by("a copy in the journal")
+                FileFacts::new("log-start-offset-checkpoint", Restored).tied_by("a copy in the journal")
             }
-            Self::TopicId => {
-                FileFacts::new("partition.metadata", LosesFacts).tied_by("a copy in the journal")
-            }
+            Self::TopicId => FileFacts::new("partition.metadata", Restored).tied_by("a copy in the journal"),
             Self::PartitionsAdded => {
-                FileFacts::new("redrive-partitions-added", LosesFacts).tied_by("a copy in the journal")
+                FileFacts::new("redrive-partitions-added", Restored).tied_by("a copy in the journal")
             }
             Self::Settings => FileFacts::new("redrive-store.conf", LosesFacts)
-                .tied_by("the id and partition count of each topic"),
+                .tied_by("a checksum of each topic's id and policy in the journal"),
             Self::ProducerIds => FileFacts::new("redrive-producer-ids", LosesFacts)
                 .tied_by("the next producer id in the journal"),
             Self::TopicChanges => FileFacts::new("redrive-topic-change", LosesFacts).tied_by("the topic ids"),
@@ -201,6 +210,9 @@ impl StoreFile {
             Self::SpareJournal => FileFacts::new("redrive-journal-spare", Harmless),
             Self::Reserve => FileFacts::new("redrive-reserve", Harmless),
             Self::OverlapBackup => FileFacts::new("redrive-overlap-*", Harmless),
+            Self::Salvaging => FileFacts::new("redrive-salvaging", LosesEvidence),
+            Self::Staged => FileFacts::new("redrive-staged-*", LosesRecords),
+            Self::Removed => FileFacts::new("redrive-removed-*", Harmless),
         }
     }
 

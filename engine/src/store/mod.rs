@@ -37,6 +37,7 @@ mod metrics;
 mod offsets;
 mod producer;
 mod recovery;
+pub(crate) mod salvage;
 mod store;
 mod table;
 mod task;

@@ -15,6 +15,7 @@ use super::maintenance;
 use super::metrics::Metrics;
 use super::producer::Producer;
 use super::recovery::{read_only, reserve};
+use super::salvage::refuse_unfinished;
 use super::task::block_on;
 use super::topic::Topic;
 use super::topic::catalog::{Directory, TopicState};
@@ -53,6 +54,7 @@ impl StoreOptions {
     /// Those of [`Store::open`].
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Store> {
         let directory = directory.as_ref();
+        refuse_unfinished(&*self.storage, directory)?;
         if self.is_read_only {
             return Ok(Store::new(read_only::open(directory, self)?));
         }

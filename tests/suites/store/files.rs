@@ -17,7 +17,13 @@ use super::support::{DIR, Outcome, batch, eventually, init, on, text, values};
 
 const IDS: u32 = 8;
 /// The files that only a failure or its repair leaves.
-const AFTER_FAILURES: &[StoreFile] = &[StoreFile::SyncFailed, StoreFile::OverlapBackup];
+const AFTER_FAILURES: &[StoreFile] = &[
+    StoreFile::SyncFailed,
+    StoreFile::OverlapBackup,
+    StoreFile::Salvaging,
+    StoreFile::Staged,
+    StoreFile::Removed,
+];
 
 /// A store that has used every feature with a file of its own.
 struct History {
@@ -158,9 +164,8 @@ fn damaged_versions(path: &Path, bytes: &[u8]) -> Vec<(String, Option<Vec<u8>>)>
 
 #[test]
 fn damage_to_a_replaceable_file_changes_no_answer() -> Outcome {
-    let is_replaceable = |kind: &StoreFile| {
-        kind.facts().after_damage == AfterDamage::Rebuilt && kind.facts().checksum.is_some()
-    };
+    let is_replaceable =
+        |kind: &StoreFile| matches!(kind.facts().after_damage, AfterDamage::Rebuilt | AfterDamage::Restored);
     let kinds = BTreeSet::from_iter(StoreFile::ALL.iter().copied().filter(is_replaceable));
     let mut damaged_kinds = BTreeSet::new();
     for (ending, image) in [("closed", &HISTORY.closed), ("killed", &HISTORY.killed)] {

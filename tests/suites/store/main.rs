@@ -34,6 +34,7 @@ mod races;
 mod read_paths;
 mod readers;
 mod recent_records;
+mod salvage;
 mod services;
 mod shop;
 mod short_lives;

@@ -559,3 +559,40 @@ fn a_partition_with_an_unknown_control_record_is_left_to_its_broker() {
     assert_says(&run, &["offset 1 has a control record of the unknown type 42", "1 partition refused"]);
     assert_eq!(common::files(&dir.path().join("newer-0")), before);
 }
+
+#[test]
+fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lists()
+-> Result<(), Box<dyn std::error::Error>> {
+    let dir = scratch_dir()?;
+    let store = redrive::Store::open(&dir)?;
+    let orders = store.topic("orders", redrive::TopicConfig::partitions(1))?;
+    for key in ["a", "b", "c"] {
+        orders.append(0, key, [7; 5000])?;
+    }
+    store.close()?;
+    let path = dir.path().join("orders-0/00000000000000000000.log");
+    let mut segment = fs::read(&path)?;
+    segment[7000] ^= 1;
+    fs::write(&path, &segment)?;
+    let before = common::files(dir.path());
+
+    let recover = |options: &[&str]| finish(command().arg("recover").arg(dir.path()).args(options));
+    let refused = recover(&["--in-place"]).expect(3);
+    assert!(refused.stderr.contains("--accept-data-loss"), "{}", refused.stderr);
+    let predicted = recover(&["--dry-run", "--accept-data-loss"]).expect(1);
+    assert_says(&predicted, &["would be lost: offset 1", "older values", "a transaction may be incomplete"]);
+    assert!(common::files(dir.path()) == before);
+
+    let report = json(&run(dir.path(), &["--in-place", "--accept-data-loss", "--format", "json"]));
+    assert_eq!(
+        report["partitions"][1]["salvage"]["lostOffsets"],
+        serde_json::json!([{"start": 1, "end": 2}])
+    );
+    let saved = fs::read(dir.path().join("orders-0/redrive-removed-offsets-1-2"))?;
+    assert_eq!(Some(&saved[..]), segment.chunks(segment.len() / 3).nth(1));
+    finish(command().arg("verify").arg(dir.path())).expect(0);
+    let store = redrive::Store::open(&dir)?;
+    let records = store.get_topic("orders").ok_or("no topic")?.read_committed(0, ..)?;
+    assert_eq!(records.map(|record| Ok(record?.offset())).collect::<redrive::Result<Vec<_>>>()?, [0, 2]);
+    Ok(())
+}

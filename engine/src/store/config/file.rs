@@ -100,6 +100,21 @@ impl ConfigFile {
         Ok(file)
     }
 
+    /// The sections of a malformed file that are valid on their own. `None` if the file is not damaged, but is that of an
+    /// unfinished backup or of a later release.
+    pub(crate) fn intact_sections(text: &str) -> Option<Self> {
+        let version = text.lines().next().and_then(|line| line.strip_prefix("version=")?.parse::<u32>().ok());
+        if text == UNFINISHED_BACKUP || version > Some(1) {
+            return None;
+        }
+        let mut sections = text.split_inclusive("\n\n");
+        let mut file = Self::parse(sections.next().unwrap_or_default()).unwrap_or_default();
+        for section in sections {
+            file.topics.extend(Self::parse(&format!("{HEADER}\n{section}")).unwrap_or_default().topics);
+        }
+        Some(file)
+    }
+
     fn parse_property(&mut self, topic: Option<&str>, line: &str) -> Option<()> {
         let (name, value) = line.split_once('=')?;
         match (topic.and_then(|topic| self.topics.get_mut(topic)), name) {

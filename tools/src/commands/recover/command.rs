@@ -24,7 +24,7 @@ Exit status:
 #[derive(Clone, Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("mode").required(true).args(["in_place", "dry_run"])))]
 pub struct RecoverArgs {
-    /// Log directory of a stopped broker (an entry of log.dirs)
+    /// Log directory of a stopped broker (an entry of log.dirs) or store
     #[arg(value_name = "LOG_DIR")]
     pub directory: PathBuf,
 
@@ -68,9 +68,10 @@ pub struct RecoverArgs {
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct RecoverFlags {
-    /// Also recover partitions that have lost segments
+    /// Also recover partitions that have lost segments, or a damaged store
     ///
     /// Such a partition is refused by default, because recovery overwrites the checkpoints that prove the loss.
+    /// A store loses only its damaged batches, whose bytes are saved; --dry-run lists their offsets.
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -127,7 +128,10 @@ pub(crate) fn run_with(
 }
 
 fn status(report: &Report) -> Status {
-    if report.partitions.iter().all(|partition| partition.is_fine()) && report.inactive_failed() == 0 {
+    if report.partitions.iter().all(|partition| partition.is_fine())
+        && report.inactive_failed() == 0
+        && !report.salvage.has_loss()
+    {
         Status::Fine
     } else {
         Status::FoundWrong

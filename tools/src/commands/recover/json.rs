@@ -1,12 +1,14 @@
 //! JSON output of `recover`.
 
 use std::io::{self, Write};
+use std::ops::Range;
 
 use redrive::log::{LogRecovery, ProducerReport, RecoveryReason, SegmentRecovery};
 use redrive::types::Offset;
 use serde::Serialize;
 
 use super::report::{Outcome, PartitionReport, Recovered, Report};
+use super::salvage;
 use crate::output::json::{ErrorJson, NoticeJson, path_text, write_line};
 
 /// The whole document.
@@ -23,6 +25,8 @@ struct ReportJson<'a> {
     partitions_changed: usize,
     partitions_refused: usize,
     notices: Vec<NoticeJson>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
     partitions: Vec<PartitionJson<'a>>,
 }
 
@@ -59,6 +63,16 @@ struct RecoveredJson<'a> {
     epochs_changed: bool,
     sync_had_failed: bool,
     producers: ProducersJson<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    salvage: Option<SalvageJson<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SalvageJson<'a> {
+    lost_offsets: &'a [Range<i64>],
+    aborted_offsets: &'a [Range<i64>],
+    repaired_batches: usize,
 }
 
 #[derive(Debug, Serialize)]
@@ -156,6 +170,11 @@ impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
                     .collect(),
                 replayed_batches: *replayed_batches,
             },
+            salvage: recovered.salvaged.as_ref().map(|log| SalvageJson {
+                lost_offsets: &log.lost_offsets,
+                aborted_offsets: &log.aborted_offsets,
+                repaired_batches: log.repaired_batches,
+            }),
         }
     }
 }
@@ -186,6 +205,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         partitions_changed: report.changed(),
         partitions_refused: report.refused(),
         notices: report.notices.iter().map(NoticeJson::from).collect(),
+        warnings: salvage::warnings(&report.salvage),
         partitions: report.partitions.iter().map(PartitionJson::from).collect(),
     };
     write_line(out, &document)

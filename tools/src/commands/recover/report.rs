@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{ColdCollect, ColdSort, Segment, read_small};
+use redrive::internals::{ColdCollect, ColdSort, SalvageReport, SalvagedLog, Segment, read_small};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{Log, LogConfig, LogRecovery};
 use redrive::log_dir::files::CleanShutdown;
@@ -17,7 +17,7 @@ use redrive::log_dir::{
 use redrive::segment::SegmentFileState;
 use redrive::types::{Offset, TopicPartition};
 
-use super::control_records;
+use super::{control_records, salvage};
 use crate::failure::Failure;
 use crate::input::partition::open_root;
 use crate::input::preflight::preflight;
@@ -50,6 +50,8 @@ pub(super) struct Report {
     pub(super) partitions: Vec<PartitionReport>,
     /// Files and directories that were not opened as partitions.
     pub(super) notices: Vec<Notice>,
+    /// Empty unless the directory is a store's.
+    pub(super) salvage: SalvageReport,
 }
 
 /// The result for a partition.
@@ -73,6 +75,7 @@ pub(super) struct Recovered {
     pub(super) recovery: LogRecovery,
     /// Records that were already lost before recovery.
     pub(super) missing: Option<MissingRecords>,
+    pub(super) salvaged: Option<SalvagedLog>,
     /// The first removed offset of each truncated segment, by base offset.
     pub(super) truncated_at: BTreeMap<Offset, Offset>,
 }
@@ -93,7 +96,9 @@ impl PartitionReport {
 
 impl Recovered {
     pub(super) fn lost_records(&self) -> bool {
-        self.recovery.lost_records() || self.missing.is_some()
+        self.recovery.lost_records()
+            || self.missing.is_some()
+            || self.salvaged.as_ref().is_some_and(SalvagedLog::has_loss)
     }
 
     /// Whether anything had to be done.
@@ -101,6 +106,7 @@ impl Recovered {
         let LogRecovery { tidied, segments, producers, epochs_changed, sync_had_failed, .. } = &self.recovery;
         self.lost_records()
             || !(tidied.is_empty() && segments.is_empty() && producers.unusable.is_empty())
+            || self.salvaged.is_some()
             || *epochs_changed
             || *sync_had_failed
     }
@@ -159,6 +165,10 @@ pub(super) fn recover(
         found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
     let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(futures).collect();
     let storage = preflight(&found, &paths, settings.is_dry_run)?;
+    let had_clean_shutdown = found.is_clean_shutdown();
+    let salvage = salvage::run(&found, &storage, settings.accepts_loss)?;
+    let found = if salvage.is_some() { LogDir::open(Arc::clone(&storage), found.root())? } else { found };
+    let salvage = salvage.unwrap_or_default();
     match found.journal_status() {
         Ok(JournalStatus::Inconsistent(_)) if settings.accepts_loss => {
             LogDir::open(Arc::clone(&storage), found.root())?.discard_journal()?
@@ -214,7 +224,7 @@ pub(super) fn recover(
     );
     drop(bar);
     let (root, recovery) = opened?;
-    let was_clean = recovery.was_clean;
+    let was_clean = had_clean_shutdown && recovery.was_clean;
     let mut partitions = Vec::with_capacity(recovery.partitions.len() + root.failed().len());
     for (topic_partition, recovery) in recovery.partitions {
         let Some(log) = root.log(&topic_partition) else { continue };
@@ -223,6 +233,7 @@ pub(super) fn recover(
             log_start_offset: log.log_start_offset(),
             log_end_offset: log.log_end_offset(),
             missing: missing.remove(&topic_partition),
+            salvaged: salvage.logs.get(&topic_partition).cloned(),
             truncated_at: truncated_at(&storage, &log, &recovery)?,
             recovery,
         };
@@ -247,6 +258,7 @@ pub(super) fn recover(
         was_clean,
         partitions,
         notices: root.notices().to_vec(),
+        salvage,
     };
     // The previous broker epoch asserts that nothing is missing.
     let keeps_epoch = was_clean && report.partitions.iter().all(PartitionReport::is_fine);

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use redrive::log::SegmentRecovery;
 
 use super::report::{Outcome, PartitionReport, Recovered, Report};
+use super::salvage;
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{count, counted, numbered, sanitize};
@@ -24,7 +25,11 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         let text = format!("{}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()));
         wrap.write(out, "note: ", 6, &text)?;
     }
-    if report.changed() + report.refused() + report.notices.len() > 0 {
+    let warnings = salvage::warnings(&report.salvage);
+    for warning in &warnings {
+        wrap.write(out, "warning: ", 9, warning)?;
+    }
+    if report.changed() + report.refused() + report.notices.len() + warnings.len() > 0 {
         writeln!(out)?;
     }
     let before = if report.was_clean { "was cleanly shut down" } else { "was not cleanly shut down" };
@@ -37,6 +42,9 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     wrap.write(out, "  ", 4, &totals)?;
     let truncations: Vec<u64> = report.truncations().collect();
     let mut verdict = Vec::new();
+    if report.salvage.has_loss() {
+        verdict.push(format!("{be}salvaged with losses"));
+    }
     if !truncations.is_empty() {
         verdict.push(format!(
             "{} {be}truncated by {} bytes",
@@ -92,7 +100,7 @@ fn write_partition(
 
 /// A sentence for each change to a partition.
 fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
-    let mut changes = Vec::new();
+    let mut changes = recovered.salvaged.as_ref().map_or_else(Vec::new, |log| salvage::changes(log, be));
     let recovery = &recovered.recovery;
     if let Some(missing) = &recovered.missing {
         changes.push(paint.style(Style::Bad, sanitize(&missing.to_string())));

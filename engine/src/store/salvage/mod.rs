@@ -1,0 +1,26 @@
+//! The way back for a damaged store, behind `redrive recover --accept-data-loss`.
+//!
+//! Kafka truncates a log at its first bad batch, because a replica has the rest. A store has no other copy, so a salvage drops
+//! only the damaged batches. An empty batch takes their offsets, so that every other record and every position keeps its own.
+//!
+//! | file | job |
+//! |---|---|
+//! | `salvage` | the steps, and their order on the disk |
+//! | `small_files` | replaces the settings and other small files that are malformed |
+//! | `scan` | finds the intact batches of a segment |
+//! | `survey` | finds the offsets that a log has lost, and those that the journal still has |
+//! | `transactions` | ends the transactions whose marker or coordinator record may be lost |
+//! | `plan`, `staging` | the new contents of a log, and their files |
+
+mod plan;
+mod report;
+mod salvage;
+mod scan;
+mod small_files;
+mod staging;
+mod survey;
+mod transactions;
+
+pub use report::{SalvageReport, SalvagedLog};
+pub(super) use salvage::refuse_unfinished;
+pub use salvage::{can_salvage, refuse_damaged, salvage};

@@ -1,0 +1,262 @@
+//! The steps of a salvage.
+//!
+//! 1. The small files are repaired, every log is read, and the new segments are staged. No log has changed yet.
+//! 2. The empty file `redrive-salvaging` is created. From here on no store opens, and another salvage starts at step 3.
+//! 3. The staged files are renamed, and the journal and all derived files are removed.
+//! 4. Crash recovery rebuilds the indexes, and brings the coordinator's log into line with the others.
+//! 5. A new journal is written, and `redrive-salvaging` is removed.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::plan::LogPlan;
+use super::report::{SalvageReport, SalvagedLog};
+use super::small_files::SmallFiles;
+use super::staging::{self, names_in, removed_path, sync_directory};
+use super::survey::Survey;
+use super::transactions::end_doubtful;
+use crate::checkpoint::StoreFile;
+use crate::error::Error;
+use crate::inspect::Origin;
+use crate::io::Storage;
+use crate::io::storage::file_exists;
+use crate::journal::{Contents, JournalFiles, StoredJournal, create_witness};
+use crate::log_dir::files::layout::META_PROPERTIES;
+use crate::log_dir::{JournalRecovery, LogDir, PartitionDir, create_directory, lock_root, refuse_symlink};
+use crate::store::config::Settings;
+use crate::store::config::file::ConfigFile;
+use crate::store::config::options::StoreOptions;
+use crate::store::error::Result;
+use crate::store::recovery::{
+    Interrupted, Phases, Recovered, find_topics, missing_partitions, open_root, policies,
+};
+use crate::store::topic::additions;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+
+fn marker_path(root: &Path) -> PathBuf {
+    root.join(StoreFile::Salvaging.facts().name)
+}
+
+fn is_unfinished(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
+    let path = marker_path(root);
+    file_exists(storage, &path).map_err(Error::io("read", path))
+}
+
+/// Fails for a directory whose salvage was interrupted, because only some of its segments may be replaced.
+pub(crate) fn refuse_unfinished(storage: &dyn Storage, root: &Path) -> Result<(), Error> {
+    if !is_unfinished(storage, root)? {
+        return Ok(());
+    }
+    let reason = format!(
+        "the recovery of {} was interrupted; run `redrive recover --in-place --accept-data-loss` on it again",
+        root.display()
+    );
+    Err(Error::Config { reason })
+}
+
+/// Whether a directory belongs to a store without replicas. A replica must be truncated instead, so that it fetches the rest.
+///
+/// # Errors
+/// [`Error::Io`]
+pub fn can_salvage(dir: &LogDir) -> Result<bool, Error> {
+    if matches!(Origin::try_of(dir)?, Origin::Server | Origin::Mirror) {
+        return Ok(false);
+    }
+    let has_journal = JournalFiles::list(dir.storage(), dir.root())?.exist();
+    // A broker that has taken the directory over has left the store's files, except the witness.
+    Ok(has_journal && !dir.has_file(META_PROPERTIES)?
+        || has_witness(dir)?
+        || is_unfinished(&**dir.storage(), dir.root())?)
+}
+
+fn has_witness(dir: &LogDir) -> Result<bool, Error> {
+    Ok(state_files(dir)?.contains(&StoreFile::Witness))
+}
+
+/// The kinds of the files in the first partition of `__transaction_state`.
+fn state_files(dir: &LogDir) -> Result<Vec<StoreFile>, Error> {
+    let state = dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
+    let Some(first) = state.min_by_key(|one| one.topic_partition.partition) else { return Ok(Vec::new()) };
+    Ok(names_in(&**dir.storage(), &first.path)?.iter().filter_map(|name| StoreFile::of(name)).collect())
+}
+
+/// Fails if a store's journal shows that acknowledged batches are damaged, which Kafka's recovery would truncate or overlook.
+/// It reads every log.
+///
+/// # Errors
+/// [`Error::Inconsistent`]; [`Error::Config`] after an interrupted salvage; [`Error::Io`]
+pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
+    refuse_unfinished(&**dir.storage(), dir.root())?;
+    if !has_witness(dir)? {
+        return Ok(());
+    }
+    let Some(journal) = read_journal(dir)? else { return Ok(()) };
+    for LogPlan { partition, report, .. } in survey(dir, Some(&journal), &ConfigFile::default())? {
+        let reason = match report.lost_offsets.first() {
+            Some(lost) => format!("the batch at offset {} is damaged or missing", lost.start),
+            None if report.repaired_batches > 0 => "the header of a batch is damaged".to_owned(),
+            None => continue,
+        };
+        return Err(Error::Inconsistent { path: partition.path, reason });
+    }
+    Ok(())
+}
+
+/// Leaves a store that opens and reads to its end, without its damaged batches. After an error or a crash, call it again.
+///
+/// # Errors
+/// The directory is locked, is an unfinished backup or needs a newer release; any I/O error.
+pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport> {
+    let lock = lock_root(&**storage, root)?;
+    let dir = LogDir::open_root_for_writing(Arc::clone(storage), root)?;
+    dir.partitions().iter().try_for_each(|partition| refuse_symlink(&**storage, &partition.path))?;
+    let marker = marker_path(root);
+    let mut report = SalvageReport { was_resumed: true, ..SalvageReport::default() };
+    if !is_unfinished(&**storage, root)? {
+        report = stage(&dir)?;
+        storage.create_file(&marker).map_err(Error::io("create", &marker))?;
+    }
+    sync_directory(&**storage, root)?;
+
+    for partition in reopen(&dir)?.partitions() {
+        staging::install(&**storage, &partition.path)?;
+        if report.was_resumed {
+            let lost_offsets = staging::lost_offsets(&**storage, &partition.path)?;
+            report.logs.insert(
+                partition.topic_partition.clone(),
+                SalvagedLog { lost_offsets, ..SalvagedLog::default() },
+            );
+        }
+    }
+    report.logs.retain(|_, log| *log != SalvagedLog::default());
+    // Only now, because without these files another program would scan every segment, and truncate a damaged one.
+    remove_journal(storage, root)?;
+    staging::install(&**storage, root)?;
+
+    // Crash recovery takes the lock itself.
+    drop(lock);
+    recover(storage, root)?;
+    storage.remove_file(&marker).map_err(Error::io("remove", &marker))?;
+    sync_directory(&**storage, root)?;
+    Ok(report)
+}
+
+/// Rebuilds the derived files, and closes the directory with a new journal. Unlike a store, it neither deletes nor compacts.
+fn recover(storage: &Arc<dyn Storage>, path: &Path) -> Result<()> {
+    let file = ConfigFile::read(&**storage, path)?;
+    let options = StoreOptions::default().storage(Arc::clone(storage)).accept_data_loss();
+    let settings = Settings::parse(&file.properties)?;
+    let Recovered { root, journal, .. } = open_root(path, &options, &settings, &file, &mut Phases::start())?;
+    let journal = Arc::new(journal.expect("the options have no replicas"));
+    for (config, logs) in find_topics(&root, &settings, &mut file.clone())?.into_values() {
+        for log in logs {
+            log.attach(&journal, config.id.map_or([0; 16], |id| id.0))?;
+            additions::vouch(&log);
+        }
+    }
+    root.vouch()?;
+    policies::vouch(&root, &file);
+    journal.start()?;
+    if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
+    {
+        create_witness(&*state.directory_storage(), &state.directory())?;
+    }
+    journal.sync_logs(settings.recovery_threads).and(journal.close())?;
+    root.close(-1)?;
+    Ok(())
+}
+
+/// Lists the partitions and reads the small files again.
+fn reopen(dir: &LogDir) -> Result<LogDir, Error> {
+    LogDir::open_root_for_writing(Arc::clone(dir.storage()), dir.root())
+}
+
+/// The journal, unless it is unreadable or another program may have changed the logs since it was written.
+fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
+    let contents = match StoredJournal::read(&JournalFiles::list(dir.storage(), dir.root())?)? {
+        StoredJournal::Readable(contents) => contents,
+        // That journal is intact, and its records must not be given up.
+        StoredJournal::Unreadable { path, reason } if reason.ends_with("needs a newer release") => {
+            return Err(Error::NotRead { path, reason });
+        }
+        StoredJournal::Unreadable { .. } | StoredJournal::Absent => return Ok(None),
+    };
+    // The witness file is lost together with its partition.
+    let has_state = state_files(dir)?.contains(&StoreFile::Segment);
+    let is_current = has_witness(dir)? || !has_state || JournalRecovery::plan(dir, false)?.is_vouched();
+    Ok(is_current.then_some(contents))
+}
+
+fn stage(dir: &LogDir) -> Result<SalvageReport> {
+    let storage = &**dir.storage();
+    let journal = read_journal(dir)?;
+    let journal = journal.as_ref();
+    let whole_journal = journal.filter(|journal| journal.damage.is_none());
+    let has_lost_journal = whole_journal.is_none() && !dir.is_clean_shutdown();
+
+    let files = SmallFiles { storage, root: dir.root() };
+    let settings = files.repair_settings(dir, whole_journal)?;
+    files.restore_from_journal(dir)?;
+    files.repair_topic_changes()?;
+    files.repair_producer_ids(journal)?;
+    dir.partitions().iter().try_for_each(|partition| files.repair_partition(partition, &settings))?;
+    // A deletion can be completed only while its witness files exist.
+    Interrupted::find(dir, &settings)?.remove(dir)?;
+    for topic_partition in missing_partitions(dir, &settings)? {
+        let path = dir.root().join(topic_partition.to_string());
+        create_directory(storage, &path)?;
+        files.repair_partition(&PartitionDir { topic_partition, path }, &settings)?;
+    }
+
+    let mut logs = survey(&reopen(dir)?, journal, &settings)?;
+    files.repair_log_starts(&logs)?;
+    end_doubtful(storage, &mut logs, has_lost_journal)?;
+    logs.iter().try_for_each(|log| staging::stage(storage, log))?;
+    let mut removed_files = staging::saved_files(storage, dir.root())?;
+    for log in &logs {
+        removed_files.extend(staging::saved_files(storage, &log.partition.path)?);
+    }
+    let logs = logs.into_iter().map(|log| (log.partition.topic_partition, log.report)).collect();
+    Ok(SalvageReport { was_resumed: false, has_lost_journal, removed_files, logs })
+}
+
+fn survey(dir: &LogDir, journal: Option<&Contents>, settings: &ConfigFile) -> Result<Vec<LogPlan>, Error> {
+    let journaled = journal.iter().flat_map(|journal| journal.logs.values());
+    let journaled: HashMap<_, _> = journaled.map(|log| (&log.entry.partition, log)).collect();
+    let is_journal_whole = journal.is_some_and(|journal| journal.damage.is_none());
+    let mut logs = Vec::new();
+    for partition in dir.partitions() {
+        let name = &partition.topic_partition;
+        let policy = settings.topics.get(&name.topic).map(|topic| topic.properties.get("cleanup.policy"));
+        let keeps_all_keys =
+            policy.is_some_and(|policy| policy.is_none_or(|policy| !policy.contains("compact")));
+        logs.push(
+            Survey {
+                dir,
+                partition,
+                journal: journaled.get(name).copied(),
+                is_journal_whole,
+                keeps_all_keys,
+            }
+            .run()?,
+        );
+    }
+    Ok(logs)
+}
+
+/// The files of a crashed store are kept under other names, because they may have records that no log could take.
+fn remove_journal(storage: &Arc<dyn Storage>, root: &Path) -> Result<(), Error> {
+    let files = JournalFiles::list(storage, root)?;
+    if !matches!(StoredJournal::read(&files)?, StoredJournal::Readable(Contents { is_closed: true, .. })) {
+        for name in names_in(&**storage, root)? {
+            if StoreFile::of(&name) == Some(StoreFile::Journal) {
+                let path = root.join(name);
+                storage
+                    .rename(&path, &removed_path(&**storage, &path)?)
+                    .map_err(Error::io("rename", path))?;
+            }
+        }
+    }
+    files.remove()
+}

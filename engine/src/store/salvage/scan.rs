@@ -1,0 +1,297 @@
+//! Finds the intact batches of a damaged segment.
+//!
+//! A batch's CRC leaves out its first four fields. So a batch that passes may still need a repair:
+//!
+//! | field | its right value is |
+//! |---|---|
+//! | base offset | the only one that fits between the neighbours; if compaction has left a choice, the batch is dropped |
+//! | length | the one with which the CRC passes |
+//! | leader epoch | that of the previous batch |
+//! | magic | 2 |
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut};
+
+use super::plan::{Edit, SEGMENT_OFFSETS_MAX, SegmentPlan, Stamp};
+use crate::batch::cursor::Frame;
+use crate::batch::marker::MARKER_LEN;
+use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
+use crate::machine::crc::crc32c;
+
+const MAGIC: u8 = 2;
+
+/// The facts about a segment that come from other files.
+pub(super) struct Surroundings<'a> {
+    /// The base offset of the next segment.
+    pub(super) next_base: Option<i64>,
+    /// The leader epoch of the next segment's first batch.
+    pub(super) next_epoch: Option<i32>,
+    /// The offset that the log is known to have reached.
+    pub(super) log_end: i64,
+    /// Whether the log was never compacted, so that every missing offset is a loss.
+    pub(super) is_dense: bool,
+    /// The positions in the segment's offset index, in order.
+    pub(super) indexed: &'a [usize],
+}
+
+/// The unchecked header of a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Header {
+    base_offset: i64,
+    /// The position after the batch.
+    end: usize,
+    leader_epoch: i32,
+    magic: u8,
+    crc: u32,
+    offset_count: i64,
+    max_timestamp: i64,
+}
+
+impl Header {
+    fn at(bytes: &[u8], position: usize) -> Option<Self> {
+        let mut fields = bytes.get(position..)?.get(..HEADER_LEN)?;
+        let base_offset = fields.get_i64();
+        let end = position + LOG_OVERHEAD + fields.get_u32() as usize;
+        let leader_epoch = fields.get_i32();
+        let magic = fields.get_u8();
+        let crc = fields.get_u32();
+        let _attributes = fields.get_i16();
+        let offset_count = i64::from(fields.get_i32()) + 1;
+        let _base_timestamp = fields.get_i64();
+        Some(Self {
+            base_offset,
+            end,
+            leader_epoch,
+            magic,
+            crc,
+            offset_count,
+            max_timestamp: fields.get_i64(),
+        })
+    }
+
+    fn end_offset(&self) -> i64 {
+        self.base_offset.saturating_add(self.offset_count)
+    }
+
+    /// Writes the fields that the CRC leaves out.
+    fn repair(&self, mut batch: &mut [u8]) {
+        let length = batch.len() - LOG_OVERHEAD;
+        batch.put_i64(self.base_offset);
+        batch.put_u32(length as u32);
+        batch.put_i32(self.leader_epoch);
+        batch.put_u8(self.magic);
+    }
+}
+
+struct Scan<'a> {
+    bytes: &'a [u8],
+    surroundings: &'a Surroundings<'a>,
+    segment: &'a mut SegmentPlan,
+    /// The end of the offsets that the segment can have.
+    offset_limit: i64,
+    /// The position after the last batch that was kept.
+    kept_end: usize,
+    /// The result of the last search for intact batches.
+    run_start: usize,
+}
+
+/// Fills in the edits and the end offset of a segment that has neither yet.
+pub(super) fn scan(segment: &mut SegmentPlan, bytes: &[u8], surroundings: &Surroundings<'_>) {
+    let widest = segment.offsets.start.saturating_add(SEGMENT_OFFSETS_MAX + 1);
+    let offset_limit = surroundings.next_base.map_or(widest, |next| next.min(widest));
+    let mut scan = Scan { bytes, surroundings, segment, offset_limit, kept_end: 0, run_start: 0 };
+    let mut position = 0;
+    while position < bytes.len() {
+        position = scan.step(position);
+    }
+    if scan.kept_end < bytes.len() {
+        let end = surroundings.next_base.unwrap_or(surroundings.log_end);
+        scan.drop_up_to(bytes.len(), end.min(offset_limit).max(scan.next_offset()));
+    }
+}
+
+impl Scan<'_> {
+    fn next_offset(&self) -> i64 {
+        self.segment.offsets.end
+    }
+
+    /// The offsets that the next batch can have.
+    fn free_offsets(&self) -> Range<i64> {
+        self.next_offset()..self.offset_limit
+    }
+
+    /// Keeps or skips the bytes at a position, and returns a later position.
+    fn step(&mut self, position: usize) -> usize {
+        if let Some(header) = self.intact_at(position) {
+            return self.keep(position, header);
+        }
+        if let Ok(legacy @ Frame::Legacy(_)) = Frame::parse(&self.bytes[position..], true)
+            && legacy.verify().is_ok()
+            && position == self.kept_end
+            && self.free_offsets().contains(&legacy.last_offset().0)
+        {
+            self.segment.offsets.end = legacy.last_offset().next().0;
+            self.kept_end += legacy.size() as usize;
+            return self.kept_end;
+        }
+        let Some(header) = Header::at(self.bytes, position) else { return self.bytes.len() };
+        // One search serves all damaged batches before its result, which keeps the scan linear.
+        if self.run_start <= position {
+            self.run_start = self.next_run(position + 1);
+            let resized = Header { end: self.run_start, ..header };
+            if self.passes_crc(position, &resized) {
+                return self.keep(position, resized);
+            }
+        }
+        // The fields on both sides of the length are right. Unless the index disproves it, a run before its end is part of a value.
+        let indexed = self.surroundings.indexed;
+        let next_indexed = indexed.get(indexed.partition_point(|start| *start < self.run_start));
+        if self.is_plausible(position, &header)
+            && next_indexed.is_none_or(|start| *start >= header.end.min(self.bytes.len()))
+        {
+            return header.end.min(self.bytes.len());
+        }
+        self.run_start
+    }
+
+    fn is_plausible(&self, position: usize, header: &Header) -> bool {
+        header.magic == MAGIC
+            && self.free_offsets().contains(&header.base_offset)
+            && header.end >= position + HEADER_LEN
+    }
+
+    fn passes_crc(&self, position: usize, header: &Header) -> bool {
+        (position + HEADER_LEN..=self.bytes.len()).contains(&header.end)
+            && header.offset_count > 0
+            && crc32c(&self.bytes[position + CRC_START..header.end]) == header.crc
+    }
+
+    fn intact_at(&self, position: usize) -> Option<Header> {
+        Header::at(self.bytes, position).filter(|header| self.passes_crc(position, header))
+    }
+
+    /// The position of the next run of intact batches that belongs to the log, or the end of the file.
+    fn next_run(&self, mut position: usize) -> usize {
+        while let Some(header) = Header::at(self.bytes, position) {
+            if !self.is_plausible(position, &header) || !self.passes_crc(position, &header) {
+                position += 1;
+                continue;
+            }
+            let mut last = header;
+            let mut is_indexed = self.surroundings.indexed.binary_search(&position).is_ok();
+            while !is_indexed && let Some(next) = self.intact_at(last.end) {
+                is_indexed = self.surroundings.indexed.binary_search(&last.end).is_ok();
+                last = next;
+            }
+            if is_indexed || self.ends_like_a_log(&last) {
+                return position;
+            }
+            position = last.end;
+        }
+        self.bytes.len()
+    }
+
+    /// A record's value can hold whole batches, but the rest of that record follows them. After a run of the log itself comes
+    /// the end of the file, a damaged batch, or zeros.
+    fn ends_like_a_log(&self, last: &Header) -> bool {
+        let rest = &self.bytes[last.end..];
+        let is_zeroed =
+            rest.get(size_of::<i64>()..HEADER_LEN).is_some_and(|header| header.iter().all(|byte| *byte == 0));
+        rest.is_empty()
+            || is_zeroed
+            || rest.starts_with(&last.end_offset().to_be_bytes())
+            || Header::at(self.bytes, last.end).is_some_and(|next| self.is_plausible(last.end, &next))
+    }
+
+    /// Keeps a batch that passes its CRC, unless its offsets are unknown. Returns its end.
+    fn keep(&mut self, position: usize, found: Header) -> usize {
+        let Some(base_offset) = self.base_offset(position, &found) else { return found.end };
+        if position > self.kept_end || self.surroundings.is_dense && base_offset > self.next_offset() {
+            self.drop_up_to(position, base_offset);
+        }
+        let right = Header { base_offset, leader_epoch: self.leader_epoch(&found), magic: MAGIC, ..found };
+        if Header::at(self.bytes, position) != Some(right) {
+            let mut batches = self.bytes[position..right.end].to_vec();
+            right.repair(&mut batches);
+            self.segment.edits.push(Edit {
+                removed: position..right.end,
+                gap: base_offset..base_offset,
+                batches,
+                ..Edit::default()
+            });
+        }
+        self.segment.offsets.end = right.end_offset();
+        self.segment.stamp = Stamp { leader_epoch: right.leader_epoch, timestamp: right.max_timestamp };
+        self.kept_end = right.end;
+        right.end
+    }
+
+    /// Drops the bytes and offsets between the last kept batch and the given ones.
+    fn drop_up_to(&mut self, position: usize, offset: i64) {
+        let removed = self.kept_end..position;
+        let is_one_batch =
+            Header::at(self.bytes, removed.start).is_some_and(|header| header.end == removed.end);
+        // At the end of the file, later batches or segments may be missing as well.
+        let is_one_data_batch = is_one_batch && removed.len() != MARKER_LEN && position < self.bytes.len();
+        let gap = self.next_offset()..offset;
+        self.segment.edits.push(Edit {
+            removed,
+            gap,
+            batches: Vec::new(),
+            is_one_data_batch,
+            stamp: self.segment.stamp,
+        });
+        self.segment.offsets.end = offset;
+    }
+
+    /// The offset at which the log continues after a batch, if the next bytes or the end of the file show that.
+    fn offset_after(&self, batch: &Header) -> Option<i64> {
+        if batch.end == self.bytes.len() {
+            return Some(self.surroundings.next_base.unwrap_or(self.surroundings.log_end));
+        }
+        self.intact_at(batch.end).map(|next| next.base_offset)
+    }
+
+    /// The base offset that agrees with the batch's neighbours.
+    fn base_offset(&self, position: usize, batch: &Header) -> Option<i64> {
+        let lowest = self.next_offset();
+        let lowest_end = lowest.checked_add(batch.offset_count).filter(|end| *end <= self.offset_limit)?;
+        if batch.base_offset == lowest {
+            return Some(lowest);
+        }
+        let stored = (batch.base_offset > lowest && batch.end_offset() <= self.offset_limit)
+            .then_some(batch.base_offset);
+        let next = self.intact_at(batch.end);
+        // The batch after the next one confirms this one, so any overlap is the fault of the batch between them.
+        if next.is_some_and(|next| {
+            self.offset_after(&next) == Some(batch.end_offset().saturating_add(next.offset_count))
+        }) {
+            return stored;
+        }
+        let after = self.offset_after(batch);
+        // Compaction never reaches the last segment.
+        let has_no_gaps = self.surroundings.is_dense || self.surroundings.next_base.is_none();
+        let is_unconfirmed = has_no_gaps && next.is_none() && after != Some(batch.end_offset());
+        if position == self.kept_end && (after == Some(lowest_end) || is_unconfirmed) {
+            return Some(lowest);
+        }
+        let overlaps_next =
+            next.is_some_and(|next| (lowest_end..batch.end_offset()).contains(&next.base_offset));
+        stored.filter(|_| !overlaps_next)
+    }
+
+    /// Leader epochs never fall, so an epoch outside those of the neighbours is wrong.
+    fn leader_epoch(&self, batch: &Header) -> i32 {
+        let previous = self.segment.stamp.leader_epoch;
+        if batch.leader_epoch == previous {
+            return previous;
+        }
+        let is_wrong =
+            match self.intact_at(batch.end).map(|next| next.leader_epoch).or(self.surroundings.next_epoch) {
+                Some(next) => previous <= next && !(previous..=next).contains(&batch.leader_epoch),
+                None => batch.leader_epoch < previous,
+            };
+        if is_wrong || batch.leader_epoch < -1 { previous } else { batch.leader_epoch }
+    }
+}

@@ -1,0 +1,157 @@
+//! Replaces the small files that would stop an open and that the logs cannot rebuild. Each replacement is atomic.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::plan::LogPlan;
+use super::staging::{removed_path, staged_path, sync_directory};
+use crate::checkpoint::StoreFile;
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::{read_small, replace_file};
+use crate::journal::Contents;
+use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LOG_STARTS, PARTITION_METADATA};
+use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, change_file};
+use crate::log_dir::{JournalRecovery, LogDir, PartitionDir};
+use crate::store::broker::services::PRODUCER_IDS;
+use crate::store::config::file::{self as config_file, ConfigFile};
+use crate::store::error::{Result, StoreError};
+use crate::store::recovery::policies;
+use crate::store::topic::additions;
+
+pub(super) struct SmallFiles<'a> {
+    pub(super) storage: &'a dyn Storage,
+    pub(super) root: &'a Path,
+}
+
+impl SmallFiles<'_> {
+    fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
+        match read_small(self.storage, path, CHECKPOINT_BYTES_MAX) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(Error::io("read", path)),
+        }
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
+        replace_file(self.storage, path, bytes).map_err(Error::replace(path))
+    }
+
+    /// Saves a file, and then replaces or removes it.
+    fn set_aside(&self, path: &Path, replacement: Option<&str>) -> Result<(), Error> {
+        // The copy is staged, so that the next attempt still reports the file if this one is interrupted.
+        self.write(&staged_path(&removed_path(self.storage, path)?), &self.read(path)?.unwrap_or_default())?;
+        if let Some(text) = replacement {
+            return self.write(path, text.as_bytes());
+        }
+        self.storage.remove_file(path).map_err(Error::io("remove", path))?;
+        sync_directory(self.storage, path.parent().unwrap_or(self.root))
+    }
+
+    /// Keeps the intact sections of the settings, without any partitions that neither the directory nor the journal has.
+    pub(super) fn repair_settings(&self, dir: &LogDir, journal: Option<&Contents>) -> Result<ConfigFile> {
+        let path = self.root.join(config_file::NAME);
+        let stored = ConfigFile::read(self.storage, self.root);
+        let mut file = match &stored {
+            Ok(file) => file.clone(),
+            Err(error @ StoreError::InvalidConfig(_)) => {
+                let bytes = self.read(&path)?.unwrap_or_default();
+                ConfigFile::intact_sections(&String::from_utf8_lossy(&bytes)).ok_or_else(|| error.clone())?
+            }
+            Err(error) => return Err(error.clone()),
+        };
+        if let Some(journal) = journal {
+            let listed = journal.logs.values().map(|log| &log.entry.partition);
+            let existing =
+                Vec::from_iter(listed.chain(dir.partitions().iter().map(|one| &one.topic_partition)));
+            for (topic, config) in &mut file.topics {
+                let last = existing.iter().filter(|one| one.topic == *topic).map(|one| one.partition).max();
+                config.partitions = config.partitions.min(last.map_or(0, |last| last.saturating_add(1)));
+            }
+            file.topics.retain(|_, config| config.partitions > 0);
+            // A damaged policy could delete records, and a topic without one keeps them all.
+            for log in journal.logs.values() {
+                let topic = &log.entry.partition.topic;
+                if log.facts.policy.is_some()
+                    && file.topics.get(topic).map(policies::checksum) != log.facts.policy
+                {
+                    file.topics.remove(topic);
+                }
+            }
+        }
+        if !stored.is_ok_and(|stored| stored == file) {
+            self.set_aside(&path, Some(&file.encode()))?;
+        }
+        Ok(file)
+    }
+
+    /// Repairs the files of which the journal has a copy.
+    pub(super) fn restore_from_journal(&self, dir: &LogDir) -> Result<(), Error> {
+        let mut recovery = JournalRecovery::plan(dir, false)?;
+        if recovery.check_repairable().is_err() {
+            self.set_aside(&self.root.join(LOG_STARTS), None)?;
+        }
+        recovery.repair_files()
+    }
+
+    pub(super) fn repair_topic_changes(&self) -> Result<(), Error> {
+        match change_file::read(self.storage, self.root) {
+            Ok(_) => Ok(()),
+            Err(error @ Error::Io { .. }) => Err(error),
+            Err(_) => self.set_aside(&self.root.join(StoreFile::TopicChanges.facts().name), None),
+        }
+    }
+
+    /// Raises the file to the journal's next id, because the journal is going to be removed.
+    pub(super) fn repair_producer_ids(&self, journal: Option<&Contents>) -> Result<(), Error> {
+        let path = self.root.join(PRODUCER_IDS);
+        let bytes = self.read(&path)?;
+        let parse = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).trim_end().parse::<i64>().ok();
+        let stored = bytes.as_ref().and_then(parse).filter(|next| *next >= 0);
+        let next = journal.map_or(0, |journal| journal.next_producer_id);
+        match stored {
+            Some(stored) if stored < next => self.write(&path, format!("{next}\n").as_bytes()),
+            // Without a file, the ids continue from the clock.
+            None if bytes.is_some() => self.set_aside(&path, None),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn repair_partition(
+        &self,
+        partition: &PartitionDir,
+        settings: &ConfigFile,
+    ) -> Result<(), Error> {
+        let path = partition.path.join(PARTITION_METADATA);
+        let topic_id = settings.topics.get(&partition.topic_partition.topic).and_then(|topic| topic.id);
+        let text = topic_id.map(|topic_id| PartitionMetadata { version: 0, topic_id }.encode());
+        match (self.read(&path)?, text) {
+            (Some(bytes), text) if PartitionMetadata::parse(&bytes).is_err() => {
+                self.set_aside(&path, text.as_deref())?
+            }
+            (None, Some(text)) => self.write(&path, text.as_bytes())?,
+            _ => {}
+        }
+        let path = partition.path.join(additions::FILE);
+        if self.read(&path)?.is_some_and(|bytes| OffsetCheckpoint::parse(&bytes).is_err()) {
+            self.set_aside(&path, Some(""))?;
+        }
+        Ok(())
+    }
+
+    /// Drops a malformed file, and each offset after the end of its log, which would empty that log.
+    pub(super) fn repair_log_starts(&self, logs: &[LogPlan]) -> Result<(), Error> {
+        let path = self.root.join(LOG_STARTS);
+        let Some(bytes) = self.read(&path)? else { return Ok(()) };
+        let Ok(mut starts) = OffsetCheckpoint::parse(&bytes) else { return self.set_aside(&path, None) };
+        let count = starts.entries.len();
+        for log in logs {
+            starts.entries.retain(|(name, start)| {
+                *name != log.partition.topic_partition || start.0 <= log.end_offset()
+            });
+        }
+        if starts.entries.len() < count {
+            self.set_aside(&path, Some(&starts.encode()))?;
+        }
+        Ok(())
+    }
+}

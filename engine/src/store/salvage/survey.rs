@@ -1,0 +1,257 @@
+//! Finds the offsets that a log has lost. It only reads.
+//!
+//! Damaged bytes show their own loss. A truncated or missing segment leaves only a gap, as compaction does, so in a compacted
+//! log another file must show that the gap had batches.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::plan::{Edit, LogPlan, SegmentPlan, Stamp};
+use super::report::SalvagedLog;
+use super::scan::{Surroundings, scan};
+use crate::batch::LOG_OVERHEAD;
+use crate::batch::cursor::BatchCursor;
+use crate::cold::ColdSort;
+use crate::error::Error;
+use crate::io::storage::{read_full_at, read_small};
+use crate::io::{Entry, Storage};
+use crate::journal::{Expected, LogEntry};
+use crate::log::{LogListing, compacting_below};
+use crate::log_dir::{LogDir, PartitionDir};
+use crate::segment::index::{AbortedTransaction, OffsetIndex, TransactionIndex};
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::types::Offset;
+
+const INDEX_BYTES_MAX: usize = 1 << 30;
+
+/// A log, and the records that other files have of it.
+pub(super) struct Survey<'a> {
+    pub(super) dir: &'a LogDir,
+    pub(super) partition: &'a PartitionDir,
+    pub(super) journal: Option<&'a Expected>,
+    /// Whether no acknowledged record is after the journal's end.
+    pub(super) is_journal_whole: bool,
+    /// Whether the topic's settings rule out compaction.
+    pub(super) keeps_all_keys: bool,
+}
+
+impl Survey<'_> {
+    pub(super) fn run(&self) -> Result<LogPlan, Error> {
+        let (listing, _) = self.dir.listing(self.partition)?;
+        let files = self.dir.list(&self.partition.path)?;
+        let last_base = listing.segments.last().map(|last| last.base_offset);
+        // An older journal says nothing about these segments.
+        let entry = self.journal.map(|log| &log.entry).filter(|entry| Some(entry.end.offset) >= last_base);
+        let whole_entry = entry.filter(|_| self.is_journal_whole);
+        let mut shown = Vec::new();
+        let mut start = entry.map(|entry| entry.first);
+        let mut end = entry.map_or(Offset(0), |entry| entry.end.offset);
+        // Kafka's files have no checksums, so they count only in the absence of the journal.
+        if whole_entry.is_none() {
+            end = end.max(listing.recovery.recovery_point.as_broker());
+            match self.dir.missing_records(self.partition) {
+                Ok(Some(missing)) => {
+                    shown.push(missing.offsets.start.0);
+                    start = Some(missing.offsets.start);
+                    end = end.max(missing.offsets.end);
+                }
+                Err(error @ Error::Io { .. }) => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+
+        let cleaned = self.dir.cleaner_offsets.get(&listing.topic_partition).max(compacting_below(&files));
+        let is_dense = self.keeps_all_keys && cleaned.is_none();
+        let mut log = LogPlan {
+            partition: self.partition.clone(),
+            segments: self.scan_segments(&listing, end.0, is_dense, &mut shown)?,
+            markers: BTreeMap::new(),
+            compacted_below: cleaned.min(last_base),
+            report: SalvagedLog::default(),
+        };
+        log.report.repaired_batches = edits(&log).filter(|edit| !edit.batches.is_empty()).count();
+        let is_orphan = |base: &i64| {
+            listing.segments.binary_search_by_key(base, |segment| segment.base_offset.0).is_err()
+        };
+        shown.extend(files.iter().filter_map(index_base).filter(is_orphan));
+        let lacks_bytes = whole_entry.map(|entry| lacks_sealed_bytes(&listing, entry));
+        add_lost_start(
+            &mut log,
+            start.map(|start| start.max(listing.log_start_checkpoint.unwrap_or_default())),
+        );
+        add_lost_segment_ends(&mut log, is_dense, lacks_bytes, &shown);
+        if log.end_offset() < end.0 {
+            log.extend(log.segments.len() - 1, end.0);
+        }
+        if let Some(journal) = self.journal {
+            log.segments.iter_mut().for_each(|segment| restore_from_journal(segment, &journal.tail));
+        }
+        // Another program may have appended to a closed log.
+        let last_entry =
+            whole_entry.filter(|entry| entry.is_open_ended || log.end_offset() <= entry.end.offset.0);
+        self.report_losses(&mut log, last_entry.map(|entry| entry.end.offset.0))?;
+        Ok(log)
+    }
+
+    /// Adds to `shown` the last offsets that the indexes of each segment have.
+    fn scan_segments(
+        &self,
+        listing: &LogListing,
+        log_end: i64,
+        is_dense: bool,
+        shown: &mut Vec<i64>,
+    ) -> Result<Vec<SegmentPlan>, Error> {
+        let storage = &**self.dir.storage();
+        let mut segments = Vec::new();
+        let mut stamp = Stamp::default();
+        for (number, info) in listing.segments.iter().enumerate() {
+            let base_offset = info.base_offset;
+            let index = read_index(storage, &listing.directory, base_offset, SegmentFileKind::OffsetIndex)?;
+            let entries = Vec::from_iter(OffsetIndex::new(base_offset, &index).entries_used(u64::MAX));
+            let mut indexed = Vec::from_iter(entries.iter().map(|entry| entry.position as usize));
+            indexed.cold_sort();
+            shown.extend(entries.last().map(|last| last.offset.0));
+            shown.extend(
+                indexed_aborts(storage, &listing.directory, base_offset)?
+                    .last()
+                    .map(|last| last.last_offset.0),
+            );
+
+            let empty = SegmentPlan::empty(&listing.directory, base_offset.0, stamp);
+            let mut segment = SegmentPlan { path: info.path.clone(), len: info.len as usize, ..empty };
+            let bytes = segment.map(storage)?;
+            let next = listing.segments.get(number + 1);
+            let next_epoch = next.map(|next| first_leader_epoch(storage, &next.path)).transpose()?.flatten();
+            let next_base = next.map(|next| next.base_offset.0);
+            scan(
+                &mut segment,
+                &bytes,
+                &Surroundings { next_base, next_epoch, log_end, is_dense, indexed: &indexed },
+            );
+            stamp = segment.stamp;
+            segments.push(segment);
+        }
+        Ok(segments)
+    }
+
+    /// Damage after `acknowledged_end` is a torn write, which loses nothing.
+    fn report_losses(&self, log: &mut LogPlan, acknowledged_end: Option<i64>) -> Result<(), Error> {
+        let gaps = edits(log).map(|edit| edit.gap.clone()).filter(|gap| !gap.is_empty());
+        log.report.lost_offsets =
+            gaps.filter(|gap| acknowledged_end.is_none_or(|end| gap.start < end)).collect();
+        if acknowledged_end.is_none()
+            && let Some(segment) = log.segments.last()
+            && let Some(tail) = segment.edits.last().filter(|edit| edit.gap.start == log.end_offset())
+            && segment.map(&**self.dir.storage())?[tail.removed.clone()].iter().any(|byte| *byte != 0)
+        {
+            log.report.lost_offsets.push(tail.gap.clone());
+        }
+        Ok(())
+    }
+}
+
+fn edits(log: &LogPlan) -> impl Iterator<Item = &Edit> {
+    log.segments.iter().flat_map(|segment| &segment.edits)
+}
+
+/// The base offset of a segment, from the name of its offset index.
+fn index_base(file: &Entry) -> Option<i64> {
+    let name = SegmentFileName::parse(file.name.to_str()?)?;
+    (name.kind == SegmentFileKind::OffsetIndex && name.state == SegmentFileState::Live)
+        .then_some(name.offset.0)
+}
+
+fn first_leader_epoch(storage: &dyn Storage, segment: &Path) -> Result<Option<i32>, Error> {
+    let mut epoch = [0; size_of::<i32>()];
+    let read = storage.open(segment).and_then(|file| read_full_at(&*file, LOG_OVERHEAD as u64, &mut epoch));
+    Ok((read.map_err(Error::io("read", segment))? == epoch.len()).then_some(i32::from_be_bytes(epoch)))
+}
+
+/// A missing index is empty.
+fn read_index(
+    storage: &dyn Storage,
+    directory: &Path,
+    offset: Offset,
+    kind: SegmentFileKind,
+) -> Result<Vec<u8>, Error> {
+    let path = directory.join(SegmentFileName { offset, kind, state: SegmentFileState::Live }.to_string());
+    match read_small(storage, &path, INDEX_BYTES_MAX) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::FileTooLarge) => Ok(Vec::new()),
+        read => read.map_err(Error::io("read", path)),
+    }
+}
+
+/// The entries of a segment's transaction index, which have no checksum.
+pub(super) fn indexed_aborts(
+    storage: &dyn Storage,
+    directory: &Path,
+    base_offset: Offset,
+) -> Result<Vec<AbortedTransaction>, Error> {
+    let index = read_index(storage, directory, base_offset, SegmentFileKind::TransactionIndex)?;
+    Ok(TransactionIndex::new(base_offset, &index).entries().map_while(Result::ok).collect())
+}
+
+fn lacks_sealed_bytes(listing: &LogListing, entry: &LogEntry) -> bool {
+    // During a swap, the journal may have the size from before the pass.
+    let has_swap = listing.segments.iter().any(|segment| segment.path.extension() == Some("swap".as_ref()));
+    let sealed = listing
+        .segments
+        .iter()
+        .filter(|segment| (entry.first..entry.end.segment).contains(&segment.base_offset));
+    !has_swap && sealed.map(|segment| segment.len).sum::<u64>() < entry.sealed_bytes
+}
+
+/// Makes the log begin at `start` or earlier, and gives a segment to a log that has none.
+fn add_lost_start(log: &mut LogPlan, start: Option<Offset>) {
+    let first_base = log.segments.first().map(|first| first.offsets.start);
+    let start = start.map(|start| start.0).or(first_base).unwrap_or(0);
+    if first_base.is_none_or(|first_base| start < first_base) {
+        log.segments.insert(0, SegmentPlan::empty(&log.partition.path, start, Stamp::default()));
+        if let Some(first_base) = first_base {
+            log.extend(0, first_base);
+        }
+    }
+}
+
+/// Adds the gaps between segments that are losses. Other files have `shown` that some offsets existed, and the journal may know
+/// whether the sealed segments lack bytes.
+fn add_lost_segment_ends(log: &mut LogPlan, is_dense: bool, lacks_bytes: Option<bool>, shown: &[i64]) {
+    let between = log.segments.windows(2).map(|pair| pair[0].offsets.end..pair[1].offsets.start);
+    let mut gaps = Vec::from_iter(between.enumerate().filter(|(_, gap)| !gap.is_empty()));
+    if !is_dense {
+        // The journal does not show where the bytes were, so they may have been in any gap.
+        gaps.retain(|(_, gap)| {
+            lacks_bytes.unwrap_or_else(|| shown.iter().any(|offset| gap.contains(offset)))
+        });
+    }
+    for (number, gap) in gaps.into_iter().rev() {
+        log.extend(number, gap.end);
+    }
+}
+
+/// Fills the gaps of a segment with the consecutive batches that the journal has.
+fn restore_from_journal(segment: &mut SegmentPlan, tail: &[u8]) {
+    for mut edit in std::mem::take(&mut segment.edits) {
+        let gap = edit.gap.clone();
+        let mut restored_end = gap.end;
+        let mut cursor = BatchCursor::new(tail, 0);
+        while let Ok(Some(found)) = cursor.next()
+            && found.frame.last_offset().0 < gap.end
+        {
+            if found.frame.base_offset().0 >= gap.start {
+                edit.gap.end = edit.gap.end.min(found.frame.base_offset().0);
+                edit.batches.extend_from_slice(&tail[found.position as usize..][..found.size as usize]);
+                restored_end = found.frame.last_offset().next().0;
+            }
+        }
+        let rest = Edit {
+            removed: edit.removed.end..edit.removed.end,
+            gap: restored_end..gap.end,
+            stamp: edit.stamp,
+            ..Edit::default()
+        };
+        segment.edits.push(edit);
+        segment.edits.extend(Some(rest).filter(|rest| !rest.gap.is_empty()));
+    }
+}

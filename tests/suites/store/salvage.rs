@@ -1,0 +1,535 @@
+//! A salvage leaves a store that works, drops only damaged batches, and commits nothing that was not committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redrive::TransactionVersion::{self, V1, V2};
+use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
+use redrive::internals::{SalvageReport, StoreFile, can_salvage, salvage};
+use redrive::io::{Overlay, Storage};
+use redrive::log_dir::LogDir;
+use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
+use redrive::testing::CrashStorage;
+use redrive::{Clock, Offset, PartitionSet, ProducerIdAndEpoch, SystemClock, TopicPartition};
+use redrive_tests::harness::faults::{FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
+use redrive_tests::logs::Rng;
+use redrive_tests::scale::{scaled, seeds};
+
+use super::image::{Image, capture, crash, is_segment, restore, without_journal};
+use super::support::{DIR, Outcome, STATE, assert_verifies, eventually, init, on, text, values};
+
+const TOPICS: [&str; 2] = ["events", "table"];
+const EVENTS: &str = "events-0/00000000000000000000.log";
+const STATE_LOG: &str = "__transaction_state-0/00000000000000000000.log";
+
+/// The committed values by topic and offset.
+type Committed = BTreeMap<(&'static str, i64), String>;
+
+fn options(disk: &CrashStorage) -> StoreOptions {
+    on(disk).set("log.cleaner.threads", 0).set("redrive.journal.file.bytes", 4096)
+}
+
+fn new_store(segment_bytes: u64, compression: &str) -> Outcome<(CrashStorage, Store)> {
+    let disk = CrashStorage::new(0);
+    let store = options(&disk).open(DIR)?;
+    let config =
+        TopicConfig::partitions(1).set("segment.bytes", segment_bytes).set("compression.type", compression);
+    store.topic("events", config.clone())?;
+    store.topic("table", config.compacted())?;
+    Ok((disk, store))
+}
+
+/// A transactional producer that uses the broker's calls, so that its aborted records reach the logs.
+struct Client {
+    store: Store,
+    id: &'static [u8],
+    version: TransactionVersion,
+    producer: ProducerIdAndEpoch,
+    sequences: BTreeMap<&'static str, i32>,
+}
+
+impl Client {
+    fn new(store: &Store, id: &'static str, version: TransactionVersion) -> Outcome<Self> {
+        let id = id.as_bytes();
+        Ok(Self {
+            store: store.clone(),
+            id,
+            version,
+            producer: init(&store.broker(), id)?,
+            sequences: BTreeMap::new(),
+        })
+    }
+
+    fn send(&mut self, topic: &'static str, key: &str, value: &str) -> Outcome {
+        let broker = self.store.broker();
+        block_on(broker.add_partitions(
+            self.id,
+            self.producer,
+            &PartitionSet::from_iter([(topic, 0)]),
+            self.version,
+        ))?;
+        let sequence = self.sequences.entry(topic).or_default();
+        let mut batch = BatchBuilder::new(Offset(0));
+        batch.producer(self.producer.producer_id, self.producer.producer_epoch, *sequence).transactional();
+        batch.push(&NewRecord {
+            timestamp: SystemClock.now_ms(),
+            key: Some(key.as_bytes()),
+            value: Some(value.as_bytes()),
+            headers: &[],
+        })?;
+        *sequence += 1;
+        block_on(block_on(broker.append(
+            &broker.partition(topic, 0)?,
+            &mut batch.build()?,
+            Some((self.id, self.version)),
+        ))?)?;
+        Ok(())
+    }
+
+    fn end(&mut self, commits: bool) -> Outcome {
+        let broker = self.store.broker();
+        let next = block_on(broker.end_transaction(self.id, self.producer, commits, self.version))?;
+        if self.version == V2 {
+            self.producer = next;
+            self.sequences.clear();
+        }
+        eventually(|| {
+            block_on(broker.describe_transaction(self.id))
+                .is_ok_and(|found| !found.state().is_pending_completion())
+        });
+        Ok(())
+    }
+}
+
+/// Interleaved transactions of both versions, with a compaction halfway and open transactions at the end.
+fn history(seed: u64, rounds: u64, is_killed: bool) -> Outcome<Image> {
+    let mut random = Rng::new(seed);
+    let (disk, store) = new_store(2000.max(80 * rounds), if seed % 4 < 2 { "producer" } else { "lz4" })?;
+    let events = store.get_topic("events").ok_or("no topic")?;
+    let table = store.get_topic("table").ok_or("no topic")?;
+    let producer = store.producer("own")?;
+    let mut clients =
+        [Client::new(&store, "old", V1)?, Client::new(&store, "older", V1)?, Client::new(&store, "new", V2)?];
+    for round in 0..rounds {
+        let mut txn = producer.begin()?;
+        for topic in [&events, &events, &table, &table] {
+            txn.send(topic, 0, random.below(40).to_string(), format!("own {round}"))?;
+        }
+        txn.set_position("reader", &events, 0, round as i64)?;
+        txn.commit()?;
+        for client in &mut clients {
+            client.send(
+                TOPICS[random.below(2) as usize],
+                &random.below(40).to_string(),
+                &format!("client {round}"),
+            )?;
+            if random.below(2) == 0 && round + 1 < rounds {
+                client.end(random.below(2) == 0)?;
+            }
+        }
+        if round == rounds / 2 {
+            for name in ["table", STATE, "__consumer_offsets"] {
+                store.get_topic(name).ok_or("no topic")?.compact()?;
+            }
+            events.delete_records(0, 1)?;
+        }
+    }
+    table.table()?.checkpoint()?;
+    if is_killed {
+        crash(&disk, &store, None);
+    } else {
+        store.close()?;
+    }
+    Ok(capture(&disk))
+}
+
+fn run_on(storage: impl Storage + 'static) -> Result<SalvageReport, StoreError> {
+    salvage(&(Arc::new(storage) as Arc<dyn Storage>), Path::new(DIR))
+}
+
+fn committed(disk: &CrashStorage) -> Outcome<Committed> {
+    let store = options(disk).open(DIR)?;
+    let mut committed = Committed::new();
+    for name in TOPICS {
+        for record in store.get_topic(name).ok_or("no topic")?.read_committed(0, ..)? {
+            let record = record?;
+            committed.insert((name, record.offset()), text(record.value()));
+        }
+    }
+    store.close()?;
+    Ok(committed)
+}
+
+/// Every id can commit, every reader reaches that commit, and every log can be compacted.
+fn assert_works(disk: &CrashStorage) -> Outcome {
+    assert_verifies(disk, DIR)?;
+    let store = options(disk).open(DIR)?;
+    let events = store.get_topic("events").ok_or("no topic")?;
+    let table = store.get_topic("table").ok_or("no topic")?;
+    for id in ["own", "old", "older", "new"] {
+        let mut txn = store.producer(id)?.begin()?;
+        txn.send(&events, 0, "last", id)?;
+        txn.send(&table, 0, "last", id)?;
+        txn.set_position("reader", &events, 0, 777)?;
+        txn.commit()?;
+    }
+    assert_eq!(values(&events, 0).last().map(String::as_str), Some("new"));
+    assert_eq!(text(table.table()?.get("last")?.as_deref()), "new");
+    assert_eq!(store.position("reader", &events, 0)?, Some(777));
+    for name in ["table", STATE, "__consumer_offsets"] {
+        store.topic(name, TopicConfig::partitions(1).compacted())?.compact()?;
+    }
+    store.close()?;
+    Ok(options(disk).open(DIR)?.close()?)
+}
+
+/// The positions of a segment's batches.
+fn batches(segment: &[u8]) -> Vec<Range<usize>> {
+    let mut batches = Vec::new();
+    let mut position = 0;
+    while let Ok((batch, _)) = BatchFrame::parse(&segment[position..]) {
+        batches.push(position..position + batch.size());
+        position += batch.size();
+    }
+    batches
+}
+
+fn flip(image: &mut Image, path: &str, batch: usize, byte: usize) {
+    let segment = image.get_mut(Path::new(path)).expect("a segment");
+    let position = batches(segment)[batch].start + byte;
+    segment[position] ^= 1;
+}
+
+/// Damages a segment, and describes the fault.
+fn damage(image: &mut Image, path: &Path, random: &mut Rng) -> String {
+    let mut below = |limit: usize| random.below(limit as u64) as usize;
+    let segment = image.get_mut(path).expect("a segment");
+    let batches = batches(segment);
+    let batch = batches[below(batches.len() * 5 / 4).min(batches.len() - 1)].clone();
+    let position = batch.start + below(batch.len());
+    let kind = below(10);
+    match kind {
+        0 => segment[position] ^= 1 << below(8),
+        // In a compacted log, a small change of a base offset can be invisible.
+        1 if path.starts_with("events-0") => segment[batch.start + 7] ^= 1 << below(8),
+        1 => segment[batch.start + below(6)] ^= 1 << below(8),
+        2 => segment[batch.start + 8 + below(9)] ^= 1 << below(8),
+        3 => segment.iter_mut().skip(position / 512 * 512).take(512).for_each(|byte| *byte = 0),
+        4 => segment.iter_mut().skip(position).take(300).for_each(|byte| *byte = below(256) as u8),
+        5 => segment.truncate(position),
+        6 => segment.truncate(batch.start),
+        7 => _ = image.remove(path),
+        8 => segment.chunks_mut(256).skip(below(4)).step_by(4).for_each(|block| block.fill(0)),
+        _ => image.retain(|other, _| other.with_extension("log") != path),
+    }
+    format!("fault {kind} at {position} in {batch:?} of {}", path.display())
+}
+
+fn check_salvage(intact: &Image, damaged: &Image, before: &Committed) -> Outcome<SalvageReport> {
+    let disk = restore(damaged);
+    let predicted = run_on(Overlay::new(Arc::new(disk.clone())))?;
+    assert!(capture(&disk) == *damaged, "the dry run has changed a file");
+    let report = run_on(disk.clone())?;
+    assert_eq!(report, predicted);
+
+    let salvaged = capture(&disk);
+    let segments = salvaged.iter().filter(|(path, _)| is_segment(path));
+    let kept = BTreeSet::from_iter(
+        segments.flat_map(|(_, bytes)| batches(bytes).into_iter().map(|batch| &bytes[batch])),
+    );
+    let saved = Vec::from_iter(
+        salvaged.iter().filter(|(path, _)| path.to_string_lossy().contains("/redrive-removed-")),
+    );
+    for (path, bytes) in damaged.iter().filter(|(path, _)| is_segment(path)) {
+        for batch in batches(&intact[path]) {
+            let original = &intact[path][batch.clone()];
+            let found = bytes.get(batch.start..batch.end.min(bytes.len())).unwrap_or_default();
+            if kept.contains(found) || found.iter().all(|byte| *byte == 0) {
+                continue;
+            }
+            assert!(
+                found != original || BatchFrame::new(original)?.is_control(),
+                "the intact {batch:?} of {path:?} is gone"
+            );
+            assert!(
+                saved.iter().any(|(_, file)| file.windows(found.len()).any(|part| part == found)),
+                "{batch:?} of {path:?} is not saved"
+            );
+        }
+    }
+
+    let after = committed(&disk)?;
+    for (place, value) in &after {
+        assert_eq!(before.get(place), Some(value), "{place:?} was not committed: {report:?}");
+    }
+    for (topic, offset) in before.keys().filter(|place| !after.contains_key(place)) {
+        let log = report.logs.get(&TopicPartition::new(*topic, 0)).cloned().unwrap_or_default();
+        let mut reported = log.lost_offsets.iter().chain(&log.aborted_offsets);
+        assert!(reported.any(|offsets| offsets.contains(offset)), "{topic} {offset} is not in {report:?}");
+    }
+    assert_works(&disk)?;
+    assert_eq!(run_on(disk)?, SalvageReport::default());
+    Ok(report)
+}
+
+#[test]
+fn random_damage_to_the_logs_of_closed_and_killed_stores_costs_only_the_reported_batches() -> Outcome {
+    let mut losses = BTreeSet::new();
+    for seed in seeds(0, scaled(4, 100)) {
+        let mut random = Rng::new(seed);
+        let intact = history(seed, if seed % 11 == 10 { 300 } else { 30 }, seed % 2 == 1)?;
+        let before = committed(&restore(&intact))?;
+        assert_eq!(check_salvage(&intact, &intact, &before)?, SalvageReport::default());
+        for _ in 0..25 {
+            let mut damaged = intact.clone();
+            // Each log is damaged with a chance of a half.
+            for directory in ["events-0", "table-0", "__transaction_state-0", "__consumer_offsets-0"] {
+                let has_batches = |path: &&PathBuf| {
+                    path.starts_with(directory) && is_segment(path) && !intact[*path].is_empty()
+                };
+                let segments = Vec::from_iter(intact.keys().filter(has_batches));
+                if let Some(path) = segments.get(random.below(2 * segments.len() as u64) as usize) {
+                    print!("{}; ", damage(&mut damaged, path, &mut random));
+                }
+            }
+            println!("seed {seed}");
+            losses.extend(check_salvage(&intact, &damaged, &before)?.logs.into_keys());
+        }
+    }
+    assert_eq!(losses.len(), 4);
+    Ok(())
+}
+
+#[test]
+fn a_store_works_again_after_damage_to_any_other_file_or_the_loss_of_a_partition() -> Outcome {
+    for is_killed in [false, true] {
+        let intact = history(0, 8, is_killed)?;
+        let before = committed(&restore(&intact))?;
+        let kind = |path: &Path| StoreFile::of(path.file_name()?.to_str()?);
+        let files = BTreeMap::from_iter(
+            intact.keys().filter(|path| !is_segment(path)).map(|path| (kind(path), path)),
+        );
+        for path in files.into_values() {
+            for bytes in [None, Some(b"\0garbage".to_vec())] {
+                println!("{path:?} is {bytes:?}; killed: {is_killed}");
+                let mut damaged = intact.clone();
+                damaged.remove(path);
+                damaged.extend(bytes.map(|bytes| (path.clone(), bytes)));
+                let report = check_salvage(&intact, &damaged, &before)?;
+                assert!(report.logs.values().all(|log| log.lost_offsets.is_empty()), "{report:?}");
+            }
+        }
+        for partition in ["events-0", "table-0", "__transaction_state-0", "__consumer_offsets-0"] {
+            println!("{partition} is lost; killed: {is_killed}");
+            let mut damaged = intact.clone();
+            damaged.retain(|path, _| !path.starts_with(partition));
+            check_salvage(&intact, &damaged, &before)?;
+        }
+    }
+    Ok(())
+}
+
+/// Salvages a store, and returns the report and the values of `events`.
+fn salvaged_events(image: &Image) -> Outcome<(SalvageReport, Vec<String>)> {
+    let disk = restore(image);
+    let report = run_on(disk.clone())?;
+    let events = values(&options(&disk).open(DIR)?.get_topic("events").ok_or("no topic")?, 0);
+    Ok((report, events))
+}
+
+#[test]
+fn a_transaction_that_has_lost_its_marker_is_committed_only_with_proof() -> Outcome {
+    for (case, version, commits, keeps_decision, expected) in [
+        ("the decision proves the commit", V2, true, true, &["first", "second"][..]),
+        ("nothing proves the commit", V2, true, false, &["second"]),
+        ("an abort stays one", V2, false, true, &["second"]),
+        ("the next commit of the same epoch proves nothing", V1, false, true, &["second"]),
+    ] {
+        let (disk, store) = new_store(1 << 20, "producer")?;
+        let mut client = Client::new(&store, "id", version)?;
+        client.send("events", "key", "first")?;
+        client.end(commits)?;
+        client.send("events", "key", "second")?;
+        client.end(true)?;
+        if !keeps_decision {
+            store.get_topic(STATE).ok_or("no topic")?.compact()?;
+        }
+        store.close()?;
+        let mut image = capture(&disk);
+        flip(&mut image, EVENTS, 1, 70);
+        image.remove(&Path::new(EVENTS).with_extension("txnindex"));
+        assert_eq!(salvaged_events(&image)?.1, expected, "{case}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_earlier_decision_that_returns_does_not_commit_an_open_transaction() -> Outcome {
+    let (disk, store) = new_store(1 << 20, "producer")?;
+    let mut client = Client::new(&store, "id", V1)?;
+    client.send("events", "key", "committed")?;
+    client.end(true)?;
+    client.send("events", "key", "open")?;
+    store.close()?;
+    let mut image = capture(&disk);
+    // The records are Empty, Ongoing, PrepareCommit, CompleteCommit and Ongoing.
+    flip(&mut image, STATE_LOG, 3, 70);
+    flip(&mut image, STATE_LOG, 4, 70);
+    let (report, events) = salvaged_events(&image)?;
+    assert_eq!(events, ["committed"]);
+    assert_eq!(report.logs[&TopicPartition::new("events", 0)].aborted_offsets, [Range { start: 2, end: 3 }]);
+    Ok(())
+}
+
+fn three_appends(middle: &[u8], is_killed: bool) -> Outcome<Image> {
+    let (disk, store) = new_store(1 << 20, "producer")?;
+    for value in [b"first", middle, b"last"] {
+        store.get_topic("events").ok_or("no topic")?.append(0, "key", value)?;
+    }
+    if is_killed {
+        crash(&disk, &store, None);
+    } else {
+        store.close()?;
+    }
+    Ok(capture(&disk))
+}
+
+#[test]
+fn damage_outside_the_crc_or_within_the_journal_loses_nothing() -> Outcome {
+    for (is_killed, bytes) in [(false, 0..17), (true, 60..64)] {
+        let intact = three_appends(b"middle", is_killed)?;
+        for (batch, byte) in bytes.flat_map(|byte| [(0, byte), (1, byte), (2, byte)]) {
+            let mut image = intact.clone();
+            flip(&mut image, EVENTS, batch, byte);
+            let (report, events) = salvaged_events(&image)?;
+            assert_eq!(events, ["first", "middle", "last"], "byte {byte} of batch {batch}");
+            assert!(!report.has_loss(), "byte {byte} of batch {batch}: {report:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_batch_inside_the_value_of_a_damaged_one_is_not_taken_for_a_record() -> Outcome {
+    let mut inner = BatchBuilder::new(Offset(1));
+    inner.push(&NewRecord { timestamp: 1, key: None, value: Some(b"inner"), headers: &[] })?;
+    let mut image = three_appends(&inner.build()?, false)?;
+    let segment = image.get_mut(Path::new(EVENTS)).ok_or("no segment")?;
+    let start = batches(segment)[1].start;
+    segment[start..start + 30].fill(0);
+    assert_eq!(salvaged_events(&image)?.1, ["first", "last"]);
+    Ok(())
+}
+
+#[test]
+fn a_raised_base_offset_before_a_lost_end_does_not_repeat_its_batch() -> Outcome {
+    let mut image = three_appends(b"middle", true)?;
+    flip(&mut image, EVENTS, 1, 6);
+    let segment = image.get_mut(Path::new(EVENTS)).ok_or("no segment")?;
+    segment.truncate(batches(segment)[2].start);
+    assert_eq!(salvaged_events(&image)?.1, ["first", "middle", "last"]);
+    Ok(())
+}
+
+#[test]
+fn a_raised_length_in_a_damaged_batch_does_not_drop_the_next_ones() -> Outcome {
+    let mut image = three_appends(&[7; 5000], false)?;
+    flip(&mut image, EVENTS, 1, 100);
+    flip(&mut image, EVENTS, 1, 9);
+    assert_eq!(salvaged_events(&image)?.1, ["first", "last"]);
+    Ok(())
+}
+
+#[test]
+fn a_damaged_policy_is_dropped_and_reported_also_after_an_interruption() -> Outcome {
+    let mut image = three_appends(b"middle", false)?;
+    let settings = image.get_mut(Path::new("redrive-store.conf")).ok_or("no settings")?;
+    *settings = text(Some(settings)).replace("[events]\n", "[events]\nretention.ms=1\n").into_bytes();
+    Sweep::of(&[POWER_LOSS]).at(0..16, |case| {
+        let disk = durable_copy(&image).expect("a copy");
+        case.inject(&disk);
+        assert!(run_on(disk.clone()).is_err());
+        case.end(&disk);
+        let report = run_on(disk.clone()).expect("a salvage");
+        assert!(report.was_resumed || report.removed_files == [Path::new(DIR).join("redrive-store.conf")]);
+        let settings = text(disk.content(Path::new(DIR).join("redrive-store.conf")).as_deref());
+        assert!(settings.contains("[table]") && !settings.contains("[events]"), "{settings}");
+    });
+    Ok(())
+}
+
+fn durable_copy(image: &Image) -> Outcome<CrashStorage> {
+    let disk = restore(image);
+    for path in image.keys().map(|path| Path::new(DIR).join(path)) {
+        disk.open_writable(&path)?.sync_data()?;
+        path.ancestors().skip(1).try_for_each(|directory| disk.sync_directory(directory))?;
+    }
+    Ok(disk)
+}
+
+#[test]
+fn a_salvage_that_is_interrupted_at_any_step_has_the_same_result_when_it_is_run_again() -> Outcome {
+    let lost =
+        |report: SalvageReport| Vec::from_iter(report.logs.into_values().flat_map(|log| log.lost_offsets));
+    let select = |disk: &CrashStorage, part: &str| {
+        Image::from_iter(capture(disk).into_iter().filter(|(path, _)| path.to_string_lossy().contains(part)))
+    };
+    for is_killed in [false, true] {
+        let mut image = history(1, 8, is_killed)?;
+        flip(&mut image, EVENTS, 1, 70);
+        flip(&mut image, STATE_LOG, 0, 70);
+        let disk = restore(&image);
+        let segments = select(&disk, ".log");
+        let expected_losses = lost(run_on(disk.clone())?);
+        let expected_saved = select(&disk, "/redrive-removed-");
+        let expected = committed(&disk)?;
+        assert_eq!(expected_losses.len(), 2);
+
+        Sweep::of(&[POWER_LOSS, KILL, IO_ERROR, FULL_DISK])
+            .one_in(scaled(8, 1), 4 * u64::from(is_killed))
+            .until_unreached(|case| {
+                let disk = durable_copy(&image).expect("a copy");
+                let fault = case.inject(&disk);
+                drop(run_on(disk.clone()));
+                let is_reached = fault.is_reached();
+                case.end(&disk);
+                let is_unfinished = !select(&disk, "redrive-salvaging").is_empty();
+                if is_unfinished {
+                    assert!(
+                        options(&disk)
+                            .open(DIR)
+                            .is_err_and(|error| error.to_string().contains("was interrupted"))
+                    );
+                }
+                if is_unfinished
+                    || segments
+                        .iter()
+                        .all(|(path, bytes)| disk.content(Path::new(DIR).join(path)).as_ref() == Some(bytes))
+                {
+                    assert_eq!(lost(run_on(disk.clone()).expect("a salvage")), expected_losses);
+                    disk.power_loss(case.at as u64);
+                }
+                assert_eq!(select(&disk, "/redrive-removed-"), expected_saved);
+                assert_eq!(committed(&disk).expect("a store"), expected);
+                is_reached
+            });
+    }
+    Ok(())
+}
+
+#[test]
+fn the_directory_of_a_broker_or_a_replica_is_left_to_kafkas_rules() -> Outcome {
+    let is_stores = |image: &Image| can_salvage(&LogDir::open(Arc::new(restore(image)), Path::new(DIR))?);
+    let mut image = three_appends(b"middle", false)?;
+    let disk = restore(&image);
+    run_on(disk.clone())?;
+    assert!(is_stores(&capture(&disk))?);
+    assert!(!is_stores(&without_journal(image.clone()))?);
+    image.insert("meta.properties".into(), b"version=1\nnode.id=1\n".to_vec());
+    assert!(is_stores(&image)?);
+    image.retain(|path, _| path.extension() != Some("deleted".as_ref()));
+    assert!(!is_stores(&image)?);
+    Ok(())
+}

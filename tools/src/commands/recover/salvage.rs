@@ -1,0 +1,72 @@
+//! The salvage of a store's directory, and the sentences that describe it.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use redrive::internals::{SalvageReport, SalvagedLog, can_salvage, refuse_damaged, salvage};
+use redrive::io::Storage;
+use redrive::log_dir::LogDir;
+
+use crate::failure::Failure;
+use crate::input::load::shown_path;
+use crate::output::text::{numbered, sanitize};
+
+/// Salvages a store if a loss is accepted, and otherwise refuses a damaged one. Any other directory is left to Kafka's rules.
+pub(super) fn run(
+    dir: &LogDir,
+    storage: &Arc<dyn Storage>,
+    accepts_loss: bool,
+) -> Result<Option<SalvageReport>, Failure> {
+    if !can_salvage(dir)? {
+        return Ok(None);
+    }
+    if !accepts_loss {
+        refuse_damaged(dir)?;
+        return Ok(None);
+    }
+    salvage(storage, dir.root()).map(Some).map_err(|error| Failure::Input(sanitize(&error.to_string())))
+}
+
+/// A sentence for each change to a log. `be` is "would be " in a dry run.
+pub(super) fn changes(log: &SalvagedLog, be: &str) -> Vec<String> {
+    let mut changes = Vec::new();
+    for lost in &log.lost_offsets {
+        changes.push(format!("{be}lost: {}", offsets(lost)));
+    }
+    for aborted in &log.aborted_offsets {
+        changes.push(format!("{be}aborted: a transaction of unknown outcome, at {}", offsets(aborted)));
+    }
+    if log.repaired_batches > 0 {
+        changes.push(format!("{be}repaired: {}", numbered(log.repaired_batches as u64, "batch", "batches")));
+    }
+    changes
+}
+
+fn offsets(Range { start, end }: &Range<i64>) -> String {
+    match end - start {
+        0 => format!("any offsets from {start} on"),
+        1 => format!("offset {start}"),
+        _ => format!("offsets {start} to {}", end - 1),
+    }
+}
+
+pub(super) fn warnings(report: &SalvageReport) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if report.was_resumed {
+        warnings.push(
+            "an earlier run was interrupted; the transactions that it aborted are not listed".to_owned(),
+        );
+    }
+    if report.has_lost_journal {
+        warnings.push("the journal is damaged or missing, so the latest commits may be lost".to_owned());
+    }
+    for path in &report.removed_files {
+        warnings
+            .push(format!("{} is damaged, and some or all of its contents are dropped", shown_path(path)));
+    }
+    if report.has_loss() {
+        warnings.push("older values, deleted keys and older positions may return, and a transaction may be incomplete; --in-place \
+             saves all that it removes in files named redrive-removed-*".to_owned());
+    }
+    warnings
+}
