@@ -31,6 +31,8 @@ pub(super) struct Surroundings<'a> {
     pub(super) log_end: i64,
     /// Whether the log was never compacted, so that every missing offset is a loss.
     pub(super) is_dense: bool,
+    /// Whether the journal names the segment as the active one, which compaction never reaches.
+    pub(super) is_active: bool,
     /// The positions in the segment's offset index, in order.
     pub(super) indexed: &'a [usize],
 }
@@ -270,8 +272,7 @@ impl Scan<'_> {
             return stored;
         }
         let after = self.offset_after(batch);
-        // Compaction never reaches the last segment.
-        let has_no_gaps = self.surroundings.is_dense || self.surroundings.next_base.is_none();
+        let has_no_gaps = self.surroundings.is_dense || self.surroundings.is_active;
         let is_unconfirmed = has_no_gaps && next.is_none() && after != Some(batch.end_offset());
         if position == self.kept_end && (after == Some(lowest_end) || is_unconfirmed) {
             return Some(lowest);

@@ -123,11 +123,13 @@ impl Survey<'_> {
             let bytes = segment.map(storage)?;
             let next = listing.segments.get(number + 1);
             let next_epoch = next.map(|next| first_leader_epoch(storage, &next.path)).transpose()?.flatten();
+            let is_active =
+                next.is_none() && self.journal.is_some_and(|log| log.entry.end.segment == base_offset);
             let next_base = next.map(|next| next.base_offset.0);
             scan(
                 &mut segment,
                 &bytes,
-                &Surroundings { next_base, next_epoch, log_end, is_dense, indexed: &indexed },
+                &Surroundings { next_base, next_epoch, log_end, is_dense, is_active, indexed: &indexed },
             );
             stamp = segment.stamp;
             segments.push(segment);
