@@ -27,7 +27,11 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         }
         for findings in &transactions {
             write_transaction(out, report, findings, paint, wrap)?;
-            write_remedies(out, findings, wrap)?;
+            // Committed records must be saved before any abort, so their partitions come first, with their own steps.
+            let (committed, others): (Vec<_>, Vec<_>) =
+                findings.iter().copied().partition(|finding| finding.committed);
+            write_remedies(out, &committed, wrap)?;
+            write_remedies(out, &others, wrap)?;
         }
         writeln!(out)?;
     }
