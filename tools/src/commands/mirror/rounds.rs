@@ -313,14 +313,18 @@ impl<'a> Mirror<'a> {
             match result.clone().and_then(|()| self.bootstrap.ask_any(|broker| broker.topic_configs(&topic)))
             {
                 Ok(configs) => {
+                    let previous = *known;
                     *known = Compaction::new(&configs, declared_ms);
                     // Each leader's cleaner applies that broker's own defaults.
                     for id in BTreeSet::from_iter(leaders.iter().map(|leader| leader.id)) {
-                        let Some(address) = answering.get(&id) else { continue };
-                        match self.fetcher.client.broker(address).topic_configs(&topic) {
-                            Ok(configs) => known.include(Compaction::new(&configs, declared_ms)),
-                            // The fetches report a leader that is down.
-                            Err(_) => _ = answering.remove(&id),
+                        let broker = answering.get(&id).map(|address| self.fetcher.client.broker(address));
+                        match broker.and_then(|mut broker| broker.topic_configs(&topic).ok()) {
+                            Some(configs) => known.include(Compaction::new(&configs, declared_ms)),
+                            // The fetches report a leader that is down. Its last value still counts.
+                            None => {
+                                answering.remove(&id);
+                                known.include(previous);
+                            }
                         }
                     }
                 }
