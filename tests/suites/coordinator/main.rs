@@ -14,6 +14,7 @@ mod marker_redrive;
 mod marker_redrive_corpus;
 mod marker_retries;
 mod producer_ids;
+mod repeated_elections;
 mod requests;
 mod shard;
 mod simulation;
