@@ -12,7 +12,7 @@ Exit status:
 pub(super) const CLUSTER_EXIT_STATUS: &str = "\
 Exit status:
   0    finished, or stopped by a signal with a complete result
-  1    probe only: a window was longer than --max-window, or --wait-for timed out
+  1    probe only: a window was or may have been longer than --max-window, or --wait-for timed out
   2    invalid usage or client properties
   3    the cluster could not be read, or the output could not be written
   130  interrupted before there was a complete result";

@@ -19,30 +19,25 @@ const BROKER_RESOURCE: i8 = 4;
 pub(crate) type Configs = BTreeMap<String, String>;
 
 impl Broker<'_> {
-    /// Reads a topic's configuration, which needs DESCRIBE_CONFIGS on the topic.
+    /// Reads a topic's configuration, which needs DESCRIBE_CONFIGS on the topic. The defaults are this broker's own.
     pub(crate) fn topic_configs(&mut self, topic: &str) -> Result<Configs, ClusterError> {
         describe(self, TOPIC_RESOURCE, topic.to_owned())
+    }
+
+    /// Reads the configuration of this broker, which has `node_id`. It needs DESCRIBE_CONFIGS on the cluster.
+    pub(crate) fn broker_configs(&mut self, node_id: i32) -> Result<Configs, ClusterError> {
+        describe(self, BROKER_RESOURCE, node_id.to_string())
     }
 }
 
 impl Topology {
-    /// Asks each live broker in turn for its own configuration, which needs DESCRIBE_CONFIGS on the cluster.
-    pub(crate) fn broker_configs(
-        &self,
-        client: &Client,
-    ) -> impl Iterator<Item = Result<Configs, ClusterError>> {
-        self.brokers
-            .iter()
-            .map(|(id, address)| describe(&mut client.broker(address), BROKER_RESOURCE, id.to_string()))
-    }
-
     /// Says why Kafka cannot create the absent coordinator's topic, if the brokers' configuration shows that. Returns only
     /// transient errors.
     pub(crate) fn creation_obstacle(&self, client: &Client) -> Result<Option<String>, ClusterError> {
         let Some(of) = self.absent else { return Ok(None) };
         let mut result = Ok(None);
-        for configs in self.broker_configs(client) {
-            match configs {
+        for (id, address) in &self.brokers {
+            match client.broker(address).broker_configs(*id) {
                 Ok(configs) => return Ok(self.lack_of_brokers(of, &configs)),
                 Err(ClusterError::Fatal(_)) => return Ok(None),
                 Err(error) => result = Err(error),

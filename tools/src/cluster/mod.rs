@@ -8,6 +8,7 @@ pub(crate) mod configs;
 mod error;
 mod flags;
 mod log_dirs;
+mod log_starts;
 mod sasl;
 mod topology;
 
@@ -17,6 +18,7 @@ pub(crate) use client::{Broker, Client};
 pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
+pub(crate) use log_starts::ReplicaId;
 pub(crate) use redrive_security::socket::Wait;
 pub(crate) use topology::{
     BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses, topic_name,

@@ -205,3 +205,47 @@ fn a_pasted_line_is_read_with_any_spaces_and_in_any_encoding() {
         assert_eq!(windows(&bytes), expected, "{name}");
     }
 }
+
+#[test]
+fn a_coordinator_that_an_earlier_load_has_activated_is_reported_with_its_period() {
+    let ignored = "4 Ignored load completion from @ because context is in ACTIVE state.";
+    let resigned = "4 Scheduling unloading of metadata for @ with epoch OptionalInt[2]";
+    let [first, second] = [1, 3].map(|epoch| format!("{SCHEDULED} {epoch}"));
+    let [first_end, second_end] = [finished(1, 9000), finished(3, 30_000)];
+    let start = [(1, &*first), (2, resigned), (3, &second), (10, &first_end)];
+    let cases: [(&str, &[(u32, &str)], Value); 4] = [
+        ("the second load ends", &[(33, ignored)], json!(23.0)),
+        (
+            "a later load succeeds",
+            &[(33, ignored), (40, resigned), (41, &second), (50, &second_end)],
+            json!(23.0),
+        ),
+        ("the broker resigns first", &[(15, resigned)], json!(5.0)),
+        ("the log ends first", &[], Value::Null),
+    ];
+    for (condition, rest, seconds) in cases {
+        let found = run(&[&start, rest].concat(), "").expect(1).json();
+        assert_eq!(
+            json!(column(&found["consumerOffsets"]["earlyAnswers"], "seconds")),
+            json!([seconds]),
+            "{condition}"
+        );
+        let detail = found["verdict"]["detail"].as_str().unwrap();
+        for part in
+            ["Between 2026-11-30 19:30:10.000 and", "broker 1 served partition 7", "auto.offset.reset"]
+        {
+            assert!(detail.contains(part), "{condition}: {detail}");
+        }
+    }
+    assert_eq!(
+        windows(&[&start[..], &[(33, ignored)]].concat(), 1),
+        json!([[32.0, ["interrupted", "ignored"]]])
+    );
+    run(&[(33, ignored)], "").expect(1);
+    run(&[&start[..], &[(33, &second_end)]].concat(), "").expect(0);
+
+    let stopped = "4 Failed to load metadata from @ with epoch 1 due to Stopped loading records from @";
+    let failed = [(10, stopped), (33, &ignored.replace("ACTIVE", "FAILED"))];
+    let found = run(&[&start[..3], &failed].concat(), "").json();
+    assert_eq!(found["verdict"]["headline"], "Partition 7 of __consumer_offsets failed to load on broker 1");
+}

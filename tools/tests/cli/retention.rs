@@ -199,7 +199,7 @@ fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lack
         &redrive(["profile", first]).expect(0),
         &[
             "The log is healthy.",
-            "Not checked: the sizes of other replicas (",
+            "Not checked: the log start offsets and the sizes of other replicas (",
             "; the topic's settings (the input has no metadata log)",
         ],
     );

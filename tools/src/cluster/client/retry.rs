@@ -68,6 +68,22 @@ impl Client {
         result.map_err(|error| if self.cancel.is_cancelled() { Failure::Interrupted } else { error.into() })
     }
 
+    /// Like [`Self::retry`], for a request that the command can do without. It only outlasts a planned leader change.
+    pub(crate) fn retry_briefly<T>(
+        &self,
+        mut request: impl FnMut() -> Result<T, ClusterError>,
+    ) -> Result<T, ClusterError> {
+        let since = Instant::now();
+        loop {
+            match request() {
+                Err(error) if self.may_retry(&error, since) && since.elapsed() < WARNING_DELAY => {
+                    self.back_off(since)
+                }
+                result => return result,
+            }
+        }
+    }
+
     fn retry_with<T>(
         &self,
         mut request: impl FnMut() -> Result<T, ClusterError>,

@@ -200,7 +200,7 @@ impl CompactArgs {
                 .insert(0, format!("{clause}; a compacted copy lacks records that its consumers may need"));
         }
         if let Some(ms) =
-            settings.topic("delete.retention.ms").filter(|ms| *ms > self.delete_retention_ms as f64)
+            settings.topic_max("delete.retention.ms").filter(|ms| *ms > self.delete_retention_ms as f64)
         {
             clauses.push(format!("has delete.retention.ms={ms}; pass that to --delete-retention-ms, or new tombstones expire sooner"));
         }

@@ -1,24 +1,38 @@
 //! Asks a live cluster for the facts about a coordinator's topic.
+//!
+//! Every broker with a replica is asked, because each has its own defaults, cleaner and retention timer, and loads its own copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
 
 use redrive::internals::ColdCollect;
-use redrive::types::TopicPartition;
+use redrive::io::FileSystem;
+use redrive::log_dir::LogDir;
 
-use super::settings::Settings;
-use super::topic::{Facts, PartitionFacts, Subject};
-use crate::cluster::{Bootstrap, Client, Configs, Topology};
-use crate::commands::find_hanging::log_ranges;
+use super::directories::Directories;
+use super::topic::{Facts, PartitionFacts, Subject, broker_names};
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, ReplicaId, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
 
+/// A broker with replicas of the topic.
+struct Host<'a> {
+    client: &'a Client,
+    broker: Broker<'a>,
+    id: i32,
+    topic: &'static str,
+}
+
 impl Facts {
-    /// Reads what the ACLs allow, and lists the rest as unchecked.
+    /// Reads what the ACLs allow and the brokers answer, and lists the rest as unchecked.
     pub(crate) fn of_cluster(
         client: &Client,
         of: Coordinator,
         console: &mut Console,
     ) -> Result<Self, Failure> {
-        let (mut bootstrap, topology) = Bootstrap::connect(client, &[of], console)?;
+        let (_, topology) = Bootstrap::connect(client, &[of], console)?;
         let mut facts = Self::default();
         for (number, (leader, replicas)) in (0..).zip(topology.leaders.iter().zip(&topology.replicas)) {
             let leader = Some(leader.id).filter(|id| *id >= 0);
@@ -27,54 +41,125 @@ impl Facts {
             facts.partitions.insert(number, partition);
         }
 
-        let topic = client
-            .retry_and_warn(console, || bootstrap.ask_any(|broker| broker.topic_configs(of.topic())))
-            .inspect_err(|reason| facts.lacks(Subject::TopicSettings, reason));
-        let brokers: Result<Vec<Configs>, _> = client
-            .retry_and_warn(console, || topology.broker_configs(client).collect())
-            .inspect_err(|reason| facts.lacks(Subject::BrokerSettings, reason));
-        facts.settings = Settings::of_cluster(topic.unwrap_or_default(), brokers.unwrap_or_default());
-
-        facts.read_replica_sizes(client, &topology, of);
-        facts.read_log_starts(client, of)?;
-        if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(facts) }
-    }
-
-    /// Asks the followers too, because each broker's cleaner works alone, and a follower loads its own copy.
-    fn read_replica_sizes(&mut self, client: &Client, topology: &Topology, of: Coordinator) {
-        let mut hosts: Vec<i32> = topology.replicas.iter().flat_map(|of| of.assigned.clone()).collect();
-        hosts.sort_unstable();
-        hosts.dedup();
-        for id in hosts {
-            let Some(address) = topology.brokers.get(&id) else {
-                self.lacks(Subject::ReplicaSizes, format!("broker {id} is down"));
-                continue;
-            };
-            let hosted =
-                self.partitions.iter().filter(|(_, partition)| partition.replicas.assigned.contains(&id));
-            let hosted: Vec<i32> = hosted.map(|(number, _)| *number).collect();
-            let sizes = client.broker(address).partition_sizes(of.topic(), &hosted);
-            let sizes =
-                sizes.inspect_err(|reason| self.lacks(Subject::ReplicaSizes, reason)).unwrap_or_default();
-            for number in hosted {
-                match (sizes.get(&number), self.partitions.get_mut(&number)) {
-                    (Some(bytes), Some(partition)) => _ = partition.replica_bytes.insert(id, *bytes),
-                    _ => self.lacks(Subject::ReplicaSizes, format!("broker {id} omits partition {number}")),
+        let hosts: BTreeSet<i32> = facts.partitions.values().flat_map(PartitionFacts::hosts).cold_collect();
+        let mut failures = BTreeMap::<Subject, Vec<(i32, String)>>::new();
+        for &id in &hosts {
+            let mut host = Host::connect(client, &topology, id, of);
+            for subject in Subject::ALL {
+                let result = match &mut host {
+                    Ok(host) => host.read(subject, &mut facts),
+                    Err(error) => Err(error.clone()),
+                };
+                if let (Subject::LogStart, Err(ClusterError::Retriable(_))) = (subject, &result) {
+                    facts.silent_brokers.insert(id);
+                }
+                if let Err(error) = result {
+                    failures.entry(subject).or_default().push((id, error.to_string()));
                 }
             }
         }
+        for (subject, failures) in failures {
+            let (_, first) = &failures[0];
+            // A missing ACL is no fault of a particular broker.
+            if failures.len() == hosts.len() && failures.iter().all(|(_, reason)| reason == first) {
+                facts.lacks(subject, first);
+            } else {
+                let brokers = broker_names(&failures.iter().map(|(id, _)| *id).cold_collect());
+                facts.lacks(subject, format!("on {brokers}: {first}"));
+            }
+        }
+        if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(facts) }
     }
 
-    fn read_log_starts(&mut self, client: &Client, of: Coordinator) -> Result<(), Failure> {
-        let names = self.partitions.keys().map(|number| TopicPartition::new(of.topic(), *number));
-        for (name, range) in log_ranges(client, names.cold_collect())? {
-            match range {
-                Ok(range) => {
-                    self.partitions.entry(name.partition).or_default().log_start_offset = range.start
-                }
-                Err(reason) => self.lacks(Subject::LogStart, reason),
+    /// Adds the leaders' log start offsets from a fresh mirror, which has them even if ListOffsets has just failed.
+    pub(crate) fn add_mirror(&mut self, mirror: &Path, of: Coordinator) -> Result<(), Failure> {
+        let dir = LogDir::open(Arc::new(FileSystem), mirror)?;
+        for (number, copied) in Directories::new(vec![dir]).facts(of, of.topic()).partitions {
+            if let Some(partition) = self.partitions.get_mut(&number) {
+                partition.add_log_start(copied.leader, copied.highest_log_start());
             }
         }
         Ok(())
     }
+}
+
+impl<'a> Host<'a> {
+    /// Tests the connection, so that a broker that hangs costs one timeout, and not one for each fact.
+    fn connect(
+        client: &'a Client,
+        topology: &Topology,
+        id: i32,
+        of: Coordinator,
+    ) -> Result<Self, ClusterError> {
+        let address =
+            topology.brokers.get(&id).ok_or_else(|| ClusterError::Retriable("not running".to_owned()))?;
+        let mut broker = client.broker(address);
+        client.retry_briefly(|| Topology::fetch(&mut broker, &[]))?;
+        Ok(Self { client, broker, id, topic: of.topic() })
+    }
+
+    fn read(&mut self, subject: Subject, facts: &mut Facts) -> Result<(), ClusterError> {
+        match subject {
+            Subject::LogStart => self.read_log_starts(facts)?,
+            Subject::ReplicaSizes => self.read_sizes(facts)?,
+            Subject::TopicSettings => {
+                let configs = self.client.retry_briefly(|| self.broker.topic_configs(self.topic))?;
+                facts.settings.add_topic(Some(self.id), configs);
+            }
+            Subject::BrokerSettings => {
+                let configs = self.client.retry_briefly(|| self.broker.broker_configs(self.id))?;
+                facts.settings.add_broker(self.id, configs);
+            }
+        }
+        Ok(())
+    }
+
+    fn partitions(&self, facts: &Facts) -> Vec<i32> {
+        let hosted =
+            facts.partitions.iter().filter(|(_, partition)| partition.hosts().any(|id| id == self.id));
+        hosted.map(|(number, _)| *number).collect()
+    }
+
+    fn read_sizes(&mut self, facts: &mut Facts) -> Result<(), ClusterError> {
+        let hosted = self.partitions(facts);
+        let sizes = self.client.retry_briefly(|| self.broker.partition_sizes(self.topic, &hosted))?;
+        record(facts, &hosted, &sizes, |partition, bytes| _ = partition.replica_bytes.insert(self.id, bytes))
+    }
+
+    fn read_log_starts(&mut self, facts: &mut Facts) -> Result<(), ClusterError> {
+        let hosted = self.partitions(facts);
+        let mut starts = BTreeMap::new();
+        let mut ask = |replica_id, partitions: &[i32]| {
+            self.broker.read_log_starts(replica_id, self.topic, partitions, &mut starts)
+        };
+        let mut result = self.client.retry_briefly(|| ask(ReplicaId::Debugging, &hosted));
+        if result.is_err() {
+            // A proxy or another implementation may answer only consumers.
+            let mut led = hosted.clone();
+            led.retain(|number| facts.partitions[number].leader == Some(self.id));
+            if !led.is_empty() && ask(ReplicaId::Consumer, &led).is_ok() && led == hosted {
+                result = Ok(());
+            }
+        }
+        let recorded =
+            record(facts, &hosted, &starts, |partition, start| partition.add_log_start(Some(self.id), start));
+        result.and(recorded)
+    }
+}
+
+/// Stores a broker's value for each of its partitions, and then fails if one was missing.
+fn record<T: Copy>(
+    facts: &mut Facts,
+    hosted: &[i32],
+    values: &BTreeMap<i32, T>,
+    store: impl Fn(&mut PartitionFacts, T),
+) -> Result<(), ClusterError> {
+    let mut result = Ok(());
+    for number in hosted {
+        match (facts.partitions.get_mut(number), values.get(number)) {
+            (Some(partition), Some(value)) => store(partition, *value),
+            _ => result = Err(ClusterError::Fatal(format!("the response omits partition {number}"))),
+        }
+    }
+    result
 }

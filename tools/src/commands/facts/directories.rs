@@ -10,6 +10,7 @@ use redrive::log_dir::{LogDir, PartitionDir};
 
 use super::settings::{CLEANER_RATE, Settings};
 use super::topic::{Facts, Subject};
+use crate::cluster::Configs;
 use crate::commands::mirror;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
@@ -61,12 +62,13 @@ impl Directories {
                 let Ok((log, _)) = dir.listing(partition) else { continue };
                 known.replica_bytes.extend(node_id(dir).map(|id| (id, log.bytes())));
                 match evidence.known_log_start(name, &partition.path, log.log_start_offset()) {
-                    Some(start) => known.log_start_offset = known.log_start_offset.max(start.0),
+                    Some(start) => known.add_log_start(node_id(dir), start.0),
                     None => facts.lacks(Subject::LogStart, "the input has only a part of a partition"),
                 }
             }
         }
         if !has_every_replica {
+            facts.lacks(Subject::LogStart, "the input does not show that it has every replica");
             facts.lacks(Subject::ReplicaSizes, "the input does not show that it has every replica");
         }
         if !self.stored.contains_key(topic) && !self.has_metadata_of(topic) {
@@ -82,21 +84,24 @@ impl Directories {
         if let Some(config) = self.stored.get(topic) {
             // A store's own defaults.
             let policy = if Coordinator::of_topic(topic).is_some() { "compact" } else { "delete" };
-            settings.topic.insert("cleanup.policy".to_owned(), policy.to_owned());
-            settings.topic.insert("retention.ms".to_owned(), "-1".to_owned());
-            settings.topic.extend(config.properties().clone());
+            let mut configs = Configs::new();
+            configs.insert("cleanup.policy".to_owned(), policy.to_owned());
+            configs.insert("retention.ms".to_owned(), "-1".to_owned());
+            configs.extend(config.properties().clone());
+            settings.add_topic(None, configs);
             return settings;
         }
         for (broker, metadata) in &self.metadata {
             let of_broker = |name| metadata.cleaner_setting((*broker)?, name);
+            let mut configs = Configs::new();
             for (name, default) in TOPIC_SETTINGS {
                 let value = metadata.topic_setting(topic, name).or_else(|| of_broker(default));
-                settings.topic.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+                configs.extend(value.map(|value| (name.to_owned(), value.to_owned())));
             }
-            let rate = of_broker(CLEANER_RATE).and_then(|rate| rate.parse().ok());
-            settings.cleaner_rate = settings.cleaner_rate.into_iter().chain(rate).reduce(f64::min);
+            settings.add_topic(*broker, configs);
+            settings.add_cleaner_rate(of_broker(CLEANER_RATE));
         }
-        settings.has_default_policy = settings.policy().is_none()
+        settings.has_default_policy = settings.policies().next().is_none()
             && self.has_metadata_of(topic)
             && Coordinator::of_topic(topic).is_none();
         settings

@@ -1,15 +1,17 @@
 //! A coordinator's log whose first records were deleted.
 //!
 //! Compaction never moves the log start offset, so one above 0 means that retention has run. Retention deletes live records
-//! too. A coordinator goes on serving them from memory, and loses them at its next load.
+//! too. A coordinator goes on serving them from memory, and loses them at its next load. Each broker runs retention on its own
+//! timer, and a leader never learns that a follower has deleted more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
 
 use redrive::internals::ColdCollect;
 
-use super::memory::Comparison;
-use super::topic::Facts;
+use super::memory::{Comparison, Keys, Kind};
+use super::topic::{Facts, broker_names};
 use crate::cluster::Client;
 use crate::commands::find_hanging::{Connection, Step};
 use crate::failure::Failure;
@@ -17,20 +19,44 @@ use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
 use crate::output::row::ranges;
 use crate::output::shell::shell_word;
-use crate::output::text::{counted, cut, is_hostile};
+use crate::output::text::{counted, cut, duration, is_hostile};
 
 /// The groups or ids that a sentence names.
 const EXAMPLES_MAX: usize = 3;
 /// A command for more groups than this selects them all.
 const NAMED_GROUPS_MAX: usize = 20;
 const NAME_CHARS_MAX: usize = 80;
+const ALL_GROUPS: &str = "--all-groups";
+const RESET: &str = "--reset-offsets --all-topics --to-current --execute";
+const COMMIT_AGAIN: &str = "because Kafka skips a group with members, and commit the offsets again. That drops their leader \
+                            epochs and metadata, such as the partition time of Kafka Streams, so prefer a commit by the \
+                            application itself";
+
+/// The option of the checks that fail if a load may lose state.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct LossFlags {
+    /// Accept that a load loses the transactional ids with this prefix; repeat it for several
+    ///
+    /// For ids that retention has deleted from the log and that no producer will use again, such as those of old Flink
+    /// checkpoints. An id with an open transaction is never accepted.
+    #[arg(long, value_name = "PREFIX", requires = "bootstrap_server", hide_short_help = true)]
+    accept_lost_ids: Vec<String>,
+}
 
 #[derive(Debug)]
 pub(crate) struct LostStart {
     of: Coordinator,
-    /// The log start offset of each partition that has lost records. It is not empty.
+    /// The highest log start offset of each partition that has lost records on any replica. It is not empty.
     starts: BTreeMap<i32, i64>,
+    /// The brokers that have lost more of a partition than another replica.
+    shorter_on: BTreeSet<i32>,
     memory: Memory,
+    /// The values of `--accept-lost-ids`.
+    accepted_prefixes: Vec<String>,
+    /// The number of unsaved ids that those prefixes cover.
+    accepted_ids: u64,
+    /// The brokers' `transactional.id.expiration.ms`, if it is known.
+    id_expiration: Option<Duration>,
     /// Whether the topic is known to be safe from further deletions.
     is_only_compacted: bool,
 }
@@ -38,14 +64,10 @@ pub(crate) struct LostStart {
 /// What the coordinators hold, compared with their log.
 #[derive(Debug)]
 enum Memory {
-    /// Everything is in the log too.
+    /// Everything is in each replica too, except the accepted ids.
     Saved,
-    Unsaved {
-        /// The number of offsets or ids that the log lacks.
-        keys: u64,
-        /// Their groups, or the ids.
-        names: BTreeSet<String>,
-    },
+    /// The offsets or ids that a replica lacks.
+    Unsaved(Keys),
     /// The reason why they could not be compared.
     Unknown(String),
 }
@@ -53,13 +75,23 @@ enum Memory {
 impl LostStart {
     /// From files alone. `None` if every log starts at 0.
     pub(crate) fn find(of: Coordinator, facts: &Facts) -> Option<Self> {
-        let starts = facts.partitions.iter().map(|(number, partition)| (*number, partition.log_start_offset));
-        let starts: BTreeMap<_, _> = starts.filter(|(_, start)| *start > 0).cold_collect();
+        let mut starts = BTreeMap::new();
+        let mut shorter_on = BTreeSet::new();
+        for (number, partition) in facts.partitions.iter().filter(|(_, one)| one.highest_log_start() > 0) {
+            starts.insert(*number, partition.highest_log_start());
+            let lowest = partition.log_starts.values().min();
+            let shorter = partition.log_starts.iter().filter(|(_, start)| Some(*start) > lowest);
+            shorter_on.extend(shorter.filter_map(|(broker, _)| *broker));
+        }
         (!starts.is_empty()).then(|| Self {
             of,
             starts,
+            shorter_on,
             memory: Memory::Unknown("only the running cluster can show that".to_owned()),
-            is_only_compacted: facts.settings.policy() == Some("compact"),
+            accepted_prefixes: Vec::new(),
+            accepted_ids: 0,
+            id_expiration: facts.settings.id_expiration(),
+            is_only_compacted: facts.settings.is_only_compacted(),
         })
     }
 
@@ -72,13 +104,10 @@ impl LostStart {
         groups: &[String],
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let partitions = self.starts.keys().copied().cold_collect();
-        self.memory = match (Comparison { client, of: self.of, partitions, groups }).run(mirror, console) {
+        let comparison = Comparison { client, of: self.of, starts: &self.starts, groups };
+        self.memory = match comparison.run(mirror, console) {
             Ok(keys) if keys.is_empty() => Memory::Saved,
-            Ok(keys) => Memory::Unsaved {
-                keys: keys.len() as u64,
-                names: keys.into_iter().map(|key| key.name).cold_collect(),
-            },
+            Ok(keys) => Memory::Unsaved(keys),
             Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
             Err(failure) => {
                 Memory::Unknown(format!("the coordinators could not be compared with the log: {failure}"))
@@ -87,7 +116,30 @@ impl LostStart {
         Ok(())
     }
 
-    /// Whether the next load may lose something.
+    /// Removes from the result of the comparison the ids whose loss the user accepts.
+    pub(crate) fn accept(&mut self, flags: &LossFlags) {
+        self.accepted_prefixes.clone_from(&flags.accept_lost_ids);
+        let Memory::Unsaved(keys) = &mut self.memory else { return };
+        let has_prefix = |id: &str| flags.accept_lost_ids.iter().any(|prefix| id.starts_with(prefix));
+        let before = keys.len();
+        keys.retain(|key, kind| *kind != Kind::IdleId || !has_prefix(&key.name));
+        self.accepted_ids = (before - keys.len()) as u64;
+        if keys.is_empty() {
+            self.memory = Memory::Saved;
+        }
+    }
+
+    /// Whether a replica of this partition has lost records.
+    pub(crate) fn has(&self, partition: i32) -> bool {
+        self.starts.contains_key(&partition)
+    }
+
+    /// Whether the next load loses nothing, not even an accepted id.
+    pub(crate) fn is_saved(&self) -> bool {
+        !self.is_at_risk() && self.accepted_ids == 0
+    }
+
+    /// Whether the next load may lose something that the user has not accepted.
     pub(crate) fn is_at_risk(&self) -> bool {
         !matches!(self.memory, Memory::Saved)
     }
@@ -101,35 +153,46 @@ impl LostStart {
     pub(crate) fn describe(&self) -> String {
         let first = self.first_partition();
         let topic = self.of.topic();
-        let place = match self.starts.len() {
+        let mut place = match self.starts.len() {
             1 => format!("{topic}-{first}, which begins at offset {}", self.starts[&first]),
             _ => format!(
                 "partitions {} of {topic}",
                 cut(&ranges(&self.starts.keys().copied().cold_collect()), 80)
             ),
         };
+        let mut loss = "The next load loses what exists only in a coordinator's memory";
+        if !self.shorter_on.is_empty() {
+            place += &format!(" on {}", broker_names(&self.shorter_on));
+            loss = "A failover or restart can lose what only the coordinator or another replica has";
+        }
         let state = self.of.state_noun();
         let consequence = match &self.memory {
+            Memory::Saved if self.accepted_ids > 0 => format!(
+                "A load loses only the {} that --accept-lost-ids covers.",
+                counted(self.accepted_ids, "transactional id")
+            ),
             Memory::Saved => format!("The log has all the {state} that the coordinators hold now."),
             Memory::Unknown(reason) => {
                 format!(
                     "Some {state} may exist only in a coordinator's memory, and its next load loses them; {reason}."
                 )
             }
-            Memory::Unsaved { keys, names } => {
+            Memory::Unsaved(keys) => {
+                let names: BTreeSet<_> = keys.keys().map(|key| &key.name).cold_collect();
                 let examples: Vec<_> =
                     names.iter().take(EXAMPLES_MAX).map(|name| cut(name, NAME_CHARS_MAX)).collect();
                 let others = if names.len() > EXAMPLES_MAX { " and others" } else { "" };
                 let unsaved = match self.of {
-                    Coordinator::Transaction => counted(*keys, "transactional id"),
+                    Coordinator::Transaction => counted(keys.len() as u64, "transactional id"),
                     Coordinator::Group => {
-                        format!("{} of {}", counted(*keys, "offset"), counted(names.len() as u64, "group"))
+                        format!(
+                            "{} of {}",
+                            counted(keys.len() as u64, "offset"),
+                            counted(names.len() as u64, "group")
+                        )
                     }
                 };
-                format!(
-                    "The next load loses what exists only in a coordinator's memory: {unsaved} ({}{others}).",
-                    examples.join(", ")
-                )
+                format!("{loss}: {unsaved} ({}{others}).", examples.join(", "))
             }
         };
         format!("Retention has deleted the start of {place}. {consequence}")
@@ -141,44 +204,79 @@ impl LostStart {
         if !self.is_only_compacted {
             steps.push(connection.stop_retention(self.of.topic()));
         }
-        let kafka = connection.kafka();
         match self.of {
-            Coordinator::Transaction => steps.extend([
-                Step::run(
-                    "save the list of ids that the coordinators hold",
-                    format!("kafka-transactions.sh {kafka} list > transactional-ids.txt"),
-                ),
-                Step::new(
-                    "have each idle producer commit a transaction or restart, which writes its id to the log again",
-                ),
-            ]),
-            Coordinator::Group => {
-                let tool = format!("kafka-consumer-groups.sh {kafka} {}", self.group_options());
-                steps.extend([
-                    Step::run("save the offsets that the coordinators hold", format!("{tool} --describe > offsets.txt")),
-                    Step::run(
-                        "stop the groups' consumers, because Kafka skips a group with members, and commit the same offsets again",
-                        format!("{tool} --reset-offsets --all-topics --to-current --execute"),
-                    ),
-                ]);
-            }
+            Coordinator::Transaction => steps.extend(self.save_ids(connection.kafka())),
+            Coordinator::Group => steps.extend(self.save_offsets(connection.kafka())),
         }
-        steps.push(Step::run(
-            "restart a broker only once this finds that the log has everything",
-            connection.redrive("profile").option("--coordinator", self.of.name()),
-        ));
+        // A restart loads both logs, so the check names no coordinator.
+        let mut check = connection.redrive("profile");
+        for prefix in &self.accepted_prefixes {
+            check = check.option("--accept-lost-ids", prefix);
+        }
+        steps.push(Step::run("restart a broker only once this check of both coordinators passes", check));
         steps
     }
 
-    fn group_options(&self) -> String {
-        match &self.memory {
-            Memory::Unsaved { names, .. }
-                if names.len() <= NAMED_GROUPS_MAX && !names.iter().any(|name| name.contains(is_hostile)) =>
-            {
-                let options = names.iter().map(|name| format!("--group={}", shell_word(name.as_ref())));
-                options.collect::<Vec<_>>().join(" ")
-            }
-            _ => "--all-groups".to_owned(),
+    fn save_ids(&self, kafka: &str) -> [Step; 3] {
+        let expiration = self.id_expiration.map_or_else(|| "by default 7 days".to_owned(), duration);
+        [
+            Step::run(
+                "save the list of ids that the coordinators hold",
+                format!("kafka-transactions.sh {kafka} list > transactional-ids.txt"),
+            ),
+            Step::new(
+                "have each idle producer commit a transaction or restart, which writes its id to the log again",
+            ),
+            Step::new(format!(
+                "if no producer or savepoint needs the other ids, as with old Flink checkpoints, accept their loss: add \
+                 --accept-lost-ids PREFIX to profile and probe. Or wait until they expire, {expiration} after their last \
+                 use (transactional.id.expiration.ms)"
+            )),
+        ]
+    }
+
+    fn save_offsets(&self, kafka: &str) -> Vec<Step> {
+        let tool = format!("kafka-consumer-groups.sh {kafka}");
+        let mut steps = Vec::new();
+        if let Some(groups) = self.group_options(Kind::ConsumerOffset) {
+            steps.push(Step::run(
+                "save the offsets that the coordinators hold",
+                format!("{tool} {groups} --describe > offsets.txt"),
+            ));
+            steps.push(Step::run(
+                format!("stop the groups' consumers, {COMMIT_AGAIN}"),
+                format!("{tool} {groups} {RESET}"),
+            ));
         }
+        if let Some(groups) = self.group_options(Kind::StreamsOffset) {
+            // This tool does not list streams groups, but resets one that is named. Their own tool resets only input topics.
+            let command = match groups.as_str() {
+                ALL_GROUPS => format!(
+                    r"kafka-streams-groups.sh {kafka} --list | sed 's/^/--group=/' | tr '\n' '\0' | xargs -0 -r {tool} {RESET}"
+                ),
+                named => format!("{tool} {named} {RESET}"),
+            };
+            let action = match steps.is_empty() {
+                true => format!("stop the Streams applications, {COMMIT_AGAIN}"),
+                false => {
+                    "do the same for any groups with group.protocol=streams (Kafka 4.1 or newer)".to_owned()
+                }
+            };
+            steps.push(Step::run(action, command));
+        }
+        steps
+    }
+
+    /// The options that select the groups with unsaved offsets of one kind. `None` if it is known that there are none.
+    fn group_options(&self, wanted: Kind) -> Option<String> {
+        let Memory::Unsaved(keys) = &self.memory else { return Some(ALL_GROUPS.to_owned()) };
+        let names: BTreeSet<_> =
+            keys.iter().filter(|(_, kind)| **kind == wanted).map(|(key, _)| &key.name).cold_collect();
+        if names.len() > NAMED_GROUPS_MAX || names.iter().any(|name| name.contains(is_hostile)) {
+            return Some(ALL_GROUPS.to_owned());
+        }
+        let options: Vec<_> =
+            names.iter().map(|name| format!("--group={}", shell_word(name.as_ref()))).collect();
+        (!options.is_empty()).then(|| options.join(" "))
     }
 }

@@ -1,6 +1,9 @@
-//! Finds the offsets and transactional ids that a live coordinator holds, but that its log no longer has.
+//! Finds the offsets and transactional ids that a live coordinator holds, but that a replica of its log no longer has.
+//!
+//! Only the leader's log is copied. Offsets are the same on every replica, so a follower has a key if the key's latest record
+//! is at or after that follower's log start offset.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::path::Path;
 
@@ -37,40 +40,52 @@ pub(super) struct Key {
     consumed: Option<TopicPartition>,
 }
 
+/// The property of a key that decides its remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// An id without an open transaction.
+    IdleId,
+    OpenId,
+    ConsumerOffset,
+    /// An offset of a group with the Streams rebalance protocol (KIP-1071).
+    StreamsOffset,
+}
+
+pub(super) type Keys = BTreeMap<Key, Kind>;
+
 /// The part of a coordinator's state to compare.
 pub(super) struct Comparison<'a> {
     pub(super) client: &'a Client,
     pub(super) of: Coordinator,
-    /// The partitions of the coordinator's topic.
-    pub(super) partitions: BTreeSet<i32>,
+    /// The partitions of the coordinator's topic, each with the highest log start offset of its replicas.
+    pub(super) starts: &'a BTreeMap<i32, i64>,
     /// If there are any, only these groups are compared.
     pub(super) groups: &'a [String],
 }
 
 impl Comparison<'_> {
-    /// Returns the keys that only the coordinators have. It creates or updates the temporary mirror in `mirror`.
+    /// Returns the keys that some replica lacks. It creates or updates the temporary mirror in `mirror`.
     ///
     /// The coordinators are asked before the copy, so that no key is newer than it, and again afterwards, so that no key was
     /// deleted in between.
-    pub(super) fn run(&self, mirror: &Path, console: &mut Console) -> Result<BTreeSet<Key>, Failure> {
+    pub(super) fn run(&self, mirror: &Path, console: &mut Console) -> Result<Keys, Failure> {
         let mut keys = self.client.retry_and_warn(console, || self.ask_coordinators())?;
         let scope = Scope { coordinators: &[self.of], groups: self.groups, ..Scope::default() };
         mirror::copy(self.client, mirror, scope, console)?;
         self.remove_logged(mirror, &mut keys)?;
         if !keys.is_empty() {
             let later = self.client.retry_and_warn(console, || self.ask_coordinators())?;
-            keys.retain(|key| later.contains(key));
+            keys.retain(|key, _| later.contains_key(key));
         }
         Ok(keys)
     }
 
-    fn ask_coordinators(&self) -> Result<BTreeSet<Key>, ClusterError> {
+    fn ask_coordinators(&self) -> Result<Keys, ClusterError> {
         let topology = Bootstrap::new(self.client, &[self.of]).topology()?;
         let count = NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN);
         let leader_of = |partition: i32| topology.leaders.get(partition as usize).map(|leader| leader.id);
-        let leaders: BTreeSet<_> =
-            self.partitions.iter().map(|partition| leader_of(*partition)).cold_collect();
-        let mut keys = BTreeSet::new();
+        let leaders: BTreeSet<_> = self.starts.keys().map(|partition| leader_of(*partition)).cold_collect();
+        let mut keys = Keys::new();
         for leader in leaders {
             let Some(address) = leader.and_then(|id| topology.brokers.get(&id)) else {
                 return Err(ClusterError::Retriable(format!(
@@ -81,18 +96,23 @@ impl Comparison<'_> {
             let broker = &mut self.client.broker(address);
             let is_wanted = |name: &str| {
                 let partition = partition_for(name.as_bytes(), count);
-                self.partitions.contains(&partition) && leader_of(partition) == leader
+                self.starts.contains_key(&partition) && leader_of(partition) == leader
             };
             match self.of {
                 Coordinator::Transaction => {
-                    let ids = list_transactional_ids(broker)?.into_iter().filter(|id| is_wanted(id));
-                    keys.extend(ids.map(|name| Key { name, consumed: None }));
+                    let ids = list_transactional_ids(broker)?.into_iter().filter(|(id, _)| is_wanted(id));
+                    keys.extend(ids.map(|(name, kind)| (Key { name, consumed: None }, kind)));
                 }
                 Coordinator::Group => {
-                    let mut groups =
-                        if self.groups.is_empty() { list_groups(broker)? } else { self.groups.to_vec() };
+                    let (mut groups, streams_groups) = match self.groups {
+                        [] => list_groups(broker)?,
+                        named => (named.to_vec(), BTreeSet::new()),
+                    };
                     groups.retain(|group| is_wanted(group));
-                    keys.extend(fetch_offsets(broker, &groups)?);
+                    for key in fetch_offsets(broker, &groups)? {
+                        let is_streams = streams_groups.contains(&key.name);
+                        keys.insert(key, if is_streams { Kind::StreamsOffset } else { Kind::ConsumerOffset });
+                    }
                 }
             }
         }
@@ -100,9 +120,9 @@ impl Comparison<'_> {
     }
 
     /// Loads one partition at a time, to need no more memory than the largest.
-    fn remove_logged(&self, mirror: &Path, keys: &mut BTreeSet<Key>) -> Result<(), Failure> {
+    fn remove_logged(&self, mirror: &Path, keys: &mut Keys) -> Result<(), Failure> {
         let threads = threads_or_cores(None);
-        for &partition in &self.partitions {
+        for (&partition, &start) in self.starts {
             let replay = redrive::replay(mirror)?.topic(self.of.topic()).partitions([partition]);
             let replay = replay.threads(threads).memory_budget(map_budget(None, threads));
             let refused = |error: &redrive::Error| Failure::Input(error.to_string());
@@ -110,14 +130,16 @@ impl Comparison<'_> {
                 Coordinator::Transaction => {
                     for outcome in &replay.run()?.partitions {
                         let (map, _) = outcome.result.as_ref().map_err(refused)?;
-                        keys.retain(|key| !matches!(map.get(&key.name), Ok(Some(_))));
+                        keys.retain(|key, _| !matches!(map.get(&key.name), Ok(Some(entry)) if entry.offset().0 >= start));
                     }
                 }
                 Coordinator::Group => {
                     for outcome in &replay.run_offsets()?.partitions {
                         let (map, _) = outcome.result.as_ref().map_err(refused)?;
-                        keys.retain(|Key { name, consumed }| {
-                            consumed.as_ref().and_then(|of| map.get(name, &of.topic, of.partition)).is_none()
+                        keys.retain(|Key { name, consumed }, _| {
+                            let commit =
+                                consumed.as_ref().and_then(|of| map.get(name, &of.topic, of.partition));
+                            commit.is_none_or(|commit| commit.log_offset.0 < start)
                         });
                     }
                 }
@@ -131,7 +153,7 @@ fn hidden(noun: &str) -> ClusterError {
     ClusterError::Fatal(format!("the user may not describe every {noun}"))
 }
 
-fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<String>, ClusterError> {
+fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<(String, Kind)>, ClusterError> {
     let unused = vec![TransactionalId(UNUSED_NAME.into())];
     let test = broker.call(&DescribeTransactionsRequest::default().with_transactional_ids(unused), 0..=0)?;
     let denied = ResponseError::TransactionalIdAuthorizationFailed.code();
@@ -141,10 +163,16 @@ fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<String>, Cluste
     let listed = broker.call(&ListTransactionsRequest::default(), 0..=0)?;
     broker.throttle(listed.throttle_time_ms);
     ClusterError::check(listed.error_code)?;
-    Ok(listed.transaction_states.iter().map(|state| state.transactional_id.to_string()).collect())
+    let ids = listed.transaction_states.iter().map(|state| {
+        let is_idle =
+            ["Empty", "CompleteCommit", "CompleteAbort"].contains(&state.transaction_state.as_str());
+        (state.transactional_id.to_string(), if is_idle { Kind::IdleId } else { Kind::OpenId })
+    });
+    Ok(ids.collect())
 }
 
-fn list_groups(broker: &mut Broker<'_>) -> Result<Vec<String>, ClusterError> {
+/// Returns all groups, and those with the Streams protocol.
+fn list_groups(broker: &mut Broker<'_>) -> Result<(Vec<String>, BTreeSet<String>), ClusterError> {
     let unused = OffsetFetchRequestGroup::default().with_group_id(GroupId(UNUSED_NAME.into()));
     let request = OffsetFetchRequest::default().with_groups(vec![unused.with_topics(Some(Vec::new()))]);
     let denied = ResponseError::GroupAuthorizationFailed.code();
@@ -154,7 +182,9 @@ fn list_groups(broker: &mut Broker<'_>) -> Result<Vec<String>, ClusterError> {
     let listed = broker.call(&ListGroupsRequest::default(), 0..=4)?;
     broker.throttle(listed.throttle_time_ms);
     ClusterError::check(listed.error_code)?;
-    Ok(listed.groups.iter().map(|group| group.group_id.to_string()).collect())
+    let all = listed.groups.iter().map(|group| group.group_id.to_string());
+    let streams = listed.groups.iter().filter(|group| group.protocol_type.as_str() == "streams");
+    Ok((all.collect(), streams.map(|group| group.group_id.to_string()).cold_collect()))
 }
 
 fn fetch_offsets(broker: &mut Broker<'_>, groups: &[String]) -> Result<Vec<Key>, ClusterError> {

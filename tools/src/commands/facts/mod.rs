@@ -13,6 +13,6 @@ mod topic;
 
 pub(crate) use deadline::Deadline;
 pub(crate) use directories::{Directories, METADATA_TOPIC, node_id};
-pub(crate) use lost_start::LostStart;
+pub(crate) use lost_start::{LossFlags, LostStart};
 pub(crate) use settings::{CLEANER_RATE, DIRTY_RATIO, SEGMENT_BYTES, Settings};
-pub(crate) use topic::{Facts, PartitionFacts, Subject, Unchecked};
+pub(crate) use topic::{Facts, PartitionFacts, Subject, Unchecked, broker_names};

@@ -1,8 +1,12 @@
 //! The effective settings of a topic and its brokers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use redrive::internals::ColdCollect;
+
 use crate::cluster::Configs;
+use crate::input::coordinator::Coordinator;
 use crate::load_model::Loader;
 use crate::output::text::{cut, duration};
 
@@ -14,11 +18,14 @@ pub(crate) const SEGMENT_BYTES: u64 = 100 << 20;
 const VALUE_CHARS_MAX: usize = 80;
 
 /// The effective configuration, as far as the ACLs or a log directory show it.
+///
+/// A topic takes its defaults from each broker, so its replicas can differ. Every query says which of their values it returns.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
-    pub(crate) topic: Configs,
-    /// Empty for a log directory.
-    pub(crate) brokers: Vec<Configs>,
+    /// The topic's settings on each broker, by node id if that is known.
+    topic: BTreeMap<Option<i32>, Configs>,
+    /// The brokers' own settings, by node id. Empty for a log directory.
+    brokers: BTreeMap<i32, Configs>,
     /// The lowest value of [`CLEANER_RATE`] on any broker.
     pub(crate) cleaner_rate: Option<f64>,
     /// Whether the topic is known to leave its `cleanup.policy` to `server.properties`.
@@ -26,33 +33,85 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn of_cluster(topic: Configs, brokers: Vec<Configs>) -> Self {
-        let rates = brokers.iter().filter_map(|configs| configs.get(CLEANER_RATE)?.parse().ok());
-        Self { topic, cleaner_rate: rates.reduce(f64::min), brokers, has_default_policy: false }
+    pub(super) fn add_topic(&mut self, broker: Option<i32>, configs: Configs) {
+        self.topic.entry(broker).or_default().extend(configs);
     }
 
-    /// The topic's `cleanup.policy`, if it is known.
-    pub(crate) fn policy(&self) -> Option<&str> {
-        self.topic.get("cleanup.policy").map(|policy| policy.trim())
+    pub(super) fn add_broker(&mut self, broker: i32, configs: Configs) {
+        self.add_cleaner_rate(configs.get(CLEANER_RATE).map(String::as_str));
+        self.brokers.insert(broker, configs);
     }
 
-    /// The topic's `cleanup.policy`, if it is known to exclude compaction.
+    pub(super) fn add_cleaner_rate(&mut self, rate: Option<&str>) {
+        let rate = rate.and_then(|rate| rate.parse().ok());
+        self.cleaner_rate = self.cleaner_rate.into_iter().chain(rate).reduce(f64::min);
+    }
+
+    /// The topic's `cleanup.policy` on each broker where it is known.
+    pub(super) fn policies(&self) -> impl Iterator<Item = &str> {
+        self.topic.values().filter_map(policy)
+    }
+
+    /// Whether `cleanup.policy` is known, and is `compact` on every broker.
+    pub(super) fn is_only_compacted(&self) -> bool {
+        !self.topic.is_empty() && self.topic.values().all(|configs| policy(configs) == Some("compact"))
+    }
+
+    /// The topic's `cleanup.policy`, if it is known to exclude compaction on any broker.
     pub(crate) fn policy_without_compaction(&self) -> Option<&str> {
-        self.policy().filter(|policy| !policy.contains("compact"))
+        self.policies().find(|policy| !policy.contains("compact"))
     }
 
-    /// The topic's `cleanup.policy`, safe for a terminal, if it lets retention delete records.
+    /// The topic's `cleanup.policy`, safe for a terminal, if it lets retention delete records on any broker.
     pub(crate) fn policy_with_retention(&self) -> Option<String> {
-        // Unlike its time, the size of a topic is unlimited by default.
-        let has_size_limit = self.topic("retention.bytes").is_some_and(|bytes| bytes >= 0.0);
-        let policy = self.policy().filter(|policy| policy.contains("delete"))?;
-        (self.may_expire_by_time() || has_size_limit).then(|| cut(policy, VALUE_CHARS_MAX))
+        self.topic.values().find_map(|configs| {
+            // Unlike its time, the size of a topic is unlimited by default.
+            let has_size_limit = number(configs, "retention.bytes").is_some_and(|bytes| bytes >= 0.0);
+            let policy = policy(configs).filter(|policy| policy.contains("delete"))?;
+            (may_expire_by_time(configs) || has_size_limit).then(|| cut(policy, VALUE_CHARS_MAX))
+        })
     }
 
-    /// Whether retention by time applies, or nothing shows that it does not.
+    /// Whether retention by time applies on any broker, or nothing shows that it does not.
     pub(crate) fn may_expire_by_time(&self) -> bool {
-        self.policy().is_none_or(|policy| policy.contains("delete"))
-            && self.topic("retention.ms").is_none_or(|ms| ms >= 0.0)
+        self.topic.is_empty() || self.topic.values().any(may_expire_by_time)
+    }
+
+    /// The factor by which a broker's settings let its replica outgrow a compacted one. It is at least 2, and can be infinite.
+    pub(super) fn growth_on(&self, broker: Option<i32>) -> f64 {
+        let is_compacted =
+            self.topic.get(&broker).and_then(policy).is_none_or(|policy| policy.contains("compact"));
+        let waits_longer =
+            self.topic_on(broker, "min.compaction.lag.ms") > self.topic_min("min.compaction.lag.ms");
+        if !is_compacted || waits_longer {
+            return f64::INFINITY;
+        }
+        let ratio = self
+            .topic_on(broker, "min.cleanable.dirty.ratio")
+            .or(self.topic_max("min.cleanable.dirty.ratio"));
+        1.0 / (1.0 - ratio.unwrap_or(DIRTY_RATIO).clamp(DIRTY_RATIO, 1.0))
+    }
+
+    /// The settings under which a coordinator would behave differently after a leader change, as sentences.
+    pub(crate) fn differences(&self, of: Coordinator) -> Vec<String> {
+        let of_brokers: &[(&str, &str)] = match of {
+            Coordinator::Transaction => &[
+                ("transactional.id.expiration.ms", "expire ids"),
+                ("transaction.max.timeout.ms", "lock out producers with a long timeout"),
+            ],
+            Coordinator::Group => &[("offsets.retention.minutes", "expire offsets")],
+        };
+        let mut sentences = Vec::new();
+        for (name, effect) in of_brokers {
+            sentences.extend(difference(self.brokers.iter(), name, effect));
+        }
+        let replicas = self.topic.iter().filter_map(|(broker, configs)| Some((broker.as_ref()?, configs)));
+        sentences.extend(difference(
+            replicas,
+            "min.insync.replicas",
+            &format!("stop writes to {}", of.topic()),
+        ));
+        sentences
     }
 
     /// Says that the topic is not set to compact, as a clause that follows its name.
@@ -68,13 +127,14 @@ impl Settings {
     /// The settings that make the cleaner wait longer than by default, as clauses that follow the topic's name.
     pub(crate) fn compaction_delays(&self) -> Vec<String> {
         let mut delays = Vec::new();
-        if let Some(ms) = self.topic("min.compaction.lag.ms").filter(|ms| *ms > 0.0) {
+        if let Some(ms) = self.topic_max("min.compaction.lag.ms").filter(|ms| *ms > 0.0) {
             let lag = duration(Duration::from_millis(ms as u64));
             delays.push(format!(
                 "has min.compaction.lag.ms={ms}, so the cleaner leaves every record alone for {lag}"
             ));
         }
-        if let Some(ratio) = self.topic("min.cleanable.dirty.ratio").filter(|ratio| *ratio > DIRTY_RATIO) {
+        if let Some(ratio) = self.topic_max("min.cleanable.dirty.ratio").filter(|ratio| *ratio > DIRTY_RATIO)
+        {
             delays.push(format!(
                 "has min.cleanable.dirty.ratio={ratio}, so the cleaner waits until that share of a log is new"
             ));
@@ -82,23 +142,33 @@ impl Settings {
         delays
     }
 
-    /// The `segment.bytes` of a coordinator's topic.
+    /// The largest `segment.bytes` of a coordinator's topic on any broker.
     pub(crate) fn segment_bytes(&self) -> u64 {
-        self.topic("segment.bytes").map_or(SEGMENT_BYTES, |bytes| bytes as u64)
+        self.topic_max("segment.bytes").map_or(SEGMENT_BYTES, |bytes| bytes as u64)
     }
 
-    /// A numeric setting of the topic.
-    pub(crate) fn topic(&self, name: &str) -> Option<f64> {
-        self.topic.get(name)?.parse().ok()
+    /// A numeric setting of the topic on one broker.
+    pub(crate) fn topic_on(&self, broker: Option<i32>, name: &str) -> Option<f64> {
+        number(self.topic.get(&broker)?, name)
+    }
+
+    /// The largest value of a numeric setting of the topic on any broker.
+    pub(crate) fn topic_max(&self, name: &str) -> Option<f64> {
+        self.topic.values().filter_map(|configs| number(configs, name)).reduce(f64::max)
+    }
+
+    /// The smallest value of a numeric setting of the topic on any broker.
+    pub(crate) fn topic_min(&self, name: &str) -> Option<f64> {
+        self.topic.values().filter_map(|configs| number(configs, name)).reduce(f64::min)
     }
 
     /// The largest value of a numeric setting on any broker.
-    pub(crate) fn broker(&self, name: &str) -> Option<u64> {
-        self.brokers.iter().filter_map(|configs| configs.get(name)?.parse().ok()).max()
+    pub(crate) fn broker_max(&self, name: &str) -> Option<u64> {
+        self.brokers.values().filter_map(|configs| configs.get(name)?.parse().ok()).max()
     }
 
     pub(crate) fn id_expiration(&self) -> Option<Duration> {
-        self.broker("transactional.id.expiration.ms").map(Duration::from_millis)
+        self.broker_max("transactional.id.expiration.ms").map(Duration::from_millis)
     }
 
     /// The group loader of a live cluster. Kafka 4.0 removed ZooKeeper's settings, which 3.x lists even under KRaft.
@@ -107,22 +177,26 @@ impl Settings {
         let is_kafka4 = |configs| {
             has(configs, "group.coordinator.threads") && !has(configs, "zookeeper.session.timeout.ms")
         };
-        if self.brokers.iter().any(is_kafka4) {
+        if self.brokers.values().any(is_kafka4) {
             return Some(Loader::Group4);
         }
         self.brokers
-            .iter()
+            .values()
             .any(|configs| has(configs, "zookeeper.session.timeout.ms"))
             .then_some(Loader::Group3)
     }
 
-    /// Whether any broker runs no cleaner. `None` if that is unknown.
-    pub(crate) fn is_cleaner_off(&self) -> Option<bool> {
-        let is_off = |configs: &Configs| {
-            let has = |name: &str, value: &str| configs.get(name).is_some_and(|found| found == value);
-            has("log.cleaner.enable", "false") || has("log.cleaner.threads", "0")
-        };
-        (!self.brokers.is_empty()).then(|| self.brokers.iter().any(is_off))
+    /// The brokers that are known to run no cleaner.
+    pub(crate) fn brokers_without_cleaner(&self) -> BTreeSet<i32> {
+        self.brokers_with("log.cleaner.enable", "false")
+            .chain(self.brokers_with("log.cleaner.threads", "0"))
+            .cold_collect()
+    }
+
+    /// The brokers that are known to have this value.
+    pub(crate) fn brokers_with(&self, name: &str, value: &str) -> impl Iterator<Item = i32> {
+        let has_value = move |configs: &Configs| configs.get(name).is_some_and(|found| found == value);
+        self.brokers.iter().filter(move |(_, configs)| has_value(configs)).map(|(id, _)| *id)
     }
 
     /// The topic's `segment.bytes` and the largest append, with the setting that allows it, if the segment is smaller.
@@ -130,9 +204,41 @@ impl Settings {
     /// Kafka refuses an append that is larger than a segment. The coordinator fills a batch of tombstones up to
     /// `max.message.bytes`, and a follower appends a whole fetch at once.
     pub(crate) fn oversized_append(&self) -> Option<(u64, u64, &'static str)> {
-        let segment = self.topic("segment.bytes")? as u64;
-        let message = self.topic("max.message.bytes").map(|bytes| (bytes as u64, "max.message.bytes"));
-        let fetch = self.broker("replica.fetch.max.bytes").map(|bytes| (bytes, "replica.fetch.max.bytes"));
+        let segment = self.topic_min("segment.bytes")? as u64;
+        let message = self.topic_max("max.message.bytes").map(|bytes| (bytes as u64, "max.message.bytes"));
+        let fetch =
+            self.broker_max("replica.fetch.max.bytes").map(|bytes| (bytes, "replica.fetch.max.bytes"));
         message.max(fetch).filter(|(bytes, _)| *bytes > segment).map(|(bytes, name)| (segment, bytes, name))
     }
+}
+
+fn number(configs: &Configs, name: &str) -> Option<f64> {
+    configs.get(name)?.parse().ok()
+}
+
+fn policy(configs: &Configs) -> Option<&str> {
+    configs.get("cleanup.policy").map(|policy| policy.trim())
+}
+
+fn may_expire_by_time(configs: &Configs) -> bool {
+    policy(configs).is_none_or(|policy| policy.contains("delete"))
+        && number(configs, "retention.ms").is_none_or(|ms| ms >= 0.0)
+}
+
+/// Names the brokers with the lowest and the highest value of a setting, unless those are equal.
+fn difference<'a>(
+    brokers: impl Iterator<Item = (&'a i32, &'a Configs)>,
+    name: &str,
+    effect: &str,
+) -> Option<String> {
+    let values: Vec<_> =
+        brokers.filter_map(|(id, configs)| Some((number(configs, name)? as i64, id))).collect();
+    let (low, low_broker) = values.iter().min()?;
+    let (high, high_broker) = values.iter().max()?;
+    (low < high).then(|| {
+        format!(
+            "Broker {low_broker} has {name}={low} and broker {high_broker} has {high}, so a leader change can {effect}; give \
+             them the same value."
+        )
+    })
 }

@@ -1,16 +1,21 @@
 //! The facts about one topic, whatever their source.
+//!
+//! Any replica can take over, so each size, offset and setting is stored under the broker that it belongs to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::settings::Settings;
 use crate::cluster::Replicas;
+use crate::output::row::ranges;
 
 #[derive(Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) settings: Settings,
     pub(crate) partitions: BTreeMap<i32, PartitionFacts>,
     pub(crate) unchecked: Vec<Unchecked>,
+    /// The brokers of a live cluster whose log start offsets are unknown because of a transient error.
+    pub(crate) silent_brokers: BTreeSet<i32>,
 }
 
 #[derive(Debug, Default)]
@@ -21,8 +26,8 @@ pub(crate) struct PartitionFacts {
     pub(crate) replicas: Replicas,
     /// The size of each replica that is known, by node id.
     pub(crate) replica_bytes: BTreeMap<i32, u64>,
-    /// The highest log start offset of any replica, or 0 if that is unknown.
-    pub(crate) log_start_offset: i64,
+    /// The log start offset of each replica that is known, by node id. A mirror has no node id.
+    pub(crate) log_starts: BTreeMap<Option<i32>, i64>,
 }
 
 /// A fact that the input does not show.
@@ -38,6 +43,11 @@ pub(crate) enum Subject {
     ReplicaSizes,
     TopicSettings,
     BrokerSettings,
+}
+
+impl Subject {
+    pub(super) const ALL: [Self; 4] =
+        [Self::TopicSettings, Self::BrokerSettings, Self::ReplicaSizes, Self::LogStart];
 }
 
 impl fmt::Display for Subject {
@@ -59,10 +69,16 @@ impl Facts {
         }
     }
 
-    /// Whether a replica is larger than the timing of its cleaner explains. A healthy log doubles between two passes, and
-    /// also has an active segment and one that has just rolled.
-    pub(crate) fn is_oversized(&self, replica_bytes: u64, leader_bytes: u64) -> bool {
+    /// Whether a replica is larger than the timing of a cleaner with default settings explains. Such a log doubles between two
+    /// passes, and also has an active segment and one that has just rolled.
+    pub(crate) fn is_far_larger(&self, replica_bytes: u64, leader_bytes: u64) -> bool {
         replica_bytes > leader_bytes.saturating_add(self.settings.segment_bytes()).saturating_mul(2)
+    }
+
+    /// Like [`Self::is_far_larger`], with the settings of the replica's broker.
+    pub(crate) fn is_oversized(&self, broker: Option<i32>, replica_bytes: u64, leader_bytes: u64) -> bool {
+        let compacted_bytes = leader_bytes.saturating_add(self.settings.segment_bytes());
+        replica_bytes as f64 > compacted_bytes as f64 * self.settings.growth_on(broker)
     }
 }
 
@@ -70,4 +86,24 @@ impl PartitionFacts {
     pub(crate) fn leader_bytes(&self) -> Option<u64> {
         self.replica_bytes.get(&self.leader?).copied()
     }
+
+    /// The offset from which every known replica has the records.
+    pub(crate) fn highest_log_start(&self) -> i64 {
+        self.log_starts.values().copied().max().unwrap_or(0)
+    }
+
+    pub(super) fn add_log_start(&mut self, broker: Option<i32>, start: i64) {
+        let known = self.log_starts.entry(broker).or_default();
+        *known = start.max(*known);
+    }
+
+    /// The node ids of the replicas, with repeats. A service that hides the assignment still shows the leader.
+    pub(super) fn hosts(&self) -> impl Iterator<Item = i32> {
+        self.replicas.assigned.iter().copied().chain(self.leader)
+    }
+}
+
+/// Such as "broker 2" or "brokers 2-3,7".
+pub(crate) fn broker_names(ids: &BTreeSet<i32>) -> String {
+    format!("{} {}", if ids.len() == 1 { "broker" } else { "brokers" }, ranges(ids))
 }

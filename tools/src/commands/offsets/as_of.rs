@@ -18,6 +18,8 @@ use redrive::types::Offset;
 
 use super::positions::{Pass, Passed, Positions, Update, read_partitions};
 use super::selection::{Selection, describe_key};
+use crate::cluster::{Bootstrap, Client};
+use crate::commands::facts::LostStart;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::Loader;
@@ -32,6 +34,8 @@ pub(super) struct Past {
     pub(super) loaded: LoadedOffsets,
     /// The reasons why it may differ from what the coordinator had then.
     pub(super) doubts: Vec<String>,
+    /// The leader epoch of each partition's last record up to the time, or `None` if it has no such record.
+    pub(super) epochs: Vec<(i32, Option<i32>)>,
 }
 
 struct Search<'a> {
@@ -40,6 +44,8 @@ struct Search<'a> {
     positions: Positions,
     /// The time of the first batch.
     first_ms: Option<i64>,
+    /// The leader epoch of the last record before the cut.
+    epoch: Option<i32>,
     /// The first record that was written after the time.
     cut: Option<Offset>,
     /// The end of the last gap up to the cut.
@@ -90,6 +96,7 @@ pub(super) fn load(
             }
         }
     }
+    let epochs = searches.iter().map(|search| (search.partition, search.pass.epoch)).collect();
     let ends: Vec<_> = searches
         .into_iter()
         .map(|search| (search.partition, search.pass.cut.unwrap_or(search.end)))
@@ -97,7 +104,30 @@ pub(super) fn load(
     drop(current);
     let mut loader = loader.clone();
     loader.replay = loader.replay.until(ends);
-    Ok(Past { loaded: loader.run_offsets(console)?, doubts })
+    Ok(Past { loaded: loader.run_offsets(console)?, doubts, epochs })
+}
+
+/// Reports a partition without its start whose coordinator cannot vouch for the time.
+///
+/// An offset from before the log start that has changed since the time is a suspect of the search. Any other is still in the
+/// coordinator's memory, where the comparison finds it, unless a load has dropped it since.
+pub(super) fn load_since(
+    past: &Past,
+    lost: &LostStart,
+    client: &Client,
+    console: &mut Console,
+) -> Result<Option<String>, Failure> {
+    let (_, topology) = Bootstrap::connect(client, &[Coordinator::Group], console)?;
+    for &(partition, epoch) in past.epochs.iter().filter(|(partition, _)| lost.has(*partition)) {
+        let current = topology.leaders.get(partition as usize).map(|leader| leader.epoch);
+        if epoch < current {
+            return Ok(Some(format!(
+                "rows may be missing, because {CONSUMER_OFFSETS_TOPIC}-{partition} has lost its start, and an election since \
+                 that time may have dropped the offsets from before that start; check that each consumed partition has a row"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Reports a time that the log cannot answer for, which is usually in the wrong unit or time zone.
@@ -191,6 +221,7 @@ impl<'a> Search<'a> {
             selection,
             positions: Positions::default(),
             first_ms: None,
+            epoch: None,
             cut: None,
             gap_before: None,
             has_gap_after: false,
@@ -228,6 +259,9 @@ impl Pass for Search<'_> {
         }
         if is_late {
             self.cut.get_or_insert(record.offset);
+        }
+        if self.cut.is_none() {
+            self.epoch = Some(batch.partition_leader_epoch());
         }
         // Any key can show how far the cleaner has come.
         let is_tracked = |_: &OffsetKey<'_>| true;

@@ -13,7 +13,7 @@ use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
 use redrive::types::TopicPartition;
 
-use super::as_of::{self, Past, parse_past_time};
+use super::as_of::{self, parse_past_time};
 use super::ranges::Ranges;
 use super::rows::{self, AsOf, Format, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
@@ -128,14 +128,15 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
         warn_about_load(&LoadView::from(&loaded), console);
         return history::print(&loader, &loaded, &selection, args.format, console);
     }
-    let Past { loaded, doubts } = match args.as_of {
-        Some(time_ms) => {
-            console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
-            as_of::load(&loader, loaded, time_ms, &selection, console)?
-        }
-        None => Past { loaded, doubts: Vec::new() },
+    let Some(time_ms) = args.as_of else {
+        return print(args, &loader, &loaded, mirror, lost_start.as_ref(), &[], console);
     };
-    print(args, &loader, &loaded, mirror, lost_start.as_ref(), &doubts, console)
+    console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
+    let mut past = as_of::load(&loader, loaded, time_ms, &selection, console)?;
+    if let (Some(lost), Some(mirror)) = (&lost_start, &mirror) {
+        past.doubts.extend(as_of::load_since(&past, lost, &mirror.client, console)?);
+    }
+    print(args, &loader, &past.loaded, mirror, lost_start.as_ref(), &past.doubts, console)
 }
 
 /// If retention has deleted the start of the log, asks the coordinators whether they hold offsets that it lacks.
@@ -165,8 +166,7 @@ fn print(
 ) -> Result<Status, Failure> {
     let dirs = loader.replay.directories()?;
     let mut view = LoadView::from(loaded);
-    // The coordinators vouch only for their present offsets.
-    if args.as_of.is_none() && lost_start.is_some_and(|lost| !lost.is_at_risk()) {
+    if doubts.is_empty() && lost_start.is_some_and(|lost| !lost.is_at_risk()) {
         view.confirm_state();
     }
     warn_about_load(&view, console);
@@ -202,13 +202,7 @@ fn print(
     let mut problems = problems(args, &groups, &named);
     problems.extend_from_slice(doubts);
     if view.coverage().iter().any(|coverage| coverage.has(Reason::DeletedState)) {
-        let evidence =
-            lost_start.filter(|lost| lost.is_at_risk()).map(|lost| format!(". {}", lost.describe()));
-        problems.push(format!(
-            "the output may be incomplete, because the log has lost its start; restart no broker before you have taken the steps \
-             that `redrive profile` prints{}",
-            evidence.unwrap_or_default()
-        ));
+        problems.extend(deleted_state(lost_start));
     }
     problems.extend(args.narrow(&mut groups));
     let has_group = named.len() != 1;
@@ -249,6 +243,17 @@ fn print(
             .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
     }
     Ok(status)
+}
+
+/// Describes the risk from a log without its start. `lost_start` is `None` for files, which cannot be compared with a coordinator.
+fn deleted_state(lost_start: Option<&LostStart>) -> Option<String> {
+    let remedy = match lost_start {
+        None => "only the running cluster shows whether that matters, so run this with --bootstrap-server before a broker restarts".to_owned(),
+        Some(lost) if lost.is_at_risk() => format!(
+            "restart no broker before you have taken the steps that `redrive profile` prints. {}", lost.describe()),
+        Some(_) => return None,
+    };
+    Some(format!("the output may be incomplete, because the log has lost its start; {remedy}"))
 }
 
 /// Each committed offset, with its group's id.

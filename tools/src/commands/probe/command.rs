@@ -18,9 +18,10 @@ use super::gate::{Gate, Goal};
 use super::names::Names;
 use super::poller::{LinkId, Poller, Settings};
 use super::restart::{self, Restart};
-use super::windows::{Report, Window};
+use super::windows::{REPEATED_ELECTION, Report, Window};
 use super::{formats, http};
 use crate::cluster::{Client, ClusterFlags};
+use crate::commands::facts::LossFlags;
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinators;
 use crate::input::values::parse_duration;
@@ -42,6 +43,7 @@ const GATE_INTERVAL: Duration = Duration::from_secs(1);
     arg.default_value_if("wait_for", ArgPredicate::IsPresent, "10m")
         .help("How long to wait for the first coordinator [default: 30s, or no limit with --metrics-listen or --out], or for --wait-for [default: 10m]")
 }))]
+#[command(mut_arg("accept_lost_ids", |arg| arg.requires("wait_for")))]
 pub(crate) struct ProbeArgs {
     #[command(flatten)]
     cluster: ClusterFlags,
@@ -71,6 +73,9 @@ pub(crate) struct ProbeArgs {
     /// How long that state must last without a window or an election
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration, requires = "wait_for")]
     stable_for: Duration,
+
+    #[command(flatten)]
+    losses: LossFlags,
 
     /// Serve Prometheus metrics at /metrics, on loopback unless an IP is given
     #[arg(long, value_name = "[IP:]PORT", value_parser = http::parse_address)]
@@ -207,7 +212,12 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
             Format::Openmetrics => formats::open_metrics(out, &report),
         });
     result.and(saved)?;
-    let is_too_long = args.max_window.is_some_and(|max| Duration::from_millis(report.longest_ms()) > max);
+    let exceeds = |ms: u64| args.max_window.is_some_and(|max| Duration::from_millis(ms) > max);
+    let mut is_too_long = exceeds(report.longest_ms());
+    if !is_too_long && report.longest_uncertain_ms().is_some_and(exceeds) {
+        console.say(Style::Bad, format!("--max-window cannot be confirmed: {REPEATED_ELECTION}"));
+        is_too_long = true;
+    }
     let is_closed = probe.gate.is_some_and(|gate| gate.obstacle.is_some());
     console.finish(written, if is_too_long || is_closed { Status::FoundWrong } else { Status::Fine })
 }
@@ -262,8 +272,10 @@ impl Probe<'_> {
                 save(dir, &report)?;
                 saved = Instant::now();
             }
-            if let Some(outcome) = outcome {
-                return self.open_gate(poller, &outcome, console);
+            if let Some(outcome) = outcome
+                && self.decide_gate(poller, &outcome, console)?
+            {
+                return Ok(());
             }
             match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
                 Some(obstacle) if self.started.elapsed() >= client.timeout() => {
@@ -289,28 +301,34 @@ impl Probe<'_> {
         self.gate.as_ref().map_or(Ok(()), |_| Err(Failure::Interrupted))
     }
 
-    /// Prints the verdict of a gate whose state is reached. Waiting longer would not make an unsafe restart safe.
-    fn open_gate(
+    /// Prints the verdict of a gate whose state is reached, and returns whether there is one. Waiting longer would not make
+    /// an unsafe restart safe.
+    fn decide_gate(
         &mut self,
         poller: &Poller<'_>,
         outcome: &str,
         console: &mut Console,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         // A broker is stopped or takes over after the other gates, but only started after this one.
         if self.args.wait_for == Some(Goal::Serving) {
             console.say(Style::Good, outcome);
-            return Ok(());
+            return Ok(true);
         }
         let coordinators: Vec<_> =
             poller.state.lock().topology.topics.iter().map(|topic| topic.coordinator).collect();
-        match restart::check(self.client, &self.args.cluster, &coordinators, console)? {
+        match restart::check(self.client, &self.args.cluster, &self.args.losses, &coordinators, console)? {
             Restart::Safe(caveat) => console.say(Style::Good, format!("{outcome}{caveat}")),
             Restart::Unsafe(obstacle) => {
                 console.say(Style::Bad, format!("not ready: {obstacle}"));
                 self.gate.iter_mut().for_each(|gate| gate.obstacle = Some(obstacle.clone()));
             }
+            Restart::Undecided(obstacle) => {
+                self.gate.iter_mut().for_each(|gate| gate.obstacle = Some(obstacle.clone()));
+                self.client.sleep(GATE_INTERVAL);
+                return Ok(false);
+            }
         }
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redrive::internals::ColdSort;
 
-use super::windows::{Cause, Partition, Report, Subject, Window};
+use super::windows::{Cause, Partition, REPEATED_ELECTION, Report, Subject, Window};
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 use crate::output::html::{Axis, Bars, Color, Page, Tone};
@@ -25,7 +25,8 @@ pub(super) fn window_line(window: &Window) -> String {
 /// The last line of the text output.
 pub(super) fn summary(report: &Report) -> String {
     let unobserved = unobserved(report).map(|text| format!("; {text}")).unwrap_or_default();
-    format!("cluster {}: {}{unobserved}", cluster(report), headline(report))
+    let uncertain = uncertain(report).map(|text| format!("; {text}")).unwrap_or_default();
+    format!("cluster {}: {}{unobserved}{uncertain}", cluster(report), headline(report))
 }
 
 fn cluster(report: &Report) -> String {
@@ -40,6 +41,14 @@ fn unobserved(report: &Report) -> Option<String> {
     ))
 }
 
+fn uncertain(report: &Report) -> Option<String> {
+    let windows = report.windows.iter().filter(|window| window.uncertain).count() as u64;
+    (windows > 0).then(|| format!(
+        "the end of {} is uncertain, because {REPEATED_ELECTION}; `redrive profile --broker-log` shows whether it did",
+        counted(windows, "window")
+    ))
+}
+
 fn headline(report: &Report) -> String {
     let all = counted(report.partitions.len() as u64, report.noun());
     let period = time(report.end_ms - report.start_ms);
@@ -51,6 +60,7 @@ fn headline(report: &Report) -> String {
     let totals = format!("{} on {affected} of {all} in {period}", counted(windows, "window"));
     let longest = time(report.longest_ms());
     match report.partitions.iter().filter(|partition| partition.open.is_some()).count() {
+        0 if report.doubt_ms.is_some() => format!("{totals}; the longest lasted at least {longest}"),
         0 => format!("{totals}; the longest lasted {longest}"),
         open => format!("{totals}, {open} still open; the longest lasted at least {longest}"),
     }
@@ -175,6 +185,9 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     if let Some(unobserved) = unobserved(report) {
         page.text(&format!("Windows may be missing: {unobserved}."));
     }
+    if let Some(uncertain) = uncertain(report) {
+        page.text(&format!("Windows may have been longer: {uncertain}."));
+    }
     if let Some(first_ms) = report.windows.iter().map(|window| window.start_ms).min() {
         let mut longest: Vec<_> = report.windows.iter().collect();
         longest.cold_sort_by_key(|window| Reverse(window.duration_ms));
@@ -228,7 +241,7 @@ fn timeline(report: &Report, topic: Coordinator, origin_ms: u64) -> Bars {
 
 fn cells(window: &Window) -> [String; 5] {
     let brokers = [window.from_broker, window.to_broker];
-    let is_partial = brokers.contains(&None) || window.unobserved_ms > 0;
+    let is_partial = brokers.contains(&None) || window.unobserved_ms > 0 || window.uncertain;
     let causes = Cause::ALL
         .iter()
         .filter_map(|&cause| Some(format!("{} {}", cause.name(), time(window.time_ms(cause)?))));

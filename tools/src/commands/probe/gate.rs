@@ -6,7 +6,7 @@ use std::time::Duration;
 use redrive::internals::ColdCollect;
 
 use super::poller::State;
-use super::windows::{Cause, USUAL_MIN_ISR};
+use super::windows::{Cause, REPEATED_ELECTION, USUAL_MIN_ISR};
 use crate::output::text::{counted, duration};
 
 /// A state to wait for. Each includes those before it.
@@ -50,14 +50,27 @@ impl Gate {
         let partitions = state.report.partitions.iter().map(|partition| partition.observed_ms);
         let brokers = self.required_brokers(state).into_iter().map(|id| answered_ms(state, id).unwrap_or(0));
         let confirmed_ms = partitions.chain(brokers).min().unwrap_or(0);
-        if Duration::from_millis(confirmed_ms.saturating_sub(since_ms)) <= self.stable_for {
+        let held_for = Duration::from_millis(confirmed_ms.saturating_sub(since_ms));
+        let doubt = state.report.doubt_ms.map(Duration::from_millis);
+        if let Some(doubt) = doubt.filter(|doubt| held_for <= self.stable_for.saturating_add(*doubt)) {
+            self.obstacle =
+                Some(format!("{REPEATED_ELECTION}, so the state must last {} longer", duration(doubt)));
+            return None;
+        }
+        if held_for <= self.stable_for {
             self.obstacle = Some(format!(
                 "the state is reached, but has not lasted {} yet (--stable-for)",
                 duration(self.stable_for)
             ));
             return None;
         }
-        let caveat = unchecked_writes(state);
+        let mut caveat = unchecked_writes(state).to_owned();
+        if let Some(doubt) = doubt {
+            caveat += &format!(
+                "; a possible second load of offsets got {}, but its end cannot be checked",
+                duration(doubt)
+            );
+        }
         if state.is_named {
             return Some(format!(
                 "ready: the coordinator of each named id answers; other ids were not checked{caveat}"

@@ -2,6 +2,7 @@
 
 mod command;
 mod discovery;
+mod elections;
 mod formats;
 mod gate;
 mod http;

@@ -16,8 +16,9 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
+use super::elections::Elections;
 use super::names::Names;
-use super::question::{ask, probe_ids};
+use super::question::{Answer, ask, previous_epochs, probe_ids};
 use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject, USUAL_MIN_ISR};
 use crate::cluster::{Broker, Client, ClusterError, Leader, Topology, Wait};
 use crate::input::coordinator::Coordinator;
@@ -63,6 +64,8 @@ pub(super) struct State {
     warned: BTreeSet<String>,
     /// The id to ask about, by partition.
     ids: Vec<StrBytes>,
+    /// The history of each partition of the group coordinator. The transaction coordinator checks the epoch of a load.
+    elections: BTreeMap<usize, Elections>,
     started: Instant,
 }
 
@@ -109,6 +112,7 @@ impl<'a> Poller<'a> {
             creation_obstacle: None,
             warned: BTreeSet::new(),
             ids: Vec::new(),
+            elections: BTreeMap::new(),
             started: Instant::now(),
         };
         let poller = Self { client, settings, state: Mutex::new(state) };
@@ -134,6 +138,14 @@ impl<'a> Poller<'a> {
             for (number, id) in ids.iter().enumerate() {
                 let subject =
                     if state.is_named { Subject::Name(id.to_string()) } else { Subject::Partition(number) };
+                if topic.coordinator == Coordinator::Group {
+                    let index = state.report.partitions.len();
+                    state
+                        .elections
+                        .entry(index)
+                        .or_default()
+                        .count_from(found.leaders[range.start + number].epoch);
+                }
                 state.report.partitions.push(Partition {
                     topic: topic.coordinator,
                     subject,
@@ -241,10 +253,12 @@ impl<'a> Poller<'a> {
                 "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
             ));
         }
+        let unexplained = state.loads_without_history(&asked, &response);
         for (partition, asked) in asked.into_iter().zip(&ids) {
             match response.cause(asked) {
                 _ if state.topology.leaders[partition].id != id => {}
                 Ok(cause) => {
+                    state.follow_elections(partition, cause, now_ms);
                     let cause = cause.or(state.check_isr(partition));
                     state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err));
                 }
@@ -255,7 +269,36 @@ impl<'a> Poller<'a> {
                 }
             }
         }
+        drop(state);
+        self.read_missed_elections(link, broker, &unexplained);
         Ok(true)
+    }
+
+    /// Counts the elections since each partition's last write, for loads that the probe found running. `loads` has the numbers
+    /// of the partitions, with their leader epochs.
+    fn read_missed_elections(&self, link: LinkId, broker: &mut Broker<'_>, loads: &[(i32, i32)]) {
+        if loads.is_empty() {
+            return;
+        }
+        let epochs = match previous_epochs(broker, loads) {
+            Ok(epochs) => epochs,
+            Err(error) => return tracing::debug!(%error, "cannot read the previous leader epochs"),
+        };
+        let state = self.state.lock();
+        let numbered = state.elections.keys().zip(0..);
+        let led: Vec<i32> =
+            numbered.filter(|(index, _)| state.link(**index) == link).map(|(_, number)| number).collect();
+        drop(state);
+        let sizes = broker.partition_sizes(Coordinator::Group.topic(), &led).ok();
+        let bytes = sizes.map(|sizes| sizes.into_values().fold(0, u64::saturating_add));
+        let mut state = self.state.lock();
+        state.answer(link);
+        for (elections, number) in state.elections.values_mut().zip(0..) {
+            if let Some(epoch) = epochs.get(&number) {
+                elections.count_from(*epoch);
+                elections.missed_start(bytes);
+            }
+        }
     }
 
     /// Asks the leader, because a broker's own default applies if the topic has no value.
@@ -334,6 +377,37 @@ impl State {
         for (partition, leader) in self.topology.leaders.iter().enumerate() {
             if !self.topology.brokers.contains_key(&leader.id) {
                 self.report.observe(partition, now_ms, Err(Cause::NotAvailable));
+            }
+        }
+    }
+
+    /// The number and leader epoch of each group partition that is loading at its first response, after more than one election.
+    fn loads_without_history(&self, asked: &[usize], response: &Answer) -> Vec<(i32, i32)> {
+        let mut loads = Vec::new();
+        for &partition in asked {
+            let epoch = self.topology.leaders[partition].epoch;
+            if let Subject::Partition(number) = self.report.partitions[partition].subject
+                && epoch > 1
+                && self.elections.get(&partition).is_some_and(Elections::lacks_history)
+                && matches!(response.cause(&self.ids[partition]), Ok(Some(Cause::Loading)))
+            {
+                loads.push((number as i32, epoch));
+            }
+        }
+        loads
+    }
+
+    /// Marks a group partition's window as uncertain if the response that ends it may be premature.
+    fn follow_elections(&mut self, partition: usize, cause: Option<Cause>, now_ms: u64) {
+        let Some(elections) = self.elections.get_mut(&partition) else { return };
+        let leader = self.topology.leaders[partition];
+        match cause {
+            Some(Cause::Loading) => elections.loading(leader, now_ms),
+            Some(_) => {}
+            None => {
+                if let Some(doubt_ms) = elections.answered(leader, now_ms) {
+                    self.report.distrust(partition, doubt_ms);
+                }
             }
         }
     }
@@ -437,6 +511,10 @@ impl State {
             }
             if leader.id != known.id {
                 self.observe_deposed(partition);
+            }
+            if leader.epoch > known.epoch && leader.id >= 0 {
+                let now_ms = self.now_ms();
+                self.elections.entry(partition).and_modify(|elections| elections.elected(now_ms));
             }
             if leader.epoch > known.epoch || leader.id == from {
                 self.topology.replicas[partition] = replicas;

@@ -5,13 +5,18 @@ use std::num::NonZero;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use kafka_protocol::messages::{DescribeTransactionsRequest, OffsetFetchRequest};
+use kafka_protocol::messages::offset_for_leader_epoch_request::{
+    OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use kafka_protocol::messages::{
+    DescribeTransactionsRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
+};
 use kafka_protocol::protocol::StrBytes;
 use redrive::internals::ColdCollect;
 use redrive::transaction_log::partition_for;
 
 use super::windows::Cause;
-use crate::cluster::{Broker, ClusterError};
+use crate::cluster::{Broker, ClusterError, topic_name};
 use crate::input::coordinator::Coordinator;
 
 /// A coordinator's response.
@@ -53,6 +58,28 @@ pub(super) fn ask(
     };
     broker.throttle(throttle_time_ms);
     Ok(Answer { throttle_time_ms, codes })
+}
+
+/// Takes partitions of `__consumer_offsets` with their leader epochs, and returns each one's last earlier epoch with a record.
+pub(super) fn previous_epochs(
+    broker: &mut Broker<'_>,
+    epochs: &[(i32, i32)],
+) -> Result<BTreeMap<i32, i32>, ClusterError> {
+    let partitions = epochs.iter().map(|&(number, epoch)| {
+        OffsetForLeaderPartition::default()
+            .with_partition(number)
+            .with_current_leader_epoch(epoch)
+            .with_leader_epoch(epoch - 1)
+    });
+    let topic = OffsetForLeaderTopic::default()
+        .with_topic(topic_name(Coordinator::Group.topic()))
+        .with_partitions(partitions.collect());
+    let request =
+        OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+    let response = broker.call(&request, 3..=4)?;
+    broker.throttle(response.throttle_time_ms);
+    let found = response.topics.iter().flat_map(|topic| &topic.partitions).filter(|one| one.error_code == 0);
+    Ok(found.map(|one| (one.partition, one.leader_epoch)).cold_collect())
 }
 
 /// Returns the error code for one id with this prefix.

@@ -1,7 +1,7 @@
 //! The last check of a gate: whether the loads of a restart or a failback keep the coordinators' state.
 
 use crate::cluster::{Client, ClusterFlags};
-use crate::commands::facts::{Facts, LostStart, Subject};
+use crate::commands::facts::{Facts, LossFlags, LostStart, Subject, broker_names};
 use crate::commands::find_hanging::Connection;
 use crate::commands::temporary_mirror::MirrorPlace;
 use crate::failure::Failure;
@@ -14,24 +14,38 @@ pub(super) enum Restart {
     /// With the end of the gate's verdict, which is empty if everything was checked.
     Safe(String),
     Unsafe(String),
+    /// A replica did not answer, so the check must be repeated.
+    Undecided(String),
 }
 
 /// Prints each risk with its remedy.
 pub(super) fn check(
     client: &Client,
     flags: &ClusterFlags,
+    losses: &LossFlags,
     coordinators: &[Coordinator],
     console: &mut Console,
 ) -> Result<Restart, Failure> {
     let connection = Connection::new(client, flags);
     let mut caveat = String::new();
     let mut endangered = Vec::new();
+    let mut answers = Vec::new();
     for &of in coordinators {
         let facts = Facts::of_cluster(client, of, console)?;
+        if !facts.silent_brokers.is_empty() {
+            let brokers = broker_names(&facts.silent_brokers);
+            return Ok(Restart::Undecided(format!(
+                "the log start offsets of {} were not checked on {brokers}, for lack of an answer",
+                of.topic()
+            )));
+        }
+        answers.push((of, facts));
+    }
+    for (of, facts) in answers {
         warn(of, &facts, console);
         for unchecked in &facts.unchecked {
             let clause = format!("; {} were not checked ({})", unchecked.subject, unchecked.reason);
-            // The gate uses no setting of the brokers, and both topics usually lack the same facts.
+            // No setting of the brokers closes the gate, and both topics usually lack the same facts.
             if unchecked.subject != Subject::BrokerSettings && !caveat.contains(&clause) {
                 caveat.push_str(&clause);
             }
@@ -39,6 +53,7 @@ pub(super) fn check(
         let Some(mut lost) = LostStart::find(of, &facts) else { continue };
         let place = MirrorPlace::create()?;
         lost.compare(client, &place.path(), &[], console)?;
+        lost.accept(losses);
         if !lost.is_at_risk() {
             console.say(Style::Dim, lost.describe());
             continue;
@@ -67,10 +82,11 @@ fn warn(of: Coordinator, facts: &Facts, console: &mut Console) {
         );
         console.say(Style::Warning, text);
     }
+    facts.settings.differences(of).iter().for_each(|text| console.say(Style::Warning, text));
     let oversized = facts.partitions.iter().flat_map(|(number, partition)| {
         partition.replica_bytes.iter().filter_map(move |(broker, bytes)| {
             let leader_bytes = partition.leader_bytes()?;
-            facts.is_oversized(*bytes, leader_bytes).then_some((*bytes, leader_bytes, broker, number))
+            facts.is_far_larger(*bytes, leader_bytes).then_some((*bytes, leader_bytes, broker, number))
         })
     });
     if let Some((bytes, leader_bytes, broker, number)) = oversized.max() {

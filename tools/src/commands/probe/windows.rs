@@ -17,6 +17,10 @@ pub(super) const DELAY_MS_MAX: u64 = 1000;
 /// The default of `transaction.state.log.min.isr`, and the usual `min.insync.replicas` of a replicated cluster.
 pub(super) const USUAL_MIN_ISR: usize = 2;
 
+/// The reason why the end of a window is uncertain.
+pub(super) const REPEATED_ELECTION: &str = "a group coordinator's leader epoch rose more than once, after which Kafka 4 can \
+                                            answer with missing or old offsets while it still loads";
+
 /// The reason why a client cannot use a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
@@ -42,6 +46,10 @@ pub(super) struct Report {
     /// In the order in which they ended.
     pub(super) windows: VecDeque<Window>,
     pub(super) dropped_windows: usize,
+    /// The time for which wrong answers may have followed an uncertain window, if there was one. It is the longest of all
+    /// partitions, because a broker loads them in turn.
+    #[serde(skip)]
+    pub(super) doubt_ms: Option<u64>,
 }
 
 /// What is watched of a coordinator. In JSON it is the field `partition` or `name`.
@@ -95,6 +103,8 @@ pub(super) struct Window {
     pub(super) phases: Vec<Phase>,
     /// Unobserved time just before and after the window, by which it may have been longer.
     pub(super) unobserved_ms: u64,
+    /// Whether the answer that ended the window may have preceded the end of the load.
+    pub(super) uncertain: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -194,6 +204,19 @@ impl Report {
                 }
             }
         }
+    }
+
+    /// Records that a partition's open window may really last `doubt_ms` longer than until the next answer.
+    pub(super) fn distrust(&mut self, partition: usize, doubt_ms: u64) {
+        let Some(window) = &mut self.partitions[partition].open else { return };
+        window.uncertain = true;
+        self.doubt_ms = self.doubt_ms.max(Some(doubt_ms));
+    }
+
+    /// The length that the uncertain windows may have had, if there are any.
+    pub(super) fn longest_uncertain_ms(&self) -> Option<u64> {
+        let uncertain = self.windows.iter().filter(|window| window.uncertain);
+        Some(uncertain.map(|window| window.duration_ms).max()? + self.doubt_ms?)
     }
 
     /// Records that a partition was unavailable throughout a period.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 
 use crate::cluster::ClusterFlags;
+use crate::commands::facts::LossFlags;
 use crate::input::coordinator::Coordinators;
 use crate::input::load::{Format, LoadArgs, LoadFlags};
 use crate::input::values::{parse_duration, parse_size, parse_time};
@@ -114,6 +115,9 @@ pub(crate) struct ProfileFlags {
     /// The default is the current time if a broker is running, and otherwise the last write to the log.
     #[arg(long, value_name = "TIME", value_parser = parse_time, hide_short_help = true)]
     pub(super) now: Option<i64>,
+
+    #[command(flatten)]
+    pub(super) losses: LossFlags,
 
     #[command(flatten)]
     pub(super) load: LoadFlags,

@@ -1,10 +1,11 @@
 //! The findings about retention, which depend on a topic's settings.
 
+use std::cmp::Reverse;
 use std::mem;
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
-use crate::commands::facts::{Directories, Facts, LostStart, METADATA_TOPIC};
+use crate::commands::facts::{Directories, Facts, LostStart, METADATA_TOPIC, node_id};
 use crate::commands::find_hanging::{Connection, Step};
 use crate::input::coordinator::Coordinator;
 
@@ -41,10 +42,13 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
             }
         }
         let Some((number, kind)) = finding_about(of, &facts) else { continue };
-        let Some(report) = reports.iter_mut().find(|report| report.topic_partition.partition == number)
-        else {
-            continue;
+        // Of several replicas, the finding is about the one that has lost most.
+        let log_start = |report: &PartitionReport| {
+            let dir = inputs.dirs.iter().find(|dir| report.path.parent() == Some(dir.root()))?;
+            facts.partitions[&number].log_starts.get(&node_id(dir)).copied()
         };
+        let replicas = reports.iter_mut().filter(|report| report.topic_partition.partition == number);
+        let Some(report) = replicas.min_by_key(|report| Reverse(log_start(report))) else { continue };
         let finding = Finding {
             severity: kind.severity(),
             topic_partition: Some(report.topic_partition.clone()),

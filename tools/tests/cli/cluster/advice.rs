@@ -5,6 +5,7 @@
 
 mod faults;
 mod groups;
+mod replicas;
 
 use std::path::Path;
 use std::process::Command;
@@ -122,6 +123,7 @@ impl Trial {
             .replace("HOST:PORT", &self.session.bootstrap)
             .replace("kafka-configs.sh", &format!("{java}.ConfigCommand"))
             .replace("kafka-delete-records.sh", &format!("{java}.DeleteRecordsCommand"))
+            .replace("kafka-streams-groups.sh", &format!("{java}.streams.StreamsGroupCommand"))
             .replace("kafka-transactions.sh", &format!("{java}.TransactionsCommand"))
             .replace("kafka-consumer-groups.sh", &format!("{java}.consumer.group.ConsumerGroupCommand"));
         // A search that finds no error is fine, and find-hanging must find the transaction.

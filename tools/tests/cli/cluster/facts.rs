@@ -4,7 +4,7 @@ use kafka_protocol::messages::ApiKey;
 use redrive_tests::logs::BatchSpec;
 use serde_json::json;
 
-use super::mock::Mock;
+use super::mock::{Mock, Partition};
 use super::session::Session;
 use crate::retention::assert_says;
 use crate::startup::records::commit;
@@ -128,4 +128,162 @@ fn a_policy_with_retention_is_named_although_nothing_is_lost_yet() {
         "__transaction_state has cleanup.policy=compact,delete, so retention deletes live transactional ids",
     );
     assert_eq!(mock.requests(0, ApiKey::Fetch), fetches, "the gate copies no log that has its start");
+}
+
+fn append_commit(partition: &mut Partition, group: &str, position: i64, base_timestamp: i64) {
+    let (key, value) = commit(group, 0, position);
+    let batch = BatchSpec::single(partition.end, key, value);
+    partition.batches.push(BatchSpec { base_timestamp, partition_leader_epoch: partition.epoch, ..batch });
+    partition.end += 1;
+}
+
+#[test]
+fn an_offset_before_a_followers_log_start_fails_the_checks_until_it_is_committed_again() {
+    let (mock, session) = Mock::with_both_coordinators();
+    mock.state().held = Some(vec!["shipping"]);
+    append_commit(&mut mock.state().offsets[0], "shipping", 30, 1);
+    mock.state().offsets[0].follower_start = 1;
+    for line in ["profile @", GATE] {
+        let evidence =
+            ["__consumer_offsets-0, which begins at offset 1 on broker 1", "1 offset of 1 group (shipping)"];
+        assert_says(&session.run(line).expect(1), &evidence);
+    }
+    append_commit(&mut mock.state().offsets[0], "shipping", 30, 2);
+    session.run("profile @").expect(0);
+    session.run(GATE).expect(0);
+}
+
+#[test]
+fn the_loss_of_ids_on_a_follower_can_be_accepted_unless_their_transaction_is_open() {
+    let (mock, session) = Mock::start();
+    mock.state().settings = vec![("transactional.id.expiration.ms", "172800000")];
+    mock.state().partitions.iter_mut().for_each(|partition| partition.follower_start = 5);
+    for line in ["profile @", GATE] {
+        mock.state().held = Some(vec!["id-0-4", "id-1-5"]);
+        let ways_out = ["1 transactional id (id-0-4)", "--accept-lost-ids PREFIX", "they expire, 2"];
+        assert_says(&session.run(line).expect(1), &ways_out);
+        session.run(&format!("{line} --accept-lost-ids other-")).expect(1);
+        let accepting = format!("{line} --accept-lost-ids id-0");
+        assert_says(&session.run(&accepting).expect(0), &["loses only the 1 transactional id that"]);
+        mock.state().held = Some(vec!["id-0-4", "id-0-open"]);
+        assert_says(
+            &session.run(&accepting).expect(1),
+            &["1 transactional id (id-0-open)", "--accept-lost-ids id-0"],
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_does_not_tell_its_log_start_is_named_and_a_leaders_comes_from_the_mirror() {
+    let (mock, session) = Mock::start();
+    mock.state().log_start_errors = [0, 29];
+    assert_says(&session.run("profile @").expect(0), &["the log start offsets (on broker 1: error 29"]);
+    session.says(GATE, 0, "the log start offsets were not checked (on broker 1: error 29");
+
+    let (mock, session) = without_start();
+    mock.state().log_start_errors = [29, 29];
+    mock.state().held = Some(vec!["idle"]);
+    assert_says(&session.run("profile @").expect(1), &["1 offset of 1 group (idle)"]);
+}
+
+#[test]
+fn a_setting_counts_although_only_the_follower_has_it() {
+    let cases = [
+        ("retention.ms", "-1", "1000", "Retention deletes live records"),
+        ("log.cleaner.threads", "1", "0", "log.cleaner.threads=0 on broker 1"),
+        ("segment.bytes", "2000000", "1000", "Segments are too small"),
+        (
+            "transactional.id.expiration.ms",
+            "9000",
+            "10",
+            "Broker 1 has transactional.id.expiration.ms=10 and broker 0",
+        ),
+        ("min.insync.replicas", "1", "2", "a leader change can stop writes to __transaction_state"),
+    ];
+    let (mock, session) = Mock::start();
+    mock.state().partitions[1].elect(0);
+    mock.state().settings = vec![("cleanup.policy", "compact,delete"), ("max.message.bytes", "1000000")];
+    mock.state().settings.extend(cases.map(|(name, usual, ..)| (name, usual)));
+    assert_says(&session.run("profile @").expect(0), &["The log is healthy."]);
+    for (name, _, value, expected) in cases {
+        mock.state().own_settings = vec![(1, name, value)];
+        assert_says(&session.run("profile @ --details --runs 0").expect(0), &[expected]);
+    }
+}
+
+#[test]
+fn the_first_step_for_a_large_follower_is_a_restart_only_if_its_cleaner_is_off() {
+    let cases = [
+        ("log.cleaner.enable", "true", "replicaNotCompacted", "Wait for a compaction pass"),
+        ("log.cleaner.enable", "false", "replicaNotCompacted", "restart only that broker"),
+        ("min.cleanable.dirty.ratio", "0.9", "cleanerLagging", "min.cleanable.dirty.ratio=0.1"),
+    ];
+    for (name, value, cause, first_step) in cases {
+        let (mock, session) = Mock::start();
+        mock.state().partition_bytes = Some(2000);
+        mock.state().replica_bytes.insert((1, 0), 800_000_000);
+        mock.state().own_settings = vec![(1, name, value)];
+        let finding = session.run("profile @ --runs 0 --format json").expect(0).json()["findings"][0].take();
+        assert_eq!(finding["cause"], cause, "{name}={value}");
+        assert!(finding["steps"][0].to_string().contains(first_step), "{finding}");
+    }
+}
+
+#[test]
+fn a_smaller_follower_is_charged_for_its_own_size_once_it_is_in_sync() {
+    let (mock, session) = Mock::start();
+    (0..180).for_each(|_| mock.state().partitions[0].append("id-0-0", Some(4)));
+    let leader_bytes = mock.state().partitions[0].bytes_from(0).len() as i64;
+    mock.state().partition_bytes = Some(leader_bytes);
+    mock.state().replica_bytes.insert((1, 0), leader_bytes / 4);
+    for (lagging, expected) in [(None, leader_bytes / 4), (Some(1), leader_bytes)] {
+        mock.state().lagging = lagging;
+        let report = session.run("profile @ --partition 0 --runs 0 --format json").expect(0).json();
+        let charged = report["kafka"]["takeovers"][0]["bytes"].as_i64().unwrap();
+        assert!(charged.abs_diff(expected) <= 1, "{charged} instead of {expected}");
+    }
+}
+
+#[test]
+fn the_steps_for_offsets_cover_streams_groups_name_the_lost_metadata_and_end_with_both_coordinators() {
+    let (mock, session) = without_start();
+    assert_says(
+        &session.run("profile @").expect(1),
+        &["--all-groups --reset-offsets", "kafka-streams-groups.sh"],
+    );
+    mock.state().held = Some(vec!["idle", "idle-streams"]);
+    let run = session.run("profile @").expect(1);
+    assert_says(
+        &run,
+        &["--group=idle --describe", "--group=idle-streams --reset-offsets", "epochs and metadata"],
+    );
+    assert!(!run.text().contains("--coordinator"), "{}", run.text());
+}
+
+#[test]
+fn earlier_offsets_of_a_repaired_log_are_complete_unless_it_was_loaded_since() {
+    let (mock, session) = Mock::with_both_coordinators();
+    mock.state().held = Some(vec!["shipping"]);
+    mock.state().offsets[0].start = 500;
+    mock.state().offsets[0].end = 500;
+    append_commit(&mut mock.state().offsets[0], "shipping", 30, 1_700_000_000_000);
+    append_commit(&mut mock.state().offsets[0], "shipping", 2, 1_700_000_002_000);
+    let export = "offsets @ --group shipping --as-of 1700000001000 --format csv";
+    assert_eq!(session.run(export).expect(0).text(), "orders,0,30\n");
+    mock.state().offsets[0].elect(1);
+    let run = session.run(export).expect(1);
+    assert_says(&run, &["orders,0,30", "an election since that time"]);
+    assert!(!run.stderr.contains("profile"), "{}", run.stderr);
+}
+
+#[test]
+fn a_gate_waits_for_a_replica_whose_log_start_fails_with_a_transient_error() {
+    let (mock, session) = Mock::start();
+    mock.state().log_start_errors = [0, -1];
+    let profile = session.run("profile @ --timeout 0s --runs 0 --format json").expect(0).json();
+    assert_eq!(profile["verdict"]["level"], "warning");
+    let mut gate = session.spawn(GATE);
+    gate.wait_for("waiting: the log start offsets of __transaction_state were not checked on broker 1");
+    mock.state().log_start_errors = [0, 0];
+    gate.finish().expect(0);
 }

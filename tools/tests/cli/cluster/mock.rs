@@ -59,6 +59,10 @@ pub(super) struct State {
     pub(super) delete_retention_ms: Option<&'static str>,
     /// Further settings of every topic and broker. Without any, DescribeConfigs is denied.
     pub(super) settings: Vec<(&'static str, &'static str)>,
+    /// The settings that one broker has instead.
+    pub(super) own_settings: Vec<(i32, &'static str, &'static str)>,
+    /// Each broker's error code for a ListOffsets without a leader epoch, which a mirror always has.
+    pub(super) log_start_errors: [i16; 2],
     /// The error code instead of that denial.
     pub(super) configs_error: Option<i16>,
     /// The newest version of this API.
@@ -70,7 +74,8 @@ pub(super) struct State {
     /// The sizes that differ from it, by broker and partition.
     pub(super) replica_bytes: BTreeMap<(i32, i32), i64>,
     /// The transactional ids and groups in the coordinators' memory. Each group has an offset in `orders-0`. Without a list,
-    /// only names that start with `redrive-` may be described.
+    /// only names that start with `redrive-` may be described. A name that ends in `open` has an open transaction, and
+    /// one that ends in `streams` is a streams group.
     pub(super) held: Option<Vec<&'static str>>,
     /// The number of fetches to answer with only a throttle time.
     pub(super) throttled: u32,
@@ -115,6 +120,10 @@ pub(super) struct Partition {
     pub(super) leader: i32,
     pub(super) epoch: i32,
     pub(super) start: i64,
+    /// The follower's log start offset, if it is above the leader's.
+    pub(super) follower_start: i64,
+    /// The last leader epoch with a record, if some later ones have none.
+    pub(super) written_epoch: Option<i32>,
     /// Earlier offsets are in remote storage.
     pub(super) local_start: i64,
     pub(super) end: i64,
@@ -290,7 +299,7 @@ impl State {
             }),
             ApiKey::SaslAuthenticate => answer(header, body, |request| self.authenticate(&request)),
             ApiKey::Metadata => answer(header, body, |request| self.metadata(&request)),
-            ApiKey::DescribeConfigs => answer(header, body, |_: DescribeConfigsRequest| self.configs()),
+            ApiKey::DescribeConfigs => answer(header, body, |_: DescribeConfigsRequest| self.configs(id)),
             ApiKey::ListOffsets => answer(header, body, |request| self.list_offsets(id, &request)),
             ApiKey::OffsetForLeaderEpoch => answer(header, body, |request| self.epoch_ends(id, &request)),
             ApiKey::Fetch => {
@@ -300,13 +309,20 @@ impl State {
             ApiKey::OffsetFetch => answer(header, body, |request| self.fetch_offsets(id, request)),
             ApiKey::DescribeLogDirs => answer(header, body, |request| self.log_dirs(id, request)),
             ApiKey::ListGroups => answer(header, body, |_: ListGroupsRequest| {
-                let group = |id: &&'static str| ListedGroup::default().with_group_id(GroupId((*id).into()));
+                let group = |id: &&'static str| {
+                    ListedGroup::default().with_group_id(GroupId((*id).into())).with_protocol_type(
+                        if id.ends_with("streams") { "streams" } else { "consumer" }.into(),
+                    )
+                };
                 ListGroupsResponse::default().with_groups(self.held.iter().flatten().map(group).collect())
             }),
             ApiKey::ListTransactions => answer(header, body, |_: ListTransactionsRequest| {
                 let state = |id: &&'static str| {
                     list_transactions_response::TransactionState::default()
                         .with_transactional_id(TransactionalId((*id).into()))
+                        .with_transaction_state(
+                            if id.ends_with("open") { "Ongoing" } else { "CompleteCommit" }.into(),
+                        )
                 };
                 ListTransactionsResponse::default()
                     .with_transaction_states(self.held.iter().flatten().map(state).collect())
@@ -375,9 +391,11 @@ impl State {
             .with_topics(topics.collect())
     }
 
-    fn configs(&self) -> DescribeConfigsResponse {
+    fn configs(&self, broker: i32) -> DescribeConfigsResponse {
         let retention = self.delete_retention_ms.map(|ms| ("delete.retention.ms", ms));
-        let configs = self.settings.iter().copied().chain(retention).map(|(name, value)| {
+        let own =
+            self.own_settings.iter().filter(|(id, ..)| *id == broker).map(|&(_, name, value)| (name, value));
+        let configs = self.settings.iter().copied().chain(retention).chain(own).map(|(name, value)| {
             DescribeConfigsResourceResult::default().with_name(name.into()).with_value(Some(value.into()))
         });
         let mut result = DescribeConfigsResult::default().with_configs(configs.collect());
@@ -422,9 +440,16 @@ impl State {
     fn list_offsets(&self, id: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
             let partition = &self.topic(&request.topics[0].name)[asked.partition_index as usize];
+            let error = match request.replica_id.0 {
+                _ if self.log_start_errors[id as usize] != 0 && asked.current_leader_epoch < 0 => {
+                    self.log_start_errors[id as usize]
+                }
+                -2 => 0,
+                _ => partition.error_for(id, asked.current_leader_epoch),
+            };
             ListOffsetsPartitionResponse::default()
                 .with_partition_index(asked.partition_index)
-                .with_error_code(partition.error_for(id, asked.current_leader_epoch))
+                .with_error_code(error)
                 .with_offset(match asked.timestamp {
                     -4 => partition.local_start.max(partition.start),
                     -3 => partition
@@ -433,6 +458,7 @@ impl State {
                         .map(|batch| batch.base_offset)
                         .filter(|offset| *offset >= partition.local_start)
                         .unwrap_or(-1),
+                    -2 if id != partition.leader => partition.follower_start.max(partition.start),
                     -2 => partition.start,
                     _ => partition.end,
                 })
@@ -447,10 +473,13 @@ impl State {
     fn epoch_ends(&self, id: i32, request: &OffsetForLeaderEpochRequest) -> OffsetForLeaderEpochResponse {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
             let partition = &self.topic(&request.topics[0].topic)[asked.partition as usize];
+            // The log can be read while its coordinator loads.
+            let error =
+                Some(partition.error_for(id, asked.current_leader_epoch)).filter(|error| *error != 14);
             EpochEndOffset::default()
                 .with_partition(asked.partition)
-                .with_error_code(partition.error_for(id, asked.current_leader_epoch))
-                .with_leader_epoch(asked.leader_epoch)
+                .with_error_code(error.unwrap_or(0))
+                .with_leader_epoch(partition.written_epoch.unwrap_or(asked.leader_epoch))
                 .with_end_offset(partition.epoch_end(asked.leader_epoch))
         });
         OffsetForLeaderEpochResponse::default()

@@ -2,6 +2,7 @@
 
 mod advice;
 mod connect;
+mod elections;
 mod facts;
 mod groups;
 mod hanging;

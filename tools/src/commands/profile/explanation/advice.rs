@@ -125,7 +125,7 @@ impl Advisor<'_> {
             (Reach::Tombstones, "delete.retention.ms", DELETE_RETENTION_MS as f64),
         ];
         let limits = limits.into_iter().filter(|(needed, ..)| *needed <= reach);
-        let is_above = |name, limit| self.settings.topic(name).map(|value| value > limit);
+        let is_above = |name, limit| self.settings.topic_max(name).map(|value| value > limit);
         let missing = limits.filter(|&(_, name, limit)| is_above(name, limit) != Some(false));
         let mut changes: Vec<_> = missing.map(|(_, name, limit)| format!("{name}={limit}")).collect();
         // Kafka refuses a maximum lag below the minimum, which a broker-wide default may have raised.
@@ -179,48 +179,47 @@ impl Advisor<'_> {
     }
 
     /// Restarts only the broker with the large replica. In a rolling restart, it would load that replica.
-    pub(crate) fn oversized_replica(&self, broker: &str) -> Action {
-        let verify = CommandLine::new("verify LOG_DIR").option("--topic", self.topic);
-        let restart = Step {
-            text: format!(
-                "Enable the cleaner of {broker}, and restart only that broker, which also makes it try again."
-            ),
-            ..Self::configure_brokers("log.cleaner.enable=true")
-        };
+    pub(crate) fn oversized_replica(&self, broker: &str, is_cleaner_off: bool) -> Action {
+        let mut steps = Vec::new();
+        let mut restart = format!("Enable the cleaner of {broker}, and restart only that broker.");
+        if !is_cleaner_off {
+            let wait = "Wait for a compaction pass, which takes minutes or, for hundreds of GB, hours. Then profile again, \
+                        and go on only if the replica has not shrunk.";
+            let verify = CommandLine::new("verify LOG_DIR").option("--topic", self.topic);
+            steps.push(step(wait, self.redrive("profile")));
+            steps.push(step(
+                format!("Look in the application logs of {broker} for its cleaner's error."),
+                CLEANER_ERRORS,
+            ));
+            steps.push(step("Check its log directories for corruption, and apply the remedy.", verify));
+            restart = format!(
+                "If the cleaner of {broker} is off or has failed, enable it and restart only that broker."
+            );
+        }
+        steps.push(Step { text: restart, ..self.enable_cleaner() });
         action(
-            [
-                step(
-                    format!("Look in the application logs of {broker} for its cleaner's error."),
-                    CLEANER_ERRORS,
-                ),
-                step("Check its log directories for corruption, and apply the remedy.", verify),
-                restart,
-            ],
+            steps,
             &[
                 "Stop no other broker, and elect no leader, until this replica has shrunk: it would be loaded.",
                 "With auto.leader.rebalance.enable, which is the default, this broker takes back its preferred partitions \
                  within minutes, and loads whatever has not shrunk by then.",
                 "If other brokers have oversized replicas too, the restart can make one of them the leader.",
             ],
-            "Once the restarted cleaner has made a pass over the whole replica.",
+            "Once that cleaner has made a pass over the whole replica.",
         )
     }
 
+    fn enable_cleaner(&self) -> Step {
+        match self.settings.brokers_with("log.cleaner.threads", "0").next() {
+            Some(_) => Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1"),
+            None => Self::configure_brokers("log.cleaner.enable=true"),
+        }
+    }
+
     pub(crate) fn stalled_cleaner(&self) -> Action {
-        let enable = Self::configure_brokers("log.cleaner.enable=true");
-        if self.settings.is_cleaner_off() == Some(true) {
-            let has_threads = self
-                .settings
-                .brokers
-                .iter()
-                .all(|broker| broker.get("log.cleaner.threads").is_none_or(|threads| threads != "0"));
-            let enable = if has_threads {
-                enable
-            } else {
-                Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1")
-            };
+        if !self.settings.brokers_without_cleaner().is_empty() {
             return action(
-                [enable, self.compact_closed()],
+                [self.enable_cleaner(), self.compact_closed()],
                 &["The cleaner will also compact every other compacted topic."],
                 "With the first compaction pass after each restart.",
             );
@@ -469,7 +468,8 @@ impl Advisor<'_> {
     /// Copies the log again, because a group may have returned since the profiled log was copied.
     pub(crate) fn abandoned_groups(&self, group_bytes: usize) -> Action {
         // Kafka writes the tombstones of one request as one batch, and deletes nothing if that is too large.
-        let batch_bytes = self.settings.topic("max.message.bytes").map_or(1 << 20, |bytes| bytes as usize);
+        let batch_bytes =
+            self.settings.topic_min("max.message.bytes").map_or(1 << 20, |bytes| bytes as usize);
         let groups_max = (batch_bytes / 2 / group_bytes).clamp(1, 1000);
         let (connection, hours) = (self.connection, ABANDONED_AFTER.as_secs() / 3600);
         let idle = format!("redrive offsets groups --idle {hours}h");

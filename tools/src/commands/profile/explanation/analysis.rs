@@ -9,7 +9,7 @@ use super::broker_log::{CleanerFaults, Window};
 use super::calibration::Calibration;
 use super::diagnosis::{Diagnosis, Finding};
 use super::estimate::{Brokers, Estimate};
-use crate::commands::facts::{Facts, LostStart, Unchecked};
+use crate::commands::facts::{Facts, LostStart, Unchecked, broker_names};
 use crate::commands::profile::statistics::groups::merge;
 use crate::commands::profile::statistics::owners::Owners;
 use crate::commands::profile::statistics::scan::Scan;
@@ -48,6 +48,9 @@ pub(crate) struct Analysis {
     pub(crate) harmless_loss: Option<String>,
     #[serde(skip)]
     pub(crate) unchecked: Vec<Unchecked>,
+    /// Sentences about the brokers whose settings differ, or that did not answer.
+    #[serde(skip)]
+    pub(crate) replica_warnings: Vec<String>,
 }
 
 /// Whether a window is worth shortening.
@@ -83,7 +86,21 @@ impl Analysis {
         let findings = diagnosis.findings(is_long);
         let harmless_loss = cluster.lost_start.filter(|lost| !lost.is_at_risk()).map(LostStart::describe);
         let unchecked = cluster.facts.unchecked.clone();
-        Self { kafka, findings, now_ms: clock.now_ms, clock, is_long, harmless_loss, unchecked }
+        let mut replica_warnings = cluster.facts.settings.differences(cluster.advisor.coordinator);
+        if !cluster.facts.silent_brokers.is_empty() {
+            let brokers = broker_names(&cluster.facts.silent_brokers);
+            replica_warnings.push(format!("This does not cover a load on {brokers}, which did not answer."));
+        }
+        Self {
+            kafka,
+            findings,
+            now_ms: clock.now_ms,
+            clock,
+            is_long,
+            harmless_loss,
+            unchecked,
+            replica_warnings,
+        }
     }
 
     /// Whether the coordinator's next load may lose state. The first finding is then about that.

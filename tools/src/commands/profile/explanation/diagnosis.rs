@@ -1,6 +1,8 @@
 //! Ranks the causes of a long window by what their actions achieve. Each prediction comes from running the model on the
 //! log that the action leaves. An action has no effect on a partition whose cleaner is blocked or down.
 
+mod replicas;
+
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use serde::Serialize;
 use super::advice::{Action, Advisor, SEGMENT_MS};
 use super::broker_log::CleanerFaults;
 use super::estimate::{Brokers, Estimate, Replica, broker_name};
-use crate::commands::facts::{CLEANER_RATE, DIRTY_RATIO, LostStart};
+use crate::commands::facts::{CLEANER_RATE, DIRTY_RATIO, LostStart, broker_names};
 use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, FREQUENT_MS, IDLE_AFTER};
 use crate::commands::profile::statistics::families::Families;
 use crate::commands::profile::statistics::groups::Group;
@@ -107,7 +109,8 @@ impl Diagnosis<'_> {
     pub(crate) fn findings(mut self, is_long: bool) -> Vec<Finding> {
         self.advisor.segment_ms = self.segment_ms();
         let window = self.estimate.window.seconds;
-        let own_min = SHARE_MIN * self.saving(|scan| scan.work);
+        let when_empty = self.brokers.window_keeping(|replica| replica.is_oversized, |_| Work::default());
+        let own_min = SHARE_MIN * (window - when_empty);
         type Cause<'a> = fn(&Diagnosis<'a>) -> Option<Candidate>;
         let (own, fault): (&[Cause<'_>], Cause<'_>) = match self.advisor.coordinator {
             Coordinator::Transaction => {
@@ -211,7 +214,7 @@ impl Diagnosis<'_> {
     }
 
     fn is_stalled(&self, scan: &Scan) -> bool {
-        let is_down = self.advisor.settings.is_cleaner_off() == Some(true) || self.cleaner.is_dead;
+        let is_down = !self.advisor.settings.brokers_without_cleaner().is_empty() || self.cleaner.is_dead;
         let is_given_up = self.cleaner.uncleanable.contains(&scan.partition);
         let is_overdue = self.overdue(scan).is_some();
         (is_down || is_given_up || is_overdue || self.restriction().is_some()) && !self.is_cleaner_repaired
@@ -219,7 +222,7 @@ impl Diagnosis<'_> {
 
     /// How long compaction has been due, unless a setting explains the delay.
     fn overdue(&self, scan: &Scan) -> Option<Duration> {
-        let ratio = self.advisor.settings.topic("min.cleanable.dirty.ratio");
+        let ratio = self.advisor.settings.topic_max("min.cleanable.dirty.ratio");
         scan.stalled
             .filter(|_| ratio.is_none_or(|ratio| ratio <= DIRTY_RATIO) && self.restriction().is_none())
     }
@@ -230,7 +233,7 @@ impl Diagnosis<'_> {
             return Some(Restriction::Policy(policy));
         }
         let cleanable = || self.total(|scan| scan.history.cleanable);
-        let lag = settings.topic("min.compaction.lag.ms").map(|ms| Duration::from_millis(ms as u64));
+        let lag = settings.topic_max("min.compaction.lag.ms").map(|ms| Duration::from_millis(ms as u64));
         let lag = lag.filter(|lag| *lag > STALLED_AFTER && cleanable().records > 0);
         let is_too_low = |rate: &f64| cleanable().bytes as f64 > rate * STALLED_AFTER.as_secs_f64();
         lag.map(Restriction::Lag)
@@ -239,9 +242,13 @@ impl Diagnosis<'_> {
 
     /// The title and evidence of a fault that the settings or the broker log prove.
     fn cleaner_fault(&self) -> Option<(&'static str, String)> {
-        if self.advisor.settings.is_cleaner_off() == Some(true) {
-            let evidence = "A broker has log.cleaner.enable=false or log.cleaner.threads=0.";
-            return Some(("The log cleaner is off", evidence.to_owned()));
+        let brokers = self.advisor.settings.brokers_without_cleaner();
+        if !brokers.is_empty() {
+            let evidence = format!(
+                "It has log.cleaner.enable=false or log.cleaner.threads=0 on {}.",
+                broker_names(&brokers)
+            );
+            return Some(("The log cleaner is off", evidence));
         }
         if self.cleaner.is_dead {
             let evidence =
@@ -255,7 +262,7 @@ impl Diagnosis<'_> {
     }
 
     fn applied_segment_ms(&self) -> Option<u64> {
-        self.advisor.settings.topic("segment.ms").map(|ms| ms as u64).filter(|ms| *ms <= SEGMENT_MS[0])
+        self.advisor.settings.topic_max("segment.ms").map(|ms| ms as u64).filter(|ms| *ms <= SEGMENT_MS[0])
     }
 
     /// Chooses the longer `segment.ms` unless the shorter one saves clearly more.
@@ -319,31 +326,6 @@ impl Diagnosis<'_> {
         })
     }
 
-    fn oversized_replica(&self) -> Option<Candidate> {
-        let oversized = self.brokers.oversized();
-        let largest = oversized.first()?;
-        let broker = broker_name(largest.broker);
-        let others = match oversized.len() - 1 {
-            0 => String::new(),
-            count => format!(" The same holds for {}.", counted(count as u64, "more replica")),
-        };
-        let predicted_seconds =
-            self.brokers.window_keeping(|replica| !replica.is_oversized, |scan| scan.work);
-        Some(Candidate {
-            cause: "replicaNotCompacted",
-            title: "A replica is far larger than its leader",
-            evidence: format!(
-                "Partition {} has {} on {broker}, against {} on its leader, so that broker's cleaner is not compacting it.{others}",
-                largest.scan.partition,
-                size(largest.bytes),
-                size(largest.scanned_bytes),
-            ),
-            action: self.advisor.oversized_replica(&broker),
-            own_seconds: self.estimate.window.seconds - predicted_seconds,
-            predicted_seconds,
-        })
-    }
-
     fn stalled_cleaner(&self) -> Option<Candidate> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { scan.history.cleanable } else { Work::default() };
@@ -356,7 +338,7 @@ impl Diagnosis<'_> {
                 duration(overdue),
                 self.superseded(removed)?,
             );
-            if self.advisor.settings.topic("min.compaction.lag.ms").is_some() {
+            if self.advisor.settings.topic_max("min.compaction.lag.ms").is_some() {
                 return Some((
                     "The log cleaner appears to be dead or stuck",
                     evidence,
@@ -470,19 +452,6 @@ impl Diagnosis<'_> {
             let share = if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
             let active = (scan.history.active - self.rolled(scan, self.advisor.segment_ms)).scaled(share);
             scan.latest.work - gone + active
-        })
-    }
-
-    fn lagging_cleaner(&self) -> Option<Candidate> {
-        let removed =
-            |scan: &Scan| if self.is_stalled(scan) { Work::default() } else { scan.history.cleanable };
-        Some(Candidate {
-            cause: "cleanerLagging",
-            title: "Compaction is lagging",
-            evidence: format!("Closed segments hold {}.{}", self.superseded(removed)?, self.mirror_caveat()),
-            action: self.advisor.lagging_cleaner(),
-            own_seconds: self.saving(removed),
-            predicted_seconds: self.cleaned(),
         })
     }
 
@@ -617,7 +586,7 @@ impl Diagnosis<'_> {
                 let id = cut(&owner.id, ID_CHARS_MAX);
                 format!(" Its transactional id is {id}, and {}.", owner.deadline.describe(self.now_ms))
             }
-            None if self.advisor.settings.brokers.is_empty() => {
+            None if self.advisor.settings.broker_max("transaction.max.timeout.ms").is_none() => {
                 " This assumes that transaction.max.timeout.ms is 15 min.".to_owned()
             }
             None => String::new(),

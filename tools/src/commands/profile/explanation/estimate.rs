@@ -1,7 +1,7 @@
 //! Kafka's load window per broker. One thread loads a broker's partitions in turn, so the window is their sum.
 //!
 //! A broker loads its own replica, which its own cleaner compacts. Only one replica of a partition is scanned, so what another
-//! has beyond that size counts as superseded records of the same kind.
+//! has beyond that size counts as superseded records of the same kind. A smaller replica has fewer superseded records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ pub(crate) struct Replica<'a> {
     /// Its size, and that of the scanned replica.
     pub(crate) bytes: u64,
     pub(crate) scanned_bytes: u64,
-    /// Whether it is so much larger that its broker's cleaner cannot be working on it.
+    /// Whether it is so much larger that its broker's cleaner is overdue.
     pub(crate) is_oversized: bool,
 }
 
@@ -44,8 +44,30 @@ impl<'a> Replica<'a> {
             None => closest,
         };
         let scanned_bytes = scanned_bytes.unwrap_or(scan.work.bytes);
-        let bytes = broker.and_then(|id| partition.replica_bytes.get(&id).copied()).unwrap_or(scanned_bytes);
-        Self { scan, broker, bytes, scanned_bytes, is_oversized: facts.is_oversized(bytes, scanned_bytes) }
+        let mut bytes =
+            broker.and_then(|id| partition.replica_bytes.get(&id).copied()).unwrap_or(scanned_bytes);
+        // A follower outside the ISR may be small because it is still copying, and takes over only when it has caught up.
+        if partition.leader.is_some() && broker.is_some_and(|id| !partition.replicas.in_sync.contains(&id)) {
+            bytes = bytes.max(scanned_bytes);
+        }
+        Self {
+            scan,
+            broker,
+            bytes,
+            scanned_bytes,
+            is_oversized: facts.is_oversized(broker, bytes, scanned_bytes),
+        }
+    }
+
+    /// The part of the scanned replica's `work` that this replica has too. Its cleaner has removed no live record.
+    fn share_of(&self, work: Work) -> Work {
+        let superseded = without_keys(work - self.scan.latest.work);
+        if self.bytes >= self.scanned_bytes || superseded.bytes == 0 {
+            return work;
+        }
+        let own_bytes = self.scan.work.bytes as f64 * self.bytes as f64 / self.scanned_bytes as f64;
+        let removed_share = (work.bytes as f64 - own_bytes) / superseded.bytes as f64;
+        work - superseded.scaled(removed_share.clamp(0.0, 1.0))
     }
 
     /// The superseded records that only this replica has.
@@ -55,13 +77,17 @@ impl<'a> Replica<'a> {
             if self.scan.work.records > 0 && self.scan.work.bytes > 0 { self.scan.work } else { usual };
         // The bound keeps the sums of a wrong size from overflowing.
         let bytes = self.bytes.saturating_sub(self.scanned_bytes).min(1 << 48);
-        let scaled = sample.scaled(bytes as f64 / sample.bytes as f64);
-        Work { ids: 0, id_bytes: 0, live_topic_partitions: 0, groups: 0, ..scaled }
+        without_keys(sample.scaled(bytes as f64 / sample.bytes as f64))
     }
 
     fn work(&self) -> Work {
-        self.scan.work + self.surplus()
+        self.share_of(self.scan.work) + self.surplus()
     }
+}
+
+/// The work for the same records if all are superseded.
+fn without_keys(work: Work) -> Work {
+    Work { ids: 0, id_bytes: 0, live_topic_partitions: 0, groups: 0, ..work }
 }
 
 /// The replicas that each broker loads, in ascending order.
@@ -114,6 +140,12 @@ impl<'a> Brokers<'a> {
         found
     }
 
+    /// The replica that exceeds the scanned one by the most bytes, without being oversized.
+    pub(crate) fn dirtiest(&self) -> Option<&Replica<'a>> {
+        let larger = self.sets().flatten().filter(|one| !one.is_oversized && one.bytes > one.scanned_bytes);
+        larger.max_by_key(|replica| replica.bytes - replica.scanned_bytes)
+    }
+
     /// The longest window of any broker, if each scanned replica held `work`.
     pub(crate) fn window(&self, work: impl Fn(&Scan) -> Work) -> f64 {
         self.window_keeping(|_| true, work)
@@ -126,8 +158,8 @@ impl<'a> Brokers<'a> {
         work: impl Fn(&Scan) -> Work,
     ) -> f64 {
         let work = |replica: &Replica<'_>| match keeps_surplus(replica) {
-            true => work(replica.scan) + replica.surplus(),
-            false => work(replica.scan),
+            true => replica.share_of(work(replica.scan)) + replica.surplus(),
+            false => replica.share_of(work(replica.scan)),
         };
         self.sets().map(|replicas| self.model.loads(replicas.iter().map(work)).sum()).fold(0.0, f64::max)
     }

@@ -71,7 +71,9 @@ pub(crate) fn write(
     if rows(&detail) + rows(&evidence) > free {
         evidence.clear();
     }
-    if rows(&detail) > free {
+    // Nothing else on the screen says which groups may have skipped records.
+    let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
+    if rows(&detail) > free && !has_early_answers {
         while !detail.is_empty() && rows(&detail) + 1 > free {
             detail.pop();
         }

@@ -94,6 +94,9 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
     let exceeded = faulty.or([longer, shorter].into_iter().find(|section| section.verdict.is_bad()));
     let (headline, comparison) = match exceeded.or(sections.into_iter().find(|section| section.is_open_ended))
     {
+        Some(_) if first.is_state_at_risk && second.is_state_at_risk => {
+            (format!("{} and {}", first.verdict.headline, second.coordinator.state_noun()), None)
+        }
         Some(bad) => {
             (bad.verdict.headline.clone(), (!shorter.is_open_ended).then(|| format!("{comparison}.")))
         }

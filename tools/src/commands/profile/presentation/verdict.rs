@@ -1,15 +1,17 @@
 //! The verdict on one coordinator, and the wording that its text and HTML forms share.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use redrive::internals::ColdCollect;
 use serde::Serialize;
 
 use super::content::{AbandonedGroups, Content};
 use super::report::Report;
-use crate::commands::facts::Unchecked;
+use crate::commands::facts::{Unchecked, broker_names};
 use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
-    BrokerLog, FAILURE, GROUP_FAILURES, Lockout, Size, Window, longest,
+    BrokerLog, EarlyAnswers, FAILURE, GROUP_FAILURES, IGNORED_LOAD, Lockout, Size, Window, longest,
 };
 use crate::commands::profile::explanation::diagnosis::Finding;
 use crate::commands::profile::explanation::estimate::{
@@ -20,6 +22,7 @@ use crate::commands::profile::statistics::groups::Group;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Style;
 use crate::output::html::Tone;
+use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, size};
 
 /// The maximum number of rows in a ranking. The JSON output has more.
@@ -148,6 +151,13 @@ impl Section {
         {
             level = Tone::Warning;
         }
+        let early_answers = early_answers(&log.early_answers);
+        let mut displaced = None;
+        if early_answers.is_some() && level != Tone::Bad {
+            level = Tone::Bad;
+            displaced = Some(format!("{headline}."));
+            headline = "A group coordinator answered with missing or old offsets".to_owned();
+        }
         let max_window_exceeded = is_over(seconds, max_window);
         let is_undecided = max_window.is_some() && !gaps.is_empty();
         let limit = max_window.map(duration).and_then(|max| match () {
@@ -160,19 +170,26 @@ impl Section {
         }
         let no_loads =
             (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
-        if level == Tone::Good && no_loads.is_some() {
+        let analysis = report.as_ref().map(|report| &report.analysis);
+        let replica_warnings = analysis.map(|analysis| analysis.replica_warnings.clone()).unwrap_or_default();
+        if level == Tone::Good && (no_loads.is_some() || !replica_warnings.is_empty()) {
             level = Tone::Warning;
         }
-        let log_warnings = gaps.iter().chain(&failed).cloned().collect();
+        let log_warnings = early_answers.iter().chain(&gaps).chain(&failed).cloned().collect();
         let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
-        let analysis = report.as_ref().map(|report| &report.analysis);
         let takeover = analysis.and_then(|analysis| slow_takeover(&analysis.kafka));
         let harmless_loss = analysis.and_then(|analysis| analysis.harmless_loss.clone());
-        let sentences = limit.into_iter().chain(gaps).chain(
-            [healthy, dead_cleaner, detail, takeover, harmless_loss, past, failed, no_loads]
-                .into_iter()
-                .flatten(),
-        );
+        let sentences = early_answers
+            .into_iter()
+            .chain(displaced)
+            .chain(limit)
+            .chain(gaps)
+            .chain(replica_warnings)
+            .chain(
+                [healthy, dead_cleaner, detail, takeover, harmless_loss, past, failed, no_loads]
+                    .into_iter()
+                    .flatten(),
+            );
         let detail = sentences.collect::<Vec<_>>().join(" ");
         Self {
             coordinator,
@@ -200,8 +217,12 @@ impl Section {
 /// Lists the subjects that have the same reason together.
 fn not_checked(unchecked: &[Unchecked]) -> Vec<String> {
     let describe = |same: &[Unchecked]| {
-        let subjects: Vec<_> = same.iter().map(|one| one.subject.to_string()).collect();
-        format!("{} ({})", subjects.join(" and "), cut(&same[0].reason, 200))
+        let mut subjects = same[0].subject.to_string();
+        for (index, next) in same.iter().enumerate().skip(1) {
+            let separator = if index + 1 == same.len() { " and" } else { "," };
+            subjects += &format!("{separator} {}", next.subject);
+        }
+        format!("{subjects} ({})", cut(&same[0].reason, 200))
     };
     unchecked.chunk_by(|a, b| a.reason == b.reason).map(describe).collect()
 }
@@ -230,6 +251,33 @@ fn failed(windows: &[Window]) -> Option<String> {
     (failed > 0).then(|| {
         format!("In the broker log, {} failed: search it for \"{FAILURE}\".", counted(failed, "load"))
     })
+}
+
+/// Describes the periods in which a group coordinator answered before it had loaded.
+fn early_answers(periods: &[EarlyAnswers]) -> Option<String> {
+    // `None` is the smallest value, so one unknown start makes the first start unknown.
+    let start = periods.iter().map(|period| period.start.as_deref()).min()?;
+    let ends: Option<Vec<_>> = periods.iter().map(|period| period.end.as_deref()).collect();
+    let end = ends.and_then(|ends| ends.into_iter().max());
+    let longest = periods
+        .iter()
+        .filter_map(|period| period.seconds)
+        .reduce(f64::max)
+        .filter(|_| start.and(end).is_some());
+    let brokers: BTreeSet<_> = periods.iter().filter_map(|period| period.broker).cold_collect();
+    let partitions: BTreeSet<_> = periods.iter().map(|period| period.partition).cold_collect();
+    Some(format!(
+        "Between {} and {}, {} served {} {} of __consumer_offsets before the load had ended{}. This is a bug in Kafka 4 \
+         after two quick elections (\"{IGNORED_LOAD}\"). A consumer that fetched its position then got an old offset, or \
+         none and applied auto.offset.reset, so it may have repeated or skipped records. Check the groups with redrive \
+         offsets --group ID --history, and then pass only later broker logs.",
+        start.unwrap_or("an unknown time"),
+        end.unwrap_or("the end of the log"),
+        if brokers.is_empty() { broker_name(None) } else { broker_names(&brokers) },
+        if partitions.len() == 1 { "partition" } else { "partitions" },
+        ranges(&partitions),
+        longest.map(|seconds| format!(", for up to {}", time(seconds))).unwrap_or_default(),
+    ))
 }
 
 /// The words after "window" in a headline.

@@ -129,7 +129,8 @@ impl Input<'_> {
                 loader.clock(flags.now)?
             },
         };
-        let timeout_ms = settings.broker("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
+        let timeout_ms =
+            settings.broker_max("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
         let scanner = |threads| Scanner {
             context: Context {
                 now_ms: cluster.clock.now_ms,
@@ -152,8 +153,9 @@ impl Input<'_> {
             Coordinator::Transaction => {
                 // The scans count the live bytes.
                 let load = loader.run(false, console)?;
-                let view = LoadView::from(&load.loaded);
-                let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let mut view = LoadView::from(&load.loaded);
+                let logs =
+                    self.prepare_scan(&mut view, lost_start.as_ref(), &replay.directories()?, console)?;
                 let scanning = Instant::now();
                 let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
                 let content = Content::transactions(&load.loaded, &scans, scanning.elapsed());
@@ -162,8 +164,9 @@ impl Input<'_> {
             }
             Coordinator::Group => {
                 let loaded = loader.run_offsets(console)?;
-                let view = LoadView::from(&loaded);
-                let logs = self.prepare_scan(&view, &replay.directories()?, console)?;
+                let mut view = LoadView::from(&loaded);
+                let logs =
+                    self.prepare_scan(&mut view, lost_start.as_ref(), &replay.directories()?, console)?;
                 let scans = scanner(scan_threads(&view)).offsets(&loaded, &logs)?;
                 let known = flags.kafka_version.or(log.loader).or(settings.group_loader());
                 let model = known.unwrap_or_else(|| infer_group_loader(&scans, &dirs));
@@ -200,7 +203,9 @@ impl Input<'_> {
         of: Coordinator,
         console: &mut Console,
     ) -> Result<(Facts, Option<LostStart>), Failure> {
-        let facts = Facts::of_cluster(client, of, console)?;
+        let mirror = &self.directories[0];
+        let mut facts = Facts::of_cluster(client, of, console)?;
+        facts.add_mirror(mirror, of)?;
         for unchecked in &facts.unchecked {
             let what = match unchecked.subject {
                 Subject::TopicSettings => of.choose("the topic", of.topic()),
@@ -213,13 +218,15 @@ impl Input<'_> {
             );
             console.say(Style::Warning, text);
         }
-        let min_isr = facts.settings.topic("min.insync.replicas").map_or(0, |count| count as usize);
-        let below =
-            facts.partitions.values().filter(|partition| partition.replicas.is_below(min_isr)).count();
-        if below > 0 {
+        // The leader's own value decides whether it accepts a write.
+        let unmet_min_isr = facts.partitions.values().filter_map(|partition| {
+            let min_isr = facts.settings.topic_on(partition.leader, "min.insync.replicas")? as usize;
+            partition.replicas.is_below(min_isr).then_some(min_isr)
+        });
+        if let Some(min_isr) = unmet_min_isr.clone().max() {
             let text = format!(
                 "writes fail in {} of {}, whose ISR is below min.insync.replicas={min_isr}; start the missing replicas",
-                counted(below as u64, "partition"),
+                counted(unmet_min_isr.count() as u64, "partition"),
                 of.topic()
             );
             console.say(Style::Warning, text);
@@ -227,8 +234,9 @@ impl Input<'_> {
 
         let facts = self.selected(facts);
         let mut lost_start = LostStart::find(of, &facts);
-        if let (Some(lost), [mirror]) = (&mut lost_start, self.directories) {
+        if let Some(lost) = &mut lost_start {
             lost.compare(client, mirror, &[], console)?;
+            lost.accept(&self.flags.losses);
         }
         Ok((facts, lost_start))
     }
@@ -243,7 +251,8 @@ impl Input<'_> {
     /// Reports the problems of the first load, and lists its segments again.
     fn prepare_scan(
         &self,
-        view: &LoadView<'_>,
+        view: &mut LoadView<'_>,
+        lost_start: Option<&LostStart>,
         dirs: &[LogDir],
         console: &mut Console,
     ) -> Result<Vec<Option<PinnedLog>>, Failure> {
@@ -252,6 +261,9 @@ impl Input<'_> {
                 "--cold would evict a running broker's page cache; profile a copy, or omit the option"
                     .to_owned(),
             ));
+        }
+        if lost_start.is_some_and(LostStart::is_saved) {
+            view.confirm_state();
         }
         warn_about_partitions(view, console);
         if view.is_moving && !self.has_warned_about_broker.get() {

@@ -15,14 +15,14 @@ use crate::cluster::kafka::{commit_offsets, fetch_offsets};
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::retention::assert_says;
 
-const GATE: &str = "probe @ --wait-for in-sync --stable-for 1s";
-const CONFIGURE: &str = "kafka-configs.sh --bootstrap-server HOST:PORT --alter --topic";
+pub(super) const GATE: &str = "probe @ --wait-for in-sync --stable-for 1s";
+pub(super) const CONFIGURE: &str = "kafka-configs.sh --bootstrap-server HOST:PORT --alter --topic";
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
 }
 
-fn client(trial: &Trial) -> Client {
+pub(super) fn client(trial: &Trial) -> Client {
     let addresses: Vec<_> =
         trial.session.bootstrap.split(',').map(|address| address.parse().unwrap()).collect();
     Client::new(&addresses)
@@ -30,6 +30,11 @@ fn client(trial: &Trial) -> Client {
 
 /// Starts brokers with one partition of each coordinator, and ten of `orders`. Broker 3 runs no cleaner.
 fn start(brokers: i32, offsets: &OffsetsLog) -> Trial {
+    start_with(brokers, offsets, |id| vec![format!("log.cleaner.enable={}", id != 3)])
+}
+
+/// Like [`start`], with further settings for each node id.
+pub(super) fn start_with(brokers: i32, offsets: &OffsetsLog, own: impl Fn(i32) -> Vec<String>) -> Trial {
     let kafka = Kafka::for_test();
     let mut session = Session::new(String::new());
     offsets.write(&session.path("log"), 0);
@@ -41,10 +46,7 @@ fn start(brokers: i32, offsets: &OffsetsLog) -> Trial {
         "log.initial.task.delay.ms=0",
         "log.retention.check.interval.ms=500",
     ];
-    let settings = |id| {
-        let cleaner = format!("log.cleaner.enable={}", id != 3);
-        TIMERS.iter().chain(&common).map(|line| line.to_string()).chain([cleaner]).collect()
-    };
+    let settings = |id| TIMERS.iter().chain(&common).map(|line| line.to_string()).chain(own(id)).collect();
     let cluster =
         Cluster::start(&kafka, &session.path("."), brokers as usize, Controllers::First, settings).unwrap();
     session.bootstrap = cluster.bootstrap();
@@ -57,7 +59,7 @@ fn start(brokers: i32, offsets: &OffsetsLog) -> Trial {
 }
 
 /// Polls slowly, because each attempt starts a process.
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub(super) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let started = Instant::now();
     while !holds() {
         assert!(started.elapsed() < LIMIT, "timed out waiting for {what}");
@@ -65,7 +67,7 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-fn commands(steps: &Value) -> Vec<String> {
+pub(super) fn commands(steps: &Value) -> Vec<String> {
     steps.as_array().unwrap().iter().filter_map(|step| Some(step["command"].as_str()?.to_owned())).collect()
 }
 
@@ -82,7 +84,7 @@ fn append(trial: &Trial, topic: &'static str, base_timestamp: i64) {
 }
 
 /// Lets retention delete every record of a coordinator's topic, and then makes it compacted again.
-fn delete_start(trial: &mut Trial, topic: &str, read: &str) {
+pub(super) fn delete_start(trial: &mut Trial, topic: &str, read: &str) {
     let end = |trial: &Trial| trial.session.run(read).json()["coverage"][0]["endOffset"].take();
     let start = |trial: &Trial| trial.session.run(read).json()["coverage"][0]["startOffset"].take();
     trial.shell(&format!("{CONFIGURE} {topic} --add-config cleanup.policy=delete,retention.ms=1"));
@@ -178,6 +180,7 @@ fn an_id_that_retention_has_deleted_survives_a_restart_only_if_its_producer_comm
     saved.send("orders", &[0], b"value").unwrap();
     saved.end(true).unwrap();
     assert_says(&trial.session.run("profile @").expect(1), &["memory: 1 transactional id (idle)"]);
+    trial.session.run(&format!("{GATE} --accept-lost-ids idle")).expect(0);
     trial.restart("", "");
     trial.session.run(GATE).expect(0);
     let listed = trial.shell("kafka-transactions.sh --bootstrap-server HOST:PORT list");

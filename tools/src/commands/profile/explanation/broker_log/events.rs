@@ -79,6 +79,8 @@ pub(super) enum Step {
     Failed,
     /// The broker lost the partition or shut down. This can be logged before the resignation.
     Stopped,
+    /// The load has ended, but an earlier one had already activated its coordinator.
+    Ignored,
 }
 
 /// A message about a load that has none of the known forms.

@@ -18,6 +18,8 @@ use crate::load_model::Loader;
 
 /// The starts of the errors of 4.x and 3.x.
 pub(crate) const GROUP_FAILURES: [&str; 2] = ["Failed to load metadata from", "Error loading offsets from"];
+/// The start of the message about a load whose coordinator is no longer loading.
+pub(crate) const IGNORED_LOAD: &str = "Ignored load completion from";
 const PREFIXES: [&str; 3] =
     ["[GroupMetadataManager brokerId=", "[GroupCoordinator id=", "[GroupCoordinator "];
 const TOPIC: &str = "__consumer_offsets-";
@@ -57,6 +59,8 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
             Step::Scheduled(loader)
         } else if let Some(loader) = loader("Finished loading ") {
             finished(text, loader).ok_or(Unparsed)?
+        } else if text.contains(IGNORED_LOAD) {
+            ignored(text).ok_or(Unparsed)?
         } else if has(&GROUP_FAILURES) {
             if has(&STOPS) { Step::Stopped } else { Step::Failed }
         } else if starts("Scheduling load") || starts("Finished load") {
@@ -72,6 +76,16 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     let epoch =
         [" with epoch ", " for epoch "].iter().find_map(|label| numbers(text, [label])).map(|[epoch]| epoch);
     Ok(Some(Event::Group(GroupEvent { partition: partition.ok_or(Unparsed)?, epoch, step })))
+}
+
+/// The coordinator has the state that the end of an earlier load gave it.
+fn ignored(text: &str) -> Option<Step> {
+    let (state, _) = text.split_once(" context is in ")?.1.split_once(" state")?;
+    Some(match state {
+        "ACTIVE" => Step::Ignored,
+        "FAILED" => Step::Failed,
+        _ => Step::Stopped,
+    })
 }
 
 /// Reads each number together with its unit, which proves that the line was not cut inside it.

@@ -53,7 +53,7 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         Step::Scheduled(_) => return queue.push(Scheduled { epoch, at: now, stopped: None }),
         Step::Skipped => return queue.truncate(queue.len().saturating_sub(1)),
         Step::Finished { times_ms, records, .. } => (times_ms, records),
-        Step::Failed | Step::Stopped => (None, None),
+        Step::Failed | Step::Stopped | Step::Ignored => (None, None),
     };
     // The loader takes the elections in order, so this ends every one up to its epoch, or else the first.
     let count = epoch.map_or(queue.len().min(1), |_| queue.iter().take_while(|it| it.epoch <= epoch).count());
@@ -69,6 +69,9 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         (None, Some(own)) => (load.start, load.total_ms) = (own.at, elapsed_ms(own.at, now)),
         (None, None) if load.failed => {}
         (None, None) => load.outcome = Outcome::Unfinished,
+    }
+    if step == Step::Ignored && load.outcome == Outcome::Finished {
+        load.outcome = Outcome::Ignored;
     }
     if step == Step::Stopped || own.is_some_and(|own| own.stopped.is_some()) {
         load.outcome = Outcome::Interrupted;

@@ -26,6 +26,8 @@ pub(crate) enum Outcome {
     Interrupted,
     /// The log lacks its end, its start or its times, so the time is a lower bound.
     Unfinished,
+    /// The group coordinator was already answering when the load ended.
+    Ignored,
 }
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -8,6 +8,7 @@ use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::cleaner::{CleanerFaults, CleanerLog};
+use super::early_answers::{self, EarlyAnswers};
 use super::events::{self, Event, GroupEvent, Step, Unparsed};
 use super::lines::{self, Time};
 use super::loads::{Timed, loads};
@@ -29,6 +30,8 @@ pub(crate) struct BrokerLog {
     /// By start time.
     #[serde(rename = "observedWindows")]
     pub(crate) windows: Vec<Window>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) early_answers: Vec<EarlyAnswers>,
     /// The lines about a load that could not be parsed.
     pub(crate) unparsed_lines: u64,
     /// The file and line number of the first.
@@ -149,6 +152,7 @@ impl Reader {
                 _ => None,
             });
             log.loader = loader.or(log.loader);
+            log.early_answers.extend(early_answers::find(broker, &events));
             let loads = self.coordinator.choose::<fn(&[Timed]) -> _>(loads, group_loads::loads)(&events);
             log.windows.extend(windows(self.coordinator, broker, loads));
         }

@@ -78,7 +78,11 @@ impl Lockout {
     pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
         let (mut open, mut ended) = (BTreeMap::new(), Vec::new());
         for window in windows {
-            for load in window.partitions.iter().filter(|load| load.outcome == Outcome::Finished) {
+            for load in window
+                .partitions
+                .iter()
+                .filter(|load| matches!(load.outcome, Outcome::Finished | Outcome::Ignored))
+            {
                 let (partition, start) =
                     (load.partition, window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds));
                 if load.failed {

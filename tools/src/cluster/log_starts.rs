@@ -1,0 +1,59 @@
+//! The log start offsets of a broker's replicas, read with ListOffsets.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError::NotLeaderOrFollower;
+use kafka_protocol::messages::ListOffsetsRequest;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+
+use super::client::Broker;
+use super::error::ClusterError;
+use super::topology::topic_name;
+
+const EARLIEST: i64 = -2;
+
+/// The replica id of a ListOffsets request.
+#[derive(Clone, Copy)]
+pub(crate) enum ReplicaId {
+    /// Only leaders answer.
+    Consumer = -1,
+    /// Followers answer too. This is Kafka's `DEBUGGING_REPLICA_ID`.
+    Debugging = -2,
+}
+
+impl Broker<'_> {
+    /// Adds the log start offsets of these partitions to `starts`. It needs DESCRIBE on the topic. If one partition fails,
+    /// the others are still added.
+    pub(crate) fn read_log_starts(
+        &mut self,
+        replica_id: ReplicaId,
+        topic: &str,
+        partitions: &[i32],
+        starts: &mut BTreeMap<i32, i64>,
+    ) -> Result<(), ClusterError> {
+        let earliest = |number: &i32| {
+            ListOffsetsPartition::default().with_partition_index(*number).with_timestamp(EARLIEST)
+        };
+        let asked = ListOffsetsTopic::default()
+            .with_name(topic_name(topic))
+            .with_partitions(partitions.iter().map(earliest).collect());
+        let request = ListOffsetsRequest::default()
+            .with_replica_id((replica_id as i32).into())
+            .with_topics(vec![asked]);
+        let response = self.call(&request, 5..=7)?;
+        self.throttle(response.throttle_time_ms);
+        let mut result = Ok(());
+        for found in response.topics.iter().flat_map(|topic| &topic.partitions) {
+            if found.error_code == 0 && found.offset >= 0 {
+                starts.insert(found.partition_index, found.offset);
+            }
+            let mut checked = ClusterError::check(found.error_code);
+            if found.error_code == NotLeaderOrFollower.code() {
+                // Kafka's replicas never say this to a debugging request, so waiting does not help.
+                checked = Err(ClusterError::Fatal("the broker answers only as a leader".to_owned()));
+            }
+            result = result.and(checked);
+        }
+        result
+    }
+}

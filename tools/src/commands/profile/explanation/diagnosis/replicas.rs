@@ -1,0 +1,63 @@
+//! The causes that depend on how far each replica's cleaner has come.
+
+use super::{Candidate, Diagnosis};
+use crate::commands::profile::explanation::estimate::{Replica, broker_name};
+use crate::commands::profile::statistics::scan::Scan;
+use crate::load_model::Work;
+use crate::output::text::{counted, size};
+
+impl Diagnosis<'_> {
+    pub(super) fn oversized_replica(&self) -> Option<Candidate> {
+        let oversized = self.brokers.oversized();
+        let largest = oversized.first()?;
+        let without_cleaner = self.advisor.settings.brokers_without_cleaner();
+        let is_cleaner_off = largest.broker.is_some_and(|id| without_cleaner.contains(&id));
+        // One look at the sizes cannot tell a cleaner that has died from one that is at work.
+        let cleaner =
+            if is_cleaner_off { "is off" } else { "may still be compacting it, or may have stopped" };
+        let others = match oversized.len() - 1 {
+            0 => String::new(),
+            count => format!(" The sizes also differ for {}.", counted(count as u64, "more replica")),
+        };
+        let predicted_seconds =
+            self.brokers.window_keeping(|replica| !replica.is_oversized, |scan| scan.work);
+        Some(Candidate {
+            cause: "replicaNotCompacted",
+            title: "A replica is far larger than its leader",
+            evidence: format!("{} That broker's cleaner {cleaner}.{others}", sizes(largest)),
+            action: self.advisor.oversized_replica(&broker_name(largest.broker), is_cleaner_off),
+            own_seconds: self.estimate.window.seconds - predicted_seconds,
+            predicted_seconds,
+        })
+    }
+
+    /// Covers the closed segments of the scanned replicas, and the surplus that the settings allow on the others.
+    pub(super) fn lagging_cleaner(&self) -> Option<Candidate> {
+        let removed =
+            |scan: &Scan| if self.is_stalled(scan) { Work::default() } else { scan.history.cleanable };
+        let closed = self
+            .superseded(removed)
+            .map(|records| format!("Closed segments hold {records}.{}", self.mirror_caveat()));
+        let evidence: Vec<_> = closed.into_iter().chain(self.brokers.dirtiest().map(sizes)).collect();
+        let keeps_surplus = |replica: &Replica<'_>| replica.is_oversized || self.is_stalled(replica.scan);
+        let remaining_seconds = self.brokers.window_keeping(keeps_surplus, |scan| scan.work - removed(scan));
+        (!evidence.is_empty()).then(|| Candidate {
+            cause: "cleanerLagging",
+            title: "Compaction is lagging",
+            evidence: evidence.join(" "),
+            action: self.advisor.lagging_cleaner(),
+            own_seconds: self.estimate.window.seconds - remaining_seconds,
+            predicted_seconds: self.cleaned(),
+        })
+    }
+}
+
+fn sizes(replica: &Replica<'_>) -> String {
+    format!(
+        "Partition {} has {} on {}, against {} on its leader.",
+        replica.scan.partition,
+        size(replica.bytes),
+        broker_name(replica.broker),
+        size(replica.scanned_bytes),
+    )
+}

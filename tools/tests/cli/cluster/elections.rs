@@ -1,0 +1,70 @@
+//! `probe` and its gate after repeated elections, when a group coordinator's answer can precede its load.
+
+use kafka_protocol::messages::ApiKey;
+use nix::sys::signal::Signal;
+
+use super::mock::Mock;
+
+const LOADING: i16 = 14;
+
+#[test]
+fn only_a_group_window_with_several_elections_is_uncertain() {
+    for (leaders, is_uncertain) in [(&[1][..], false), (&[1, 0, 1], true)] {
+        let (mock, session) = Mock::with_both_coordinators();
+        let wait_for_polls = || {
+            for key in [ApiKey::OffsetFetch, ApiKey::DescribeTransactions].repeat(2) {
+                mock.wait_for(1, key);
+            }
+        };
+        let mut probe = session.spawn("probe @ --interval 10ms --format json");
+        probe.wait_for("probing");
+        {
+            let state = &mut *mock.state();
+            for partition in [&mut state.partitions[0], &mut state.offsets[0]] {
+                partition.error = LOADING;
+                leaders.iter().for_each(|leader| partition.elect(*leader));
+            }
+        }
+        mock.wait_for(0, ApiKey::Metadata);
+        wait_for_polls();
+        mock.state().partitions[0].error = 0;
+        mock.state().offsets[0].error = 0;
+        wait_for_polls();
+        let report = probe.stop(Signal::SIGINT).expect(0).json();
+        for (topic, expected) in [("__transaction_state", false), ("__consumer_offsets", is_uncertain)] {
+            let mut windows = report["windows"].as_array().unwrap().iter();
+            let window = windows.find(|window| window["topic"] == topic && window["partition"] == 0).unwrap();
+            assert_eq!(window["uncertain"], expected, "{report}");
+        }
+    }
+}
+
+#[test]
+fn a_gate_that_starts_during_a_load_waits_longer_if_several_elections_followed_the_last_write() {
+    for (written_epoch, is_distrusted) in [(6, false), (4, true)] {
+        let (mock, session) = Mock::with_both_coordinators();
+        mock.state().partition_bytes = Some(2000);
+        mock.state().offsets[0].epoch = 7;
+        mock.state().offsets[0].written_epoch = Some(written_epoch);
+        mock.state().offsets[0].error = LOADING;
+        let mut gate = session.spawn("probe @ --interval 10ms --stable-for 0s --wait-for serving");
+        gate.wait_for("(COORDINATOR_LOAD_IN_PROGRESS)");
+        mock.state().offsets[0].error = 0;
+        let run = gate.finish().expect(0);
+        assert_eq!(run.stderr.contains("a possible second load"), is_distrusted, "{}", run.stderr);
+        assert_eq!(run.text().contains("uncertain"), is_distrusted, "{}", run.text());
+    }
+}
+
+#[test]
+fn a_gate_that_has_missed_the_start_of_a_load_waits_according_to_its_size() {
+    let (mock, session) = Mock::with_both_coordinators();
+    mock.state().partition_bytes = Some(600_000_000);
+    mock.state().offsets[0].epoch = 7;
+    mock.state().offsets[0].written_epoch = Some(4);
+    mock.state().offsets[0].error = LOADING;
+    let mut gate = session.spawn("probe @ --interval 10ms --stable-for 0s --wait-for serving");
+    mock.wait_for(0, ApiKey::OffsetFetch);
+    mock.state().offsets[0].error = 0;
+    gate.wait_for("the state must last 2 min");
+}
