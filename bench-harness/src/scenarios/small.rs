@@ -25,7 +25,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const TRACED: &str = "trace=fsync,fdatasync,syncfs,sync,msync";
 
 #[derive(Serialize, Deserialize)]
-struct Life {
+struct Case {
     dir: PathBuf,
     engine: EngineName,
     layout: Layout,
@@ -51,10 +51,10 @@ fn run(b: &mut Bench) -> Outcome {
         for topics in [1, many] {
             for &(engine_name, engine) in &engines {
                 let dir = b.temp_dir()?;
-                let life =
-                    Life { dir: dir.path().join("store"), engine, layout: Layout { topics, partitions: 1 } };
+                let case =
+                    Case { dir: dir.path().join("store"), engine, layout: Layout { topics, partitions: 1 } };
                 let name = format!("{}, {engine_name}", counted(topics.into(), "topic"));
-                measure(b, &name, &life, can_trace)?;
+                measure(b, &name, &case, can_trace)?;
             }
         }
     }
@@ -66,9 +66,9 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-fn measure(b: &mut Bench, name: &str, life: &Life, can_trace: bool) -> Outcome {
-    let life = serde_json::to_string(life)?;
-    let first: Measured = b.in_child(&[&life, "first"])?;
+fn measure(b: &mut Bench, name: &str, case: &Case, can_trace: bool) -> Outcome {
+    let case = serde_json::to_string(case)?;
+    let first: Measured = b.in_child(&[&case, "first"])?;
     b.record(
         format!("{name}, create, write and close"),
         Unit::Seconds,
@@ -76,7 +76,7 @@ fn measure(b: &mut Bench, name: &str, life: &Life, can_trace: bool) -> Outcome {
     );
 
     finish_writeback(b)?;
-    let Measured { open, write, close, written_bytes } = b.in_child(&[&life, "second"])?;
+    let Measured { open, write, close, written_bytes } = b.in_child(&[&case, "second"])?;
     b.record(format!("{name}, reopen, write and close"), Unit::Seconds, open + write + close);
     b.record(format!("{name}, reopen"), Unit::Seconds, open);
     b.record(format!("{name}, write and read"), Unit::Seconds, write);
@@ -85,7 +85,7 @@ fn measure(b: &mut Bench, name: &str, life: &Life, can_trace: bool) -> Outcome {
         b.record(format!("{name}, bytes written"), Unit::Bytes, bytes);
     }
     if can_trace {
-        let syncs = count_syncs(b, &b.child(&[&life, "third"]))?;
+        let syncs = count_syncs(b, &b.child(&[&case, "third"]))?;
         b.record(format!("{name}, syncs"), Unit::Count, syncs as f64);
     }
     Ok(())
@@ -104,10 +104,10 @@ fn count_syncs(b: &Bench, command: &Command) -> Outcome<usize> {
         .count())
 }
 
-/// Takes a [`Life`] as JSON, and the value to write.
+/// Takes a [`Case`] as JSON, and the value to write.
 fn child(arguments: &[String]) -> Outcome {
-    let [life, value] = arguments else { return Err("expected a case and a value".into()) };
-    let Life { dir, engine, layout } = serde_json::from_str(life)?;
+    let [case, value] = arguments else { return Err("expected a case and a value".into()) };
+    let Case { dir, engine, layout } = serde_json::from_str(case)?;
     let written_before = written_bytes();
     let (engine, open) = timed(|| engines::open(engine, &dir, layout));
     let engine = engine?;

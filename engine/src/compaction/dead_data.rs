@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
-use super::estimate::{Estimate, Knowledge, bytes_below};
+use super::estimate::{CleanerState, Estimate, bytes_below};
 use super::live_sample::LiveSample;
 use super::{CleaningRange, CleaningReport, Pace};
 use crate::cold::ColdSort;
@@ -80,7 +80,7 @@ struct Roll {
 
 #[derive(Debug)]
 struct Learned {
-    knowledge: Knowledge,
+    state: CleanerState,
     has_file: bool,
     /// The bytes of the log that were read since the file was written.
     unsaved_bytes: u64,
@@ -140,7 +140,7 @@ impl DeadData {
     /// Whether a pass is due by a log's latest estimate. It does not read the log.
     pub(super) fn is_known_to_be_due(&self, log: &Arc<Log>, now_ms: i64) -> bool {
         let retention_ms = log.config().delete_retention_ms;
-        let forecast = self.forecast(&self.watch(log).learned(log).knowledge, retention_ms);
+        let forecast = self.forecast(&self.watch(log).learned(log).state, retention_ms);
         matches!(forecast, Forecast::From(from_ms) if from_ms <= now_ms)
     }
 
@@ -164,19 +164,19 @@ impl DeadData {
             let mut learned = watched.learned(log);
             let growth = written_bytes(&view).abs_diff(watched.first_bytes);
             learned.extend(&view, checkpoint.unwrap_or(Offset(0)), growth, now_ms, pace)?;
-            self.forecast(&learned.knowledge, log.config().delete_retention_ms)
+            self.forecast(&learned.state, log.config().delete_retention_ms)
         };
         *watched.progress.lock() = Progress { examined: Some(stable), ..progress };
         Ok(forecast)
     }
 
-    fn forecast(&self, knowledge: &Knowledge, retention_ms: i64) -> Forecast {
-        let Some(estimate) = &knowledge.estimate else { return Forecast::Unknown };
+    fn forecast(&self, state: &CleanerState, retention_ms: i64) -> Forecast {
+        let Some(estimate) = &state.estimate else { return Forecast::Unknown };
         let enough_bytes = self.dead_bytes_min();
         let mut live_bytes = estimate.kept_bytes();
         let mut expired_bytes = 0;
         let mut rare_pass_ms = None;
-        let expiries = estimate.sample.expiries(retention_ms, estimate.first_dirty, knowledge.compacted_ms);
+        let expiries = estimate.sample.expiries(retention_ms, estimate.first_dirty, state.compacted_ms);
         for (from_ms, bytes) in [(i64::MIN, 0)].into_iter().chain(expiries) {
             expired_bytes += bytes;
             live_bytes = live_bytes.saturating_sub(bytes);
@@ -188,7 +188,7 @@ impl DeadData {
                 return Forecast::From(from_ms.min(rare_pass_ms.unwrap_or(i64::MAX)));
             }
             if expired_bytes >= BYTES_MIN.get() {
-                rare_pass_ms.get_or_insert(from_ms.max(knowledge.compacted_ms.saturating_add(RARE_PASS_MS)));
+                rare_pass_ms.get_or_insert(from_ms.max(state.compacted_ms.saturating_add(RARE_PASS_MS)));
             }
         }
         rare_pass_ms.map_or(Forecast::Never, Forecast::From)
@@ -233,7 +233,7 @@ impl DeadData {
         // changed nothing it gave none, so it has kept those too.
         let compacted_ms = started_ms.saturating_add((report.replaced == 0).into());
         let mut learned = watched.learned(log);
-        learned.knowledge = Knowledge { compacted_ms, ..Knowledge::default() };
+        learned.state = CleanerState { compacted_ms, ..CleanerState::default() };
         if learned.has_file {
             learned.save(log);
         }
@@ -268,15 +268,15 @@ impl DeadData {
 
     /// The size that a log had when a run first ended before the cleaner had dealt with it.
     pub(super) fn neglected_bytes(&self, log: &Arc<Log>) -> Option<u64> {
-        self.watch(log).learned(log).knowledge.neglected_bytes
+        self.watch(log).learned(log).state.neglected_bytes
     }
 
     /// Stores whether the cleaner still has to deal with a log. It keeps the size from the first of several calls.
     pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
         let watched = self.watch(log);
         let mut learned = watched.learned(log);
-        if learned.knowledge.neglected_bytes.is_some() != is_neglected {
-            learned.knowledge.neglected_bytes = is_neglected.then(|| log.size());
+        if learned.state.neglected_bytes.is_some() != is_neglected {
+            learned.state.neglected_bytes = is_neglected.then(|| log.size());
             learned.save(log);
         }
     }
@@ -305,8 +305,8 @@ impl Watched {
 
     fn learned(&self, log: &Log) -> MappedMutexGuard<'_, Learned> {
         let read = || {
-            let stored = Knowledge::read(log);
-            Learned { has_file: stored.is_some(), knowledge: stored.unwrap_or_default(), unsaved_bytes: 0 }
+            let stored = CleanerState::read(log);
+            Learned { has_file: stored.is_some(), state: stored.unwrap_or_default(), unsaved_bytes: 0 }
         };
         MutexGuard::map(self.learned.lock(), |learned| learned.get_or_insert_with(read))
     }
@@ -322,7 +322,7 @@ impl Learned {
         now_ms: i64,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let Knowledge { neglected_bytes, compacted_ms, estimate } = &mut self.knowledge;
+        let CleanerState { neglected_bytes, compacted_ms, estimate } = &mut self.state;
         // After a pass or a truncation, the sample has records that the log has not.
         let end = view.offsets().log_end_offset;
         estimate
@@ -348,8 +348,8 @@ impl Learned {
         // The gate keeps a deletion from moving the directory. Its holder may be writing a large checkpoint.
         let Some(_gate) = log.compaction.try_enter() else { return };
         self.unsaved_bytes = 0;
-        let has_contents = self.knowledge.estimate.is_some() || self.knowledge.neglected_bytes.is_some();
-        let saved = if has_contents { self.knowledge.write(log) } else { Knowledge::remove(log) };
+        let has_contents = self.state.estimate.is_some() || self.state.neglected_bytes.is_some();
+        let saved = if has_contents { self.state.write(log) } else { CleanerState::remove(log) };
         self.has_file = has_contents || saved.is_err();
         if let Err(error) = saved {
             let partition = log.topic_partition();

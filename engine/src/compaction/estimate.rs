@@ -29,7 +29,7 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 
 /// The contents of the file.
 #[derive(Debug)]
-pub(super) struct Knowledge {
+pub(super) struct CleanerState {
     /// The log's size when a run first ended before the cleaner had dealt with it.
     pub(super) neglected_bytes: Option<u64>,
     /// The Unix time in ms of the last pass. The tombstones that had expired before it and are still there had to be kept.
@@ -49,7 +49,7 @@ pub(super) struct Estimate {
     correction: Option<i64>,
 }
 
-impl Default for Knowledge {
+impl Default for CleanerState {
     fn default() -> Self {
         Self { neglected_bytes: None, compacted_ms: i64::MIN, estimate: None }
     }
@@ -91,24 +91,24 @@ impl Estimate {
     }
 }
 
-impl Knowledge {
+impl CleanerState {
     /// Reads a log's file. `None` if there is none.
     pub(super) fn read(log: &Log) -> Option<Self> {
         let path = Checkpoint::CleanerEstimate.path_in(&log.directory());
-        let knowledge = match read_small(&*log.storage(), &path, FILE_BYTES_MAX) {
+        let state = match read_small(&*log.storage(), &path, FILE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(_) => None,
             Ok(bytes) => Self::parse(&bytes),
         };
-        let mut knowledge = knowledge.unwrap_or_else(|| {
+        let mut state = state.unwrap_or_else(|| {
             tracing::info!(?path, "cannot use the cleaner's estimate; reading the log");
             Self::default()
         });
-        knowledge.estimate.take_if(|estimate| !estimate.matches(&log.view()));
-        if knowledge.estimate.is_some() {
+        state.estimate.take_if(|estimate| !estimate.matches(&log.view()));
+        if state.estimate.is_some() {
             tracing::debug!(?path, "resumed the cleaner's estimate");
         }
-        Some(knowledge)
+        Some(state)
     }
 
     /// Replaces a log's file. The caller keeps the directory in place.

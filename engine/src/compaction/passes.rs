@@ -17,13 +17,13 @@ use crate::machine::sync::Mutex;
 use crate::types::TopicPartition;
 
 /// The throttle: receives a byte count, and may block or cancel.
-pub(crate) type Pace<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
+pub(crate) type Throttling<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
 /// [`Cleaner::clean`], or a test's substitute.
 pub(super) type Clean<'c> =
-    dyn FnMut(&Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error> + 'c;
+    dyn FnMut(&Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error> + 'c;
 /// A method of [`Cleaner`] that runs one pass.
 pub(crate) type Method =
-    fn(&mut Cleaner, &Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error>;
+    fn(&mut Cleaner, &Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error>;
 /// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
 pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::{Duration, Instant};
 
 use super::choice::Turns;
-use super::passes::{Clean, Pace};
+use super::passes::{Clean, Throttling};
 use super::states::Throttle;
 use super::{CleaningRange, CleaningReport};
 use super::{LogCleaner, LogCleanerConfig};
@@ -66,7 +66,7 @@ fn root(logs: i32) -> Arc<LogManager> {
 fn start(
     root: &Arc<LogManager>,
     config: LogCleanerConfig,
-    clean: impl Fn(&Log, CleaningRange, Pace<'_>) -> Result<CleaningReport, Error> + Send + Sync + 'static,
+    clean: impl Fn(&Log, CleaningRange, Throttling<'_>) -> Result<CleaningReport, Error> + Send + Sync + 'static,
 ) -> LogCleaner {
     let config = LogCleanerConfig { backoff_ms: 3_600_000, ..config };
     let clean = Arc::new(clean);
@@ -221,7 +221,7 @@ fn only_a_second_cancellation_without_a_lowered_high_watermark_is_a_failure() {
 fn a_pass_without_progress_is_not_repeated() {
     let root = root(1);
     let service = driven(&root);
-    let mut clean = |_: &Log, range: CleaningRange, _, _: Pace<'_>| {
+    let mut clean = |_: &Log, range: CleaningRange, _, _: Throttling<'_>| {
         Ok(CleaningReport { end_offset: range.first_dirty_offset, ..CleaningReport::default() })
     };
     let count = (0..100).filter_map(|_| service.clean_next_with(&mut clean)).count();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::config::LogConfig;
 use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
-use super::recovery::{CheckpointFile, CheckpointStatus};
+use super::recovery::{CheckpointFile, RecoveryCheckpointHealth};
 use super::savepoints::Savepoints;
 use super::state_files;
 use super::validate::follower::StoredBatch;
@@ -61,7 +61,7 @@ pub(super) struct Writer {
     pub(super) savepoints: Savepoints,
     pub(super) recovery_checkpoint: CheckpointFile,
     /// The status of the checkpoint that the open has read.
-    pub(super) checkpoint_status: Arc<CheckpointStatus>,
+    pub(super) checkpoint_status: Arc<RecoveryCheckpointHealth>,
     pub(super) epochs: LeaderEpochFileCache,
     /// Whether the last write of the leader epochs failed.
     pub(super) are_epochs_dirty: bool,

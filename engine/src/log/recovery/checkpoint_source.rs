@@ -7,7 +7,7 @@
 //! - retention, compaction and a truncation
 //! - a later snapshot, and the next checkpoint
 //!
-//! A full truncation or a deletion of the log needs no producer, and [abandons](CheckpointStatus::abandon) the blocks instead.
+//! A full truncation or a deletion of the log needs no producer, and [abandons](RecoveryCheckpointHealth::abandon) the blocks instead.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
@@ -51,13 +51,13 @@ pub(super) fn can_leave_unread(
 /// The events that a log and the source of its unread blocks report to each other. Copies of the producer state use the source
 /// without the writer lock.
 #[derive(Debug)]
-pub(crate) struct CheckpointStatus {
+pub(crate) struct RecoveryCheckpointHealth {
     damage: Damage,
     is_discarded: AtomicBool,
     is_abandoned: AtomicBool,
 }
 
-impl CheckpointStatus {
+impl RecoveryCheckpointHealth {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             damage: Damage::default(),
@@ -86,7 +86,7 @@ impl CheckpointStatus {
 #[derive(Debug)]
 pub(super) struct CheckpointSource {
     pub(super) storage: AssertUnwindSafe<Arc<dyn Storage>>,
-    pub(super) status: AssertUnwindSafe<Arc<CheckpointStatus>>,
+    pub(super) status: AssertUnwindSafe<Arc<RecoveryCheckpointHealth>>,
     pub(super) directory: PathBuf,
     pub(super) path: PathBuf,
     /// The position after the header.

@@ -16,7 +16,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::checkpoint_source::{CheckpointStatus, can_leave_unread};
+use super::checkpoint_source::{RecoveryCheckpointHealth, can_leave_unread};
 use super::cleaned_transactions::forget_cleaned;
 use super::first_epochs::with_first_epochs;
 use super::log_state::{LogState, Opener};
@@ -120,7 +120,7 @@ impl LogLoader {
             producers: ProducerStateManager::new(expiration_ms),
             savepoints: Default::default(),
             recovery_checkpoint: CheckpointFile::Absent,
-            checkpoint_status: CheckpointStatus::new(),
+            checkpoint_status: RecoveryCheckpointHealth::new(),
             epochs,
             are_epochs_dirty: false,
             defers_epochs: false,
@@ -230,7 +230,10 @@ impl LogLoader {
     }
 
     /// Adopts the recovery checkpoint if it matches the log.
-    pub(super) fn load_recovery_checkpoint(&mut self, status: &Arc<CheckpointStatus>) -> Result<(), Error> {
+    pub(super) fn load_recovery_checkpoint(
+        &mut self,
+        status: &Arc<RecoveryCheckpointHealth>,
+    ) -> Result<(), Error> {
         if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
             return Ok(());
         }

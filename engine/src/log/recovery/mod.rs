@@ -13,7 +13,7 @@ mod report;
 mod split;
 mod temporary_files;
 
-pub(super) use checkpoint_source::CheckpointStatus;
+pub(super) use checkpoint_source::RecoveryCheckpointHealth;
 pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
 pub use log_state::LogState;
 pub(crate) use log_state::Opener;

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::checkpoint_source::CheckpointStatus;
+use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::loader::LogLoader;
 use super::log_state::{LogState, Opener};
 use super::report::LogRecovery;
@@ -72,7 +72,7 @@ impl Log {
             _ => &[],
         };
         let note = |error| note_if_failed_sync(&*storage, directory, error);
-        let attempt = |checkpoint: Option<&Arc<CheckpointStatus>>| {
+        let attempt = |checkpoint: Option<&Arc<RecoveryCheckpointHealth>>| {
             let config = config.clone();
             let mut opening = LogLoader::new(
                 Arc::clone(&storage),
@@ -97,7 +97,7 @@ impl Log {
             opening.recover().map_err(note)?;
             opening.finish(topic_partition.clone()).map_err(note)
         };
-        let status = CheckpointStatus::new();
+        let status = RecoveryCheckpointHealth::new();
         match attempt(resumes.then_some(&status)) {
             Err(error) if status.is_discarded() && !error.is_failed_sync() => {
                 // The second attempt does not know which names the first has changed.

@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BufMut};
 
-use super::checkpoint_source::{CheckpointSource, CheckpointStatus};
+use super::checkpoint_source::{CheckpointSource, RecoveryCheckpointHealth};
 use crate::checkpoint::{
     BlockSource, Checkpoint, LINK_BYTES, SMALL_TREE_BYTES, Updatable, link_to, linked_header,
 };
@@ -86,7 +86,7 @@ impl RecoveryCheckpoint {
     /// unreadable, damaged or of another version. Many idle producers are left in the file.
     pub(crate) fn read(
         storage: &Arc<dyn Storage>,
-        status: &Arc<CheckpointStatus>,
+        status: &Arc<RecoveryCheckpointHealth>,
         directory: &Path,
         expiration_ms: i64,
         now_ms: i64,

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
+use super::cooldown::Cooldown;
 use super::groups::Groups;
-use super::rest::Rest;
 use crate::checkpoint::{BYTES_PER_SEEK, Mismatch};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
@@ -39,10 +39,10 @@ pub(super) struct Followed {
     /// `None` until a load has succeeded. Held during a load.
     pub(super) state: Mutex<Option<Applied>>,
     /// Started if the log has lost the batch that a checkpoint would end with.
-    pub(super) checkpointing: Rest,
+    pub(super) checkpointing: Cooldown,
     /// A follower that copies a compacted log meets a gap in every append.
-    pub(super) loading: Rest,
-    pub(super) merging: Rest,
+    pub(super) loading: Cooldown,
+    pub(super) merging: Cooldown,
 }
 
 pub(super) struct Applied {
@@ -81,9 +81,9 @@ impl Followed {
         Self {
             partition: partition.clone(),
             state: Mutex::default(),
-            checkpointing: Rest::default(),
-            loading: Rest::default(),
-            merging: Rest::default(),
+            checkpointing: Cooldown::default(),
+            loading: Cooldown::default(),
+            merging: Cooldown::default(),
         }
     }
 

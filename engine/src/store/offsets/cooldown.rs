@@ -6,18 +6,18 @@ use crate::machine::sync::Mutex;
 use crate::scheduler::Due;
 
 /// Work that is always due takes one part in this many of a core.
-const REST_FACTOR: u32 = 8;
+const COOLDOWN_FACTOR: u32 = 8;
 
 /// A pause after some work.
 #[derive(Default)]
-pub(super) struct Rest(Mutex<Option<Instant>>);
+pub(super) struct Cooldown(Mutex<Option<Instant>>);
 
-impl Rest {
+impl Cooldown {
     /// Runs `work`, and starts a pause in proportion to its time.
     pub(super) fn after<T>(&self, work: impl FnOnce() -> T) -> T {
         let started = Instant::now();
         let result = work();
-        *self.0.lock() = Some(started + started.elapsed() * REST_FACTOR);
+        *self.0.lock() = Some(started + started.elapsed() * COOLDOWN_FACTOR);
         result
     }
 
