@@ -88,7 +88,12 @@ fn trim_and_compact(run: &Run, dir: &Path) -> Outcome {
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn what_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Outcome {
     let run = Run::begin();
-    let log_dir = shared::empty_topics(&run);
+    let broker = run.kafka.start(run.dir.path(), "");
+    let log_dir = broker.log_dir();
+    shared::make_topics(&run, &broker);
+    // This creates `__transaction_state`. A broker sets aside a topic that its cluster does not know.
+    run.kafka.drive_by(Driver::Store, &broker, "fence", &[OsStr::new("first")]);
+    broker.stop();
     let store = Store::options().set("log.cleaner.threads", 0).open(&log_dir)?;
     let money = store.get_topic("money").ok_or("a topic")?;
     let compacted = store.topic("compacted", TopicConfig::partitions(1).compacted())?;
