@@ -1,5 +1,6 @@
 //! Repeats a transaction after a conflict.
 
+use std::thread;
 use std::time::{Duration, Instant};
 
 use super::priority::{Missed, Priority, Scope};
@@ -14,7 +15,10 @@ use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// The attempts before a call asks for priority.
-const PLAIN_ATTEMPTS: Threshold<u32> = Threshold::new(3, &[1]);
+const PLAIN_ATTEMPTS: Threshold<usize> = Threshold::new(BACKOFFS.len() + 1, &[1]);
+/// A blocking call's sleeps between those attempts. Only one update of a hot key can win each sync, and threads that retry at once
+/// slow the winner down with their wake-ups.
+const BACKOFFS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(8)];
 /// The conflicts despite priority after which a call fails.
 const PRIORITY_ATTEMPTS: u32 = 6;
 /// A lease is the longer of this and four times the longest run without priority. It doubles with each conflict despite priority.
@@ -93,7 +97,8 @@ impl Producer {
     ///
     /// If `body` fails, nothing is written. Its reads are checked all the same, so its error is never due to an outdated value.
     ///
-    /// After three conflicts the call gets priority, in turn with others: commits and [`Topic::append`](crate::Topic::append) on its
+    /// The call sleeps for 1 ms after its first conflict, and for 8 ms after its second.
+    /// After the third it gets priority, in turn with others: commits and [`Topic::append`](crate::Topic::append) on its
     /// topics wait while `body` runs, and so do the commits of this producer. So neither a hot key nor a long transaction starves.
     /// They wait for at most four times the longest earlier run or 50 ms, whichever is more, and twice as long in each of five further
     /// attempts. `append_async` and a broker's clients never wait, so a steady stream of their writes to a key can fail every attempt.
@@ -109,7 +114,7 @@ impl Producer {
         block_on(self.repeat(body, Caller::Blocking))?
     }
 
-    /// Like [`transact`](Self::transact), as a future. `body` runs where the future is polled. If the future is dropped, a commit that
+    /// Like [`transact`](Self::transact), as a future, and without the two sleeps. `body` runs where the future is polled. If the future is dropped, a commit that
     /// has started continues, and is not repeated.
     ///
     /// A future that is not polled within 1 ms of its turn for priority loses that turn, and its next attempt has none. It gets twice as
@@ -131,6 +136,9 @@ impl Producer {
             history.scope = (attempt == PLAIN_ATTEMPTS.get()).then(Scope::default);
             if let Attempt::Done(result) = self.attempt(&mut body, None, &mut history, caller).await? {
                 return Ok(result);
+            }
+            if caller == Caller::Blocking && attempt < PLAIN_ATTEMPTS.get() {
+                thread::sleep(BACKOFFS[attempt - 1]);
             }
         }
 

@@ -145,7 +145,7 @@ impl Table {
 
     /// Returns the number of keys that have a value, at one moment as for [`iter`](Self::iter).
     ///
-    /// Cost: with several partitions, the first call after a load may read every key, to find the keys that are in two
+    /// Cost: with several partitions, the first call after a load may read every key twice, to find the keys that are in two
     /// partitions, and keeps a copy of those. Later calls check the keys of new records. The first call after the log has lost
     /// records checks the shared keys again, and may read the whole index.
     pub fn len(&self) -> Result<usize> {
