@@ -18,5 +18,6 @@ pub(crate) mod pages;
 pub(crate) mod prefetch;
 pub(crate) mod residency;
 pub(crate) mod sync;
+pub(crate) mod text;
 pub(crate) mod uring;
 pub(crate) mod writeback;

@@ -255,7 +255,6 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         }
         let mut order = OffsetOrder { last, ..segment.order };
         let mut at = self.at;
-        let mut prefetched = at + RUN_AHEAD;
         let mut count = 0;
         while at <= until
             && let Some(frame) = BatchFrame::plain(&bytes[at..], cpu)
@@ -267,12 +266,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             {
                 break;
             }
-            // Each line once: more requests would only fill the queue for memory.
-            while prefetched < end.min(at + RUN_AHEAD) + RUN_AHEAD {
-                prefetch_at(bytes, prefetched);
-                prefetched += BLOCK;
-            }
-            prefetched = prefetched.max(end);
+            // The records prefetch the rest. All lines at once would fill the queue for memory, and stall.
+            prefetch_two_lines(bytes, at + RUN_AHEAD);
             if !has_valid_crc(frame.bytes(), cpu) {
                 break;
             }
@@ -285,6 +280,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                         records,
                         #[inline(always)]
                         |span| {
+                            prefetch_two_lines(records, span.start + BLOCK + RUN_AHEAD);
                             sink.push(&frame, records, span);
                             pushed += 1;
                         },
@@ -545,6 +541,12 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
             }
         }
     }
+}
+
+#[inline(always)]
+fn prefetch_two_lines(bytes: &[u8], at: usize) {
+    prefetch_at(bytes, at);
+    prefetch_at(bytes, at + BLOCK);
 }
 
 /// Returns a closure. An inline attribute is only allowed on a closure that is an argument.

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::machine::text::ascii;
+
 /// Decodes UTF-8 as the Java runtime does, each malformed part becoming U+FFFD. Valid text is borrowed.
 ///
 /// Java and [`String::from_utf8_lossy`] agree except on encoded surrogates and their prefixes (`ed` followed by
@@ -9,6 +11,9 @@ use std::borrow::Cow;
 /// replaces each byte. The rule matters because Kafka hashes and compares the decoded text.
 #[inline]
 pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
+    if let Some(text) = ascii(bytes) {
+        return Cow::Borrowed(text);
+    }
     match str::from_utf8(bytes) {
         Ok(text) => Cow::Borrowed(text),
         Err(fault) => Cow::Owned(replace_malformed(bytes, fault)),

@@ -1,5 +1,6 @@
 //! A record that owns its bytes, or shares them with its segment.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
@@ -25,7 +26,9 @@ struct Fields {
     key: Field,
     value: Field,
     /// The position of the whole record, whose headers are decoded on demand.
-    start: usize,
+    start: u32,
+    /// Whether the positions refer to a copy of the record, because its batch is compressed.
+    is_copy: bool,
 }
 
 /// A range of a record's bytes. They are part of one segment or batch, so they have less than 2 GiB.
@@ -67,15 +70,17 @@ impl Record {
 
     /// The names and values of the headers.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        let record = Records::first_of(None, &self.bytes[self.fields.start..]);
+        let record = Records::first_of(None, &self.bytes[self.fields.start as usize..]);
         debug_assert!(record.is_ok(), "a record with a span is well-formed");
         record.into_iter().flat_map(|record| record.headers()).map(|header| (header.key, header.value))
     }
 
     /// The record at `span` in the `records` of a batch.
     pub(crate) fn new(frame: &BatchFrame<'_>, records: &Region, span: &RecordSpan) -> Self {
-        let Decoded { fields, copy } = Decoded::new(frame, records, span, records.as_ptr().addr());
-        Self { bytes: copy.unwrap_or_else(|| Arc::new(records.clone())), fields }
+        let fields = Fields::new(frame, records, span, records.as_ptr().addr());
+        let bytes =
+            if fields.is_copy { copy(&records[span.start..span.end]) } else { Arc::new(records.clone()) };
+        Self { bytes, fields }
     }
 
     #[inline]
@@ -102,37 +107,32 @@ fn copy(record: &[u8]) -> Arc<Region> {
     Arc::new(Region::from(record.to_vec()))
 }
 
-/// A record that does not refer to its segment yet. The atomic increment would keep the CPU from overlapping the CRCs of batches.
-#[derive(Debug)]
-struct Decoded {
-    fields: Fields,
-    /// The bytes of a record from a compressed batch.
-    copy: Option<Arc<Region>>,
-}
-
-impl Decoded {
+impl Fields {
     /// `region_address` is the memory address of the region that an uncompressed record will share.
     #[inline(always)]
     fn new(frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan, region_address: usize) -> Self {
-        let copy = if frame.is_packed() { Some(copy(&records[span.start..span.end])) } else { None };
-        let start = if copy.is_some() { 0 } else { records.as_ptr().addr() - region_address + span.start };
+        let is_copy = frame.is_packed();
+        let start = if is_copy { 0 } else { records.as_ptr().addr() - region_address + span.start };
         let field =
             |at: usize, len: usize| Field { start: (start + at - span.start) as u32, len: len as i32 };
-        let fields = Fields {
+        Self {
             offset: frame.base_offset().0.wrapping_add(span.offset_delta.into()),
             timestamp: span.timestamp(frame, records),
             key: if span.has_key { field(span.key_at, span.key_len) } else { Field::NULL },
             value: if span.has_value { field(span.value_at, span.value_len) } else { Field::NULL },
-            start,
-        };
-        Self { fields, copy }
+            start: start as u32,
+            is_copy,
+        }
     }
 }
 
 /// The records that an iterator has decoded ahead, all from one segment.
 #[derive(Debug, Default)]
 pub(crate) struct DecodedRecords {
-    records: Vec<Decoded>,
+    /// They get their reference to the segment when they are taken, because an atomic increment would stall the decoding loop.
+    records: Vec<Fields>,
+    /// The bytes of those that are copies.
+    copies: VecDeque<Arc<Region>>,
     /// The index of the next record.
     next: usize,
     /// The bytes of the segment, which its records share.
@@ -152,19 +152,19 @@ impl DecodedRecords {
 
     /// The offsets of the records that are left.
     pub(crate) fn offsets(&self) -> impl DoubleEndedIterator<Item = i64> + ExactSizeIterator {
-        self.records[self.next..].iter().map(|record| record.fields.offset)
+        self.records[self.next..].iter().map(|record| record.offset)
     }
 
     /// Takes the next record. Without one, it stops pinning the segment.
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<Record> {
-        let Some(record) = self.records.get_mut(self.next) else {
+        let Some(&fields) = self.records.get(self.next) else {
             self.segment = None;
             return None;
         };
         self.next += 1;
-        let bytes = record.copy.take().or_else(|| self.segment.clone());
-        Some(Record { bytes: bytes.expect("the segment is set before its records"), fields: record.fields })
+        let bytes = if fields.is_copy { self.copies.pop_front() } else { self.segment.clone() };
+        Some(Record { bytes: bytes.expect("a record has a copy or a segment"), fields })
     }
 }
 
@@ -181,10 +181,14 @@ impl RecordSink for DecodedRecords {
 
     #[inline(always)]
     fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan) {
-        self.records.push(Decoded::new(frame, records, span, self.segment_address));
+        if frame.is_packed() {
+            self.copies.push_back(copy(&records[span.start..span.end]));
+        }
+        self.records.push(Fields::new(frame, records, span, self.segment_address));
     }
 
     fn take_back(&mut self, count: usize) {
-        self.records.truncate(self.records.len() - count);
+        let copies = self.records.drain(self.records.len() - count..).filter(|fields| fields.is_copy).count();
+        self.copies.truncate(self.copies.len() - copies);
     }
 }
