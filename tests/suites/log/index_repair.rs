@@ -115,7 +115,7 @@ fn a_bad_index_does_not_cause_truncation_at_a_corrupt_batch() {
     assert_eq!(records.next().expect("a read").map(|record| record.offset), Some(Offset(3)));
     // The corrupt batch may have had any timestamp.
     let found = log.find_by_timestamp(1003, ReadUpTo::LogEnd, &Limits::default());
-    assert!(matches!(found, Err(redrive::Error::Corrupt(_))), "{found:?}");
+    assert!(matches!(found, Err(Error::Corrupt(_))), "{found:?}");
 }
 
 #[test]

@@ -213,7 +213,7 @@ fn a_coordinator_that_an_earlier_load_has_activated_is_reported_with_its_period(
     let [first, second] = [1, 3].map(|epoch| format!("{SCHEDULED} {epoch}"));
     let [first_end, second_end] = [finished(1, 9000), finished(3, 30_000)];
     let start = [(1, &*first), (2, resigned), (3, &second), (10, &first_end)];
-    let cases: [(&str, &[(u32, &str)], Value); 4] = [
+    let cases: [(&str, &[_], Value); 4] = [
         ("the second load ends", &[(33, ignored)], json!(23.0)),
         (
             "a later load succeeds",

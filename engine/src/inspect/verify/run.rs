@@ -138,8 +138,7 @@ impl Verify {
     /// Runs the checks. `progress` is called on the calling thread, periodically and once at the end.
     ///
     /// # Errors
-    /// [`Error::Cancelled`] soon after `cancel` is set, [`Error::ClusterMismatch`] or
-    /// [`Error::Threads`]. Corrupt and unreadable files
+    /// [`Error::Cancelled`] soon after `cancel` is set, or [`Error::ClusterMismatch`]. Corrupt and unreadable files
     /// are findings, not errors.
     pub fn run(
         &self,

@@ -185,7 +185,7 @@ impl<'a> From<&'a PartitionReport> for PartitionJson<'a> {
             topic: &report.topic_partition.topic,
             partition: report.topic_partition.partition,
             outcome: match &report.outcome {
-                Outcome::Recovered(recovered) => OutcomeJson::Recovered(recovered.into()),
+                Outcome::Recovered(recovered) => OutcomeJson::Recovered(recovered.as_ref().into()),
                 Outcome::Refused { error, .. } => OutcomeJson::Refused { error },
             },
         }

@@ -63,7 +63,7 @@ pub(super) struct PartitionReport {
 
 #[derive(Debug)]
 pub(super) enum Outcome {
-    Recovered(Recovered),
+    Recovered(Box<Recovered>),
     Refused { sentence: String, hint: &'static str, error: Box<ErrorJson> },
 }
 
@@ -237,7 +237,8 @@ pub(super) fn recover(
             truncated_at: truncated_at(&storage, &log, &recovery)?,
             recovery,
         };
-        partitions.push(PartitionReport { topic_partition, outcome: Outcome::Recovered(recovered) });
+        partitions
+            .push(PartitionReport { topic_partition, outcome: Outcome::Recovered(Box::new(recovered)) });
     }
     partitions.extend(root.failed().iter().map(|(topic_partition, error)| PartitionReport {
         topic_partition: topic_partition.clone(),
