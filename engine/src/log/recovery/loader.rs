@@ -481,6 +481,15 @@ impl LogLoader {
             Ok(rebuilt) => rebuilt,
             Err(RecoveryError::OffsetOverflow { position, fault }) => {
                 self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
+                // A real overflow also puts the next segment out of reach. Otherwise the base offset is damaged, and a split would
+                // move its batch to the end of the log. A broker would keep the segment, and readers refuse that batch.
+                let is_next_in_reach =
+                    next_base.is_some_and(|next| next.0 - base_offset.0 <= i32::MAX.into());
+                if is_next_in_reach && matches!(why, RecoveryReason::IndexMismatch(_)) {
+                    tracing::warn!(?path, position, %fault, "cannot rebuild the indexes of a corrupt segment");
+                    segment.scan_max_timestamp()?;
+                    return Ok(Some(false));
+                }
                 return Ok(None);
             }
             Err(RecoveryError::Other(error)) => return Err(error),
