@@ -86,7 +86,7 @@ fn trim_and_compact(run: &Run, dir: &Path) -> Outcome {
 
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
-fn what_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Outcome {
+fn a_log_that_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Outcome {
     let run = Run::begin();
     let broker = run.kafka.start(run.dir.path(), "");
     let log_dir = broker.log_dir();

@@ -272,8 +272,9 @@ fn segments_with_overlapping_offsets_fail_the_pass() {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     flip_while_open(&dir, BATCH - 1 + 7, 8);
     let failed = clean_all(&log).expect_err("decreasing offsets");
-    assert!(failed.to_string().contains("offset out of order: found 5, expected at least 11"), "{failed}");
-    assert_eq!(records(&log), [0, 10, 5]);
+    assert!(failed.to_string().contains("byte 69: offset 10 is above 4"), "{failed}");
+    flip_while_open(&dir, BATCH - 1 + 7, 8);
+    assert_eq!(records(&log), [0, 2, 5]);
 }
 
 /// The CRC does not cover the base offset. A misplaced batch must not start a segment, or later batches become hard

@@ -337,6 +337,8 @@ fn appends_and_syncs_complete_while_a_snapshot_or_checkpoint_is_written() {
             let resume = pauses.recv().expect("a write");
             append(&log, id..id + 1);
             log.sync().expect("a sync");
+            // The checkpoint takes several writes, of which only the first is paused.
+            is_armed.store(id == 40, Ordering::Relaxed);
             resume.send(()).expect("a paused write");
         }
     });

@@ -153,9 +153,13 @@ fn a_stored_property_for_rolling_compacting_or_retention_keeps_kafkas_schedule()
         ("retention.ms", "86400000"),
     ] {
         let disk = CrashStorage::new(0);
-        on(&disk)
-            .open(DIR)?
-            .topic("t", compacted().set("cleanup.policy", "compact,delete").set(property, value))?;
+        on(&disk).open(DIR)?.topic(
+            "t",
+            compacted()
+                .set("cleanup.policy", "compact,delete")
+                .set("index.interval.bytes", 1 << 20)
+                .set(property, value),
+        )?;
         let store = on(&disk).open(DIR)?;
         update_often(&store, &store.get_topic("t").ok_or("no topic")?)?;
         wait_for_cleaner(&store);

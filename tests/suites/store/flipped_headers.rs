@@ -6,18 +6,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::NewRecord;
-use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::io::MemoryStorage;
 use redrive::log::{FetchLimits, Log, LogConfig, LogState, ReadUpTo};
 use redrive::replay::{TableSettings, TableSnapshot};
-use redrive::store::{Record, Store, StoreError, Topic, TopicConfig, block_on};
+use redrive::store::{Record, Store, StoreError, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
 use redrive::types::TopicPartition;
 use redrive::{Isolation, Offset};
 use redrive_tests::scale::scaled;
 
 use super::image::{Image, capture, is_segment, restore};
-use super::support::{DIR, Outcome, batch, eventually, init, on};
+use super::support::{DIR, Outcome, client_transaction, on};
 
 const PARTITION: &str = "events-0";
 const HEADER_BITS: usize = 61 * 8;
@@ -262,22 +261,6 @@ fn append_keys(topic: &Topic, keys: &str) -> Outcome {
     Ok(())
 }
 
-fn abort_key(store: &Store, topic: &Topic, key: &str) -> Outcome {
-    let broker = store.broker();
-    let producer = init(&broker, b"client")?;
-    let version = TransactionVersion::V2;
-    block_on(broker.add_partitions(b"client", producer, &PartitionSet::from_iter([("events", 0)]), version))?;
-    let partition = topic.partition(0)?;
-    block_on(block_on(broker.append(
-        &partition,
-        &mut batch(producer, key, "aborted"),
-        Some((b"client", version)),
-    ))?)?;
-    block_on(broker.end_transaction(b"client", producer, false, version))?;
-    eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
-    Ok(())
-}
-
 #[test]
 fn a_flip_in_a_plain_log_gives_the_right_answer_or_an_error() -> Outcome {
     sweep(TopicConfig::partitions(1), |_, events| append_keys(events, "abcdef"))
@@ -287,7 +270,7 @@ fn a_flip_in_a_plain_log_gives_the_right_answer_or_an_error() -> Outcome {
 fn a_flip_in_a_transactional_log_gives_the_right_answer_or_an_error() -> Outcome {
     sweep(TopicConfig::partitions(1), |store, events| {
         commit_keys(store, events, "abc")?;
-        abort_key(store, events, "a")?;
+        client_transaction(store, events, &[vec!["a".into()]], "aborted", false)?;
         commit_keys(store, events, "de")
     })
 }

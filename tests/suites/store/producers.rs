@@ -195,7 +195,8 @@ fn the_largest_incompressible_record_that_send_accepts_is_committed_with_any_cod
 #[test]
 fn batches_have_the_bytes_that_the_builder_gives_them() -> Outcome {
     let (store, orders) = with_orders(in_memory().clock(clock()))?;
-    let (mut txn, mut expected) = (store.producer("p")?.begin()?, BatchBuilder::new(Offset(0)));
+    let mut txn = store.producer("p")?.begin()?;
+    let mut expected = vec![(0, BatchBuilder::new(Offset(0)))];
     for number in 0..200 {
         let (bytes, time) =
             (noise(number * number % 300, number as u64), (number as i64).pow(5) * 7 % START_MS);
@@ -208,16 +209,21 @@ fn batches_have_the_bytes_that_the_builder_gives_them() -> Outcome {
             headers: &headers[..number % 4],
         };
         txn.send_record(&orders, 0, &record)?;
-        expected.push(&record)?;
+        if number > 0 && expected.last_mut().ok_or("a batch")?.1.build()?.len() >= 8 << 10 {
+            expected.push((number as i32, BatchBuilder::new(Offset(number as i64))));
+        }
+        expected.last_mut().ok_or("a batch")?.1.push(&record)?;
     }
     txn.commit()?;
-    let read = orders.partition(0)?.log().read(Offset(0), 1, ReadUpTo::LogEnd, true)?;
-    let expected = expected
-        .producer(BatchFrame::parse(&read.bytes)?.0.producer_id(), 0, 0)
-        .transactional()
-        .leader_epoch(0)
-        .build()?;
-    assert!(read.bytes[..] == expected);
+    assert!(expected.len() > 2);
+    for (first, mut batch) in expected {
+        let read = orders.partition(0)?.log().read(Offset(first.into()), 1, ReadUpTo::LogEnd, true)?;
+        batch
+            .producer(BatchFrame::parse(&read.bytes)?.0.producer_id(), 0, first)
+            .transactional()
+            .leader_epoch(0);
+        assert!(read.bytes[..] == batch.build()?, "offset {first}");
+    }
     Ok(())
 }
 

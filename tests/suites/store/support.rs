@@ -6,11 +6,12 @@ use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch};
+use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::inspect::verify::Verify;
 use redrive::store::{Broker, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive::types::Offset;
+use redrive::{Clock, SystemClock};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -129,4 +130,43 @@ pub(super) fn spawn_until_blocked<'scope, T: Send + 'scope>(
         asleep >= SAMPLES || handle.is_finished()
     });
     handle
+}
+
+/// Writes a transaction to partition 0 as a broker's client does, whose batches a store does not divide.
+pub(super) fn client_transaction(
+    store: &Store,
+    topic: &Topic,
+    batches: &[Vec<String>],
+    value: &str,
+    commits: bool,
+) -> Outcome {
+    let broker = store.broker();
+    let producer = init(&broker, b"client")?;
+    let version = TransactionVersion::V2;
+    block_on(broker.add_partitions(
+        b"client",
+        producer,
+        &PartitionSet::from_iter([(topic.name(), 0)]),
+        version,
+    ))?;
+    let partition = topic.partition(0)?;
+    let timestamp = SystemClock.now_ms();
+    let mut sequence = 0;
+    for keys in batches {
+        let mut batch = BatchBuilder::new(Offset(0));
+        batch.producer(producer.producer_id, producer.producer_epoch, sequence).transactional();
+        for key in keys {
+            batch.push(&NewRecord {
+                timestamp,
+                key: Some(key.as_bytes()),
+                value: Some(value.as_bytes()),
+                headers: &[],
+            })?;
+            sequence += 1;
+        }
+        block_on(block_on(broker.append(&partition, &mut batch.build()?, Some((b"client", version))))?)?;
+    }
+    block_on(broker.end_transaction(b"client", producer, commits, version))?;
+    eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
+    Ok(())
 }

@@ -14,8 +14,10 @@ use redrive_tests::corpus::fixtures;
 use redrive_tests::logs::Rng;
 
 use super::hooked::hooked;
-use super::image::{capture, crash, restore};
-use super::support::{DAY_MS, DIR, Outcome, assert_verifies, clock, eager, eventually, in_memory, init, on};
+use super::image::{capture, crash, restore, without_journal};
+use super::support::{
+    DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eager, eventually, in_memory, init, on,
+};
 use super::tables::{contents, get, many, one_partition, show, with_stock, write};
 
 const ADDITION: &str = "/data/store/stock-1/redrive-partitions-added";
@@ -269,7 +271,8 @@ fn a_malformed_record_of_added_partitions_refuses_the_table_until_it_is_emptied(
     store.topic("stock", TopicConfig::partitions(2))?.append(0, "a", "1")?;
     store.close()?;
     let open = |text: &str| -> Outcome<String> {
-        let mut image = capture(&storage);
+        // The journal would restore the file.
+        let mut image = without_journal(capture(&storage));
         let file = image.iter_mut().find(|(path, _)| path.ends_with("redrive-partitions-added"));
         *file.ok_or("no file")?.1 = text.into();
         let (_store, stock) = with_stock(on(&restore(&image)), TopicConfig::partitions(2))?;
@@ -482,7 +485,7 @@ fn a_record_is_checked_on_each_read_with_its_header_but_without_the_rest_of_its_
         let store = Store::open(&directory)?;
         let stock = store.topic("stock", one_partition())?;
         let long = "v".repeat(40_000);
-        write(&store, &stock, 0, &format!("first={long} second={long}"))?;
+        client_transaction(&store, &stock, &[vec!["first".into(), "second".into()]], &long, true)?;
         let table = stock.table()?;
         table.checkpoint()?;
         assert_eq!(table.record("second")?.map(|record| record.offset()), Some(1));

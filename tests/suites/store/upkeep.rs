@@ -15,7 +15,9 @@ use redrive_tests::scale::scratch_dir;
 
 use super::hooked::hooked;
 use super::image::crash;
-use super::support::{DAY_MS, DIR, Outcome, assert_verifies, clock, eventually, on, values};
+use super::support::{
+    DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eventually, on, values,
+};
 
 const MB: u64 = 1_000_000;
 const ESTIMATE: &str = "redrive-cleaner-estimate";
@@ -184,7 +186,10 @@ fn a_restart_resumes_the_cleaners_estimate_instead_of_reading_the_log() -> Outco
     for estimate in ["written", "fixture", "damaged"] {
         let disk = CrashStorage::new(0);
         let store = defaults(&disk).open(DIR)?;
-        write(&store, &store.topic("t", compacted())?, 0..30, Some(100_000))?;
+        // The fixture is of a log with three such batches.
+        let batches =
+            [0..10, 10..20, 20..30].map(|keys| Vec::from_iter(keys.map(|key| format!("{key:0200}"))));
+        client_transaction(&store, &store.topic("t", compacted())?, &batches, &"v".repeat(100_000), true)?;
         store.close()?;
         damage_first_batch(&disk)?;
         match estimate {

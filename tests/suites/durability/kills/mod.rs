@@ -370,6 +370,8 @@ const PLANTS: [(Invariant, Plant); 11] = [
             let last = last_batch(log);
             log[last..last + 8].copy_from_slice(&end.to_be_bytes());
         });
+        // With the recovery point as evidence, the log itself would refuse that offset.
+        fs::remove_file(fixture.root().join("recovery-point-offset-checkpoint")).expect("removed");
     }),
     (Invariant::Producers, |fixture| {
         fixture.edit("snapshot", |bytes| {
