@@ -195,8 +195,9 @@ impl StoreFile {
             Self::PartitionsAdded => {
                 FileFacts::new("redrive-partitions-added", Restored).tied_by("a copy in the journal")
             }
-            Self::Settings => FileFacts::new("redrive-store.conf", LosesFacts)
-                .tied_by("a checksum of each topic's id and policy in the journal"),
+            Self::Settings => FileFacts::new("redrive-store.conf", LosesFacts).tied_by(
+                "the journal's checksum of each topic's id and policy, and its copy of the expiration times",
+            ),
             Self::ProducerIds => FileFacts::new("redrive-producer-ids", LosesFacts)
                 .tied_by("the next producer id in the journal"),
             Self::TopicChanges => FileFacts::new("redrive-topic-change", LosesFacts).tied_by("the topic ids"),

@@ -17,9 +17,13 @@ const EPOCHS: u8 = 3;
 const ADDITION: u8 = 4;
 const ABORTS: u8 = 5;
 const POLICY: u8 = 6;
+const EXPIRATIONS: u8 = 7;
 
 /// The encoding of an absent offset or checksum.
 const NONE: i64 = -1;
+
+/// The values of `transactional.id.expiration.ms` and `producer.id.expiration.ms`, each `None` unless it is set.
+pub(crate) type Expirations = [Option<i64>; 2];
 
 /// The facts of one log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +40,8 @@ pub(crate) struct Facts {
     pub(crate) aborts: BTreeMap<Offset, AbortDigest>,
     /// In partition 0, the checksum of the topic's id and cleanup policy in the settings file.
     pub(crate) policy: Option<u32>,
+    /// In the first partition of `__transaction_state`, the store's expiration times in the settings file.
+    pub(crate) expirations: Option<Expirations>,
 }
 
 /// A new value for one field of [`Facts`].
@@ -47,6 +53,7 @@ pub(crate) enum Fact {
     Addition(Vec<(i32, Offset)>),
     Aborts(Offset, AbortDigest),
     Policy(Option<u32>),
+    Expirations(Expirations),
 }
 
 /// The number and checksum of the first entries of a transaction index.
@@ -81,6 +88,7 @@ impl Facts {
             Fact::Aborts(segment, AbortDigest { count: 0, .. }) => self.aborts.remove(&segment).is_some(),
             Fact::Aborts(segment, digest) => self.aborts.insert(segment, digest) != Some(digest),
             Fact::Policy(checksum) => replace(&mut self.policy, checksum),
+            Fact::Expirations(times) => replace(&mut self.expirations, Some(times)),
         }
     }
 
@@ -94,6 +102,7 @@ impl Facts {
             Fact::Policy(self.policy),
         ];
         facts.retain(|fact| Self::default().set(fact.clone()));
+        facts.extend(self.expirations.map(Fact::Expirations));
         facts.extend(self.aborts.iter().map(|(segment, digest)| Fact::Aborts(*segment, *digest)));
         facts
     }
@@ -119,6 +128,12 @@ impl Fact {
                 bytes.put_u32(digest.checksum);
             }
             Self::Policy(checksum) => put_optional(bytes, POLICY, checksum.map(i64::from)),
+            Self::Expirations(times) => {
+                bytes.put_u8(EXPIRATIONS);
+                for time in times {
+                    bytes.put_i64(time.unwrap_or(NONE));
+                }
+            }
         }
     }
 
@@ -137,6 +152,10 @@ impl Fact {
                 Self::Aborts(segment, AbortDigest { count, checksum })
             }
             POLICY => Self::Policy(u32::try_from(rest.try_get_i64().ok()?).ok()),
+            EXPIRATIONS => {
+                let times = [rest.try_get_i64().ok()?, rest.try_get_i64().ok()?];
+                Self::Expirations(times.map(|time| (time != NONE).then_some(time)))
+            }
             _ => return None,
         })
     }

@@ -34,7 +34,7 @@ mod journal;
 mod tests;
 
 pub(crate) use contents::{Contents, Expected, StoredJournal};
-pub(crate) use facts::{AbortDigest, Fact, Facts};
+pub(crate) use facts::{AbortDigest, Expirations, Fact, Facts};
 pub(crate) use files::{JournalFiles, WITNESS, create_witness};
 pub(crate) use format::{LogEnd, LogEntry};
 pub(crate) use journal::{Journal, JournaledLog, SegmentSink, SyncedLog};

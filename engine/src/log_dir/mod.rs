@@ -20,7 +20,8 @@ pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
 pub use journal_recovery::JournalStatus;
 pub(crate) use journal_recovery::{
-    AcknowledgedEnds, FileFault, JournalRecovery, policy_checksum, restore_witness,
+    AcknowledgedEnds, FileFault, JournalRecovery, SETTINGS_HEADER, expirations, policy_checksum,
+    restore_witness,
 };
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub(crate) use manager::{create_directory, discard_partition, remove_tree, sync_parent};

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use super::broker::requests::Requests;
 use super::broker::services::{owner, services};
 use super::commit::queue::CommitQueue;
-use super::config::file::ConfigFile;
 use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
 use super::context::Context;
@@ -65,12 +64,18 @@ impl Engine {
         let storage = Arc::clone(&options.storage);
         let path = std::path::absolute(path).map_err(Error::io("open", path))?;
         recovery::create_directory(&*storage, &path)?;
-        let mut file = ConfigFile::read(&*storage, &path)?;
+        let Recovered {
+            mut file,
+            mut settings,
+            root,
+            files,
+            journal,
+            next_producer_id,
+            interrupted,
+            leftovers,
+        } = recovery::open_root(&path, &options, &mut phases)?;
         let mut wanted = file.clone();
         wanted.properties.extend(options.properties.clone());
-        let mut settings = Settings::parse(&wanted.properties)?;
-        let Recovered { root, files, journal, next_producer_id, interrupted, leftovers } =
-            recovery::open_root(&path, &options, &settings, &file, &mut phases)?;
         let root = Arc::new(root);
         let mut topics = recovery::find_topics(&root, &settings, &mut wanted)?;
         recovery::forget_deleted(&root, &topics, &wanted, &interrupted)?;

@@ -300,6 +300,51 @@ fn a_changed_retention_in_the_settings_file_is_refused_with_a_remedy_that_works(
 }
 
 #[test]
+fn a_damaged_or_missing_expiration_time_is_restored_before_it_expires_anything() -> Outcome {
+    const IDS: &str = "transactional.id.expiration.ms=2000000000\n";
+    const PRODUCERS: &str = "producer.id.expiration.ms=1900000000\n";
+    for ending in [Ending::Closed, Ending::Killed] {
+        let storage = restore(&directory(Ending::Closed)?);
+        let patient = options(&storage)
+            .set("transactional.id.expiration.ms", 2_000_000_000)
+            .set("producer.id.expiration.ms", 1_900_000_000);
+        let store = patient.open(DIR)?;
+        match ending {
+            Ending::Closed => store.close()?,
+            Ending::Killed => crash(&storage, &store, None),
+        }
+        let image = capture(&storage);
+        let mut without_file = image.clone();
+        without_file.remove(Path::new(SETTINGS));
+        for (case, damaged) in [
+            ("a digit of the ids", replaced(&image, SETTINGS, "=2000000000", "=0000000001")),
+            ("a digit of the producers", replaced(&image, SETTINGS, "=1900000000", "=0000000001")),
+            ("a lost line", replaced(&image, SETTINGS, IDS, "")),
+            ("a lost file", without_file),
+        ] {
+            let is_restored = |storage: &CrashStorage| {
+                let settings = text(content(storage, SETTINGS).as_deref());
+                settings.contains(IDS) && settings.contains(PRODUCERS)
+            };
+            let storage = restore(&damaged);
+            if matches!(ending, Ending::Closed) {
+                let error = assert_verifies(&storage, DIR).err().ok_or(case)?;
+                assert!(error.to_string().contains("expiration times"), "{case}: {error}");
+            }
+            open_manager(&storage)?.close(-1)?;
+            assert!(is_restored(&storage), "{case}");
+
+            let storage = restore(&damaged);
+            let store = options(&storage).open(DIR)?;
+            let events = store.get_topic("events").ok_or("a topic")?.partition(0)?;
+            assert_eq!(events.log().config().producer_id_expiration_ms, 1_900_000_000, "{case}");
+            assert!(is_restored(&storage), "{case}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_copy_that_was_never_synced_survives_a_power_loss_after_its_first_commit() -> Outcome {
     for ending in [Ending::Closed, Ending::Killed] {
         let image = directory(ending)?;

@@ -2,22 +2,67 @@
 //!
 //! The settings file has no checksum, and one digit of `retention.ms` or one lost line could delete most of a topic. So the
 //! journal has a checksum of those settings. Every writer checks it, because any other than a store voids the journal's facts.
+//!
+//! Of the two expiration times of the whole store, the journal has a copy. A checksum would not do: the remedy for a topic is to
+//! remove its section, but without its lines an expiration time returns to a default that may be shorter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::checkpoint::StoreFile;
+use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::read_small;
-use crate::journal::Contents;
+use crate::journal::{Contents, Expirations};
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::layout::CHECKPOINT_BYTES_MAX;
 use crate::machine::crc::crc32c;
 
 const PROPERTIES: [&str; 5] =
     ["cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"];
+/// In the order of [`Expirations`].
+const EXPIRATIONS: [&str; 2] = ["transactional.id.expiration.ms", "producer.id.expiration.ms"];
+
+/// The first line of the settings file.
+pub(crate) const SETTINGS_HEADER: &str = "version=1";
+
+/// The expiration times among the properties of a store.
+pub(crate) fn expirations(properties: &BTreeMap<String, String>) -> Expirations {
+    EXPIRATIONS.map(|name| properties.get(name)?.trim().parse().ok())
+}
+
+/// The text of the settings file with the `recorded` expiration times, unless it has them. A file that is malformed as a whole is
+/// left for the store to refuse.
+pub(super) fn with_expirations(text: &str, recorded: Expirations) -> Option<String> {
+    let (store, topics) = text.split_at(store_section_len(text));
+    let is_whole = text.lines().next() == Some(SETTINGS_HEADER) && text.ends_with('\n');
+    if !is_whole || expirations(&properties(store)) == recorded {
+        return None;
+    }
+    let mut restored = String::new();
+    for line in store.lines() {
+        if !line.split_once('=').is_some_and(|(name, _)| EXPIRATIONS.contains(&name)) {
+            restored += &format!("{line}\n");
+        }
+    }
+    for (name, time) in EXPIRATIONS.into_iter().zip(recorded) {
+        restored.extend(time.map(|time| format!("{name}={time}\n")));
+    }
+    Some(restored + topics)
+}
+
+/// The length of the lines before the first topic, without the empty line that separates them from it.
+fn store_section_len(text: &str) -> usize {
+    let end = text.find("\n[").map_or(text.len(), |end| end + 1);
+    if text[..end].ends_with("\n\n") { end - 1 } else { end }
+}
+
+fn properties(section: &str) -> BTreeMap<String, String> {
+    let pairs = section.lines().filter_map(|line| line.split_once('='));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).cold_collect()
+}
 
 /// The checksum of a topic's policy. The id is included, because a policy with another id is dropped.
 pub(crate) fn policy_checksum(id: Option<Uuid>, properties: &BTreeMap<String, String>) -> u32 {
@@ -43,10 +88,7 @@ pub(super) fn check(storage: &dyn Storage, root: &Path, journal: &Contents) -> R
         .collect();
     for section in String::from_utf8_lossy(&bytes).split("\n[").skip(1) {
         let Some((topic, lines)) = section.split_once(']') else { continue };
-        let mut properties = BTreeMap::new();
-        for (name, value) in lines.lines().filter_map(|line| line.split_once('=')) {
-            properties.insert(name.to_owned(), value.to_owned());
-        }
+        let properties = properties(lines);
         let id = properties.get("id").and_then(|id| id.parse().ok());
         if recorded.get(topic).is_some_and(|recorded| *recorded != policy_checksum(id, &properties)) {
             let reason = format!(

@@ -7,6 +7,7 @@
 //! | recovery points, high watermarks | an entry after the log end is corrected | removed |
 //! | leader epochs | restored | rebuilt from the batches |
 //! | topic id, `redrive-partitions-added` | restored | left |
+//! | the expiration times in `redrive-store.conf` | restored | left |
 //! | `.txnindex` | removed with its offset index, so that any recovery rebuilds both | left to the log's recovery |
 //!
 //! The facts count only while the witness file exists. Even then a program may have changed single partitions of a closed
@@ -18,13 +19,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::comparison::Comparison;
+use super::policies::{SETTINGS_HEADER, with_expirations};
 use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
+use crate::checkpoint::StoreFile;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{file_exists, read_small, replace_file};
 use crate::io::{Overlay, Region, Storage};
-use crate::journal::{AbortDigest, Contents, Expected, Facts};
+use crate::journal::{AbortDigest, Contents, Expected, Expirations, Facts};
 use crate::log::{LeaderEpochFileCache, note_if_failed_sync, read_epochs};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
@@ -117,6 +120,9 @@ impl Repairs {
                 repairs.refusal = Some(Error::Checkpoint { path: repair.path.clone(), reason });
             }
             repairs.list.push(repair);
+        }
+        if let Some(recorded) = logs.values().find_map(|log| log.facts.expirations) {
+            repairs.list.extend(search.expirations(recorded)?);
         }
         Ok(repairs)
     }
@@ -356,6 +362,20 @@ impl Search<'_> {
         // Another program's rebuild of a compacted segment's index has fewer entries, and is right too.
         let fault = FileFault::Outdated("it does not match its checksum in the store's journal".to_owned());
         Ok(Some(Repair { path, fault, action: Action::RemoveIndexes }))
+    }
+
+    fn expirations(&self, recorded: Expirations) -> Result<Option<Repair>, Error> {
+        let path = self.dir.root().join(StoreFile::Settings.facts().name);
+        let text = match read_small(self.storage, &path, CHECKPOINT_BYTES_MAX) {
+            Err(error) if error.kind() == ErrorKind::NotFound => format!("{SETTINGS_HEADER}\n"),
+            read => String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned(),
+        };
+        let Some(restored) = with_expirations(&text, recorded) else { return Ok(None) };
+        let reason = "its expiration times differ from those in the store's journal".to_owned();
+        // An open writes new times before its journal, and may have been interrupted.
+        let fault =
+            if self.dir.is_clean_shutdown() { FileFault::Wrong(reason) } else { FileFault::Outdated(reason) };
+        Ok(Some(Repair { path, fault, action: Action::Write(restored) }))
     }
 
     /// Checks one of the four checkpoints of the log directory.

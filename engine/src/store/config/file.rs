@@ -18,12 +18,12 @@ use super::config::{Properties, Settings, TopicConfig};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
+use crate::log_dir::SETTINGS_HEADER as HEADER;
 use crate::store::error::{Result, StoreError};
 
 pub(crate) const NAME: &str = "redrive-store.conf";
 /// The whole file while a backup is written.
 pub(crate) const UNFINISHED_BACKUP: &str = "unfinished backup\n";
-const HEADER: &str = "version=1";
 const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq)]

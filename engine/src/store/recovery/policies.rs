@@ -1,17 +1,22 @@
-//! Gives the journal a checksum of the settings that delete records, as a fact of each topic's partition 0.
+//! Gives the journal the facts about the settings that delete records or expire ids.
 
 use crate::journal::Fact;
-use crate::log_dir::{LogManager, policy_checksum};
+use crate::log_dir::{LogManager, expirations, policy_checksum};
 use crate::store::config::TopicConfig;
 use crate::store::config::file::ConfigFile;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
 pub(crate) fn checksum(config: &TopicConfig) -> u32 {
     policy_checksum(config.id, &config.properties)
 }
 
-/// Queues the checksum of every topic in the settings file.
+/// Queues the store's expiration times, and the checksum of every topic in the settings file.
 pub(crate) fn vouch(root: &LogManager, file: &ConfigFile) {
+    if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
+    {
+        state.vouch(Fact::Expirations(expirations(&file.properties)));
+    }
     for (name, config) in &file.topics {
         if let Some(log) = root.log(&TopicPartition::new(&**name, 0)) {
             log.vouch(Fact::Policy(Some(checksum(config))));

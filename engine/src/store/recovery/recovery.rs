@@ -74,6 +74,10 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
 }
 
 pub(crate) struct Recovered {
+    /// The settings file as it is stored.
+    pub(crate) file: ConfigFile,
+    /// Its store properties, overridden by those of the options.
+    pub(crate) settings: Settings,
     pub(crate) root: LogManager,
     /// The storage of its logs.
     pub(crate) files: FileCache,
@@ -88,15 +92,27 @@ pub(crate) struct Recovered {
 
 /// Recovers every log. Transactions span logs, so it fails if one is unreadable or incomplete, and what can be known of
 /// that in advance is checked before any file is changed.
-pub(crate) fn open_root(
+pub(crate) fn open_root(path: &Path, options: &StoreOptions, phases: &mut Phases) -> Result<Recovered> {
+    if let Some(recovered) = open_with_stored_settings(path, options, phases)? {
+        return Ok(recovered);
+    }
+    phases.finished.clear();
+    let recovered = open_with_stored_settings(path, options, phases)?;
+    Ok(recovered.ok_or_else(|| Error::HeldByBroker { path: path.to_owned() })?)
+}
+
+/// Returns `None` if it has repaired the settings file. No log was opened then, because the old settings may expire producers.
+fn open_with_stored_settings(
     path: &Path,
     options: &StoreOptions,
-    settings: &Settings,
-    file: &ConfigFile,
     phases: &mut Phases,
-) -> Result<Recovered> {
+) -> Result<Option<Recovered>> {
+    let file = ConfigFile::read(&*options.storage, path)?;
+    let mut properties = file.properties.clone();
+    properties.extend(options.properties.clone());
+    let settings = Settings::parse(&properties)?;
     let config = |TopicPartition { topic, .. }: &TopicPartition| {
-        let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, settings).ok());
+        let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, &settings).ok());
         stored.unwrap_or_else(|| settings.unmanaged(topic))
     };
     let accepts_loss = options.accepts_data_loss;
@@ -105,12 +121,17 @@ pub(crate) fn open_root(
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
     let mut prepared = Prepared::default();
     let mut leftovers = Leftovers::new();
+    let mut has_repaired_settings = false;
     let mut before_recovery = |dir: &LogDir| {
         // `file` was read without the directory's lock.
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
-        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, settings, file, phases)?;
+        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, &settings, &file, phases)?;
+        has_repaired_settings = !file.is_stored(&**dir.storage(), dir.root())?;
+        if has_repaired_settings {
+            return Err(Error::Cancelled);
+        }
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
         let plan = prepared.plan.as_ref().filter(|_| !accepts_loss);
@@ -124,14 +145,18 @@ pub(crate) fn open_root(
         progress: None,
     };
     let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
-    let (root, _) = LogManager::open_with(
+    let opened = LogManager::open_with(
         Arc::new(files.clone()),
         path,
         &open,
         &|_| Ok(()),
         Opener::Store { resumes, acknowledged: None },
         &mut before_recovery,
-    )?;
+    );
+    if has_repaired_settings {
+        return Ok(None);
+    }
+    let (root, _) = opened?;
     let root = root.into_complete()?;
     phases.finish("logs");
     let Prepared { interrupted, plan, unused_from } = prepared;
@@ -140,31 +165,24 @@ pub(crate) fn open_root(
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
     phases.finish("sync");
-    let Some(plan) = plan else {
-        return Ok(Recovered {
-            root,
-            files,
-            journal: None,
-            next_producer_id: ProducerId(0),
-            interrupted,
-            leftovers,
-        });
-    };
-    let mut next_producer_id = plan.next_producer_id().max(unused_from.unwrap_or(ProducerId(0)));
-    if !accepts_loss {
-        plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
-    } else if coordinates_alone(options) && root.logs().iter().any(|log| is_state(log.topic_partition())) {
-        next_producer_id = next_producer_id.max(consistency::repair(&options.storage, &root, open.now_ms)?);
+    let mut next_producer_id = ProducerId(0);
+    let mut journal = None;
+    if let Some(plan) = plan {
+        next_producer_id = plan.next_producer_id().max(unused_from.unwrap_or(ProducerId(0)));
+        if !accepts_loss {
+            plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
+        } else if coordinates_alone(options) && root.logs().iter().any(|log| is_state(log.topic_partition()))
+        {
+            next_producer_id =
+                next_producer_id.max(consistency::repair(&options.storage, &root, open.now_ms)?);
+        }
+        if !options.is_read_only {
+            let is_synced = options.durability.is_synced();
+            journal =
+                Some(Journal::new(plan.files, is_synced, settings.journal_file_bytes, next_producer_id));
+        }
     }
-    let journal = (!options.is_read_only).then(|| {
-        Journal::new(
-            plan.files,
-            options.durability.is_synced(),
-            settings.journal_file_bytes,
-            next_producer_id,
-        )
-    });
-    Ok(Recovered { root, files, journal, next_producer_id, interrupted, leftovers })
+    Ok(Some(Recovered { file, settings, root, files, journal, next_producer_id, interrupted, leftovers }))
 }
 
 /// What was found before crash recovery.

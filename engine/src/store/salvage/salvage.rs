@@ -24,7 +24,6 @@ use crate::io::storage::file_exists;
 use crate::journal::{Contents, JournalFiles, StoredJournal, create_witness};
 use crate::log_dir::files::layout::META_PROPERTIES;
 use crate::log_dir::{JournalRecovery, LogDir, PartitionDir, create_directory, lock_root, refuse_symlink};
-use crate::store::config::Settings;
 use crate::store::config::file::ConfigFile;
 use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
@@ -144,10 +143,8 @@ pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport>
 
 /// Rebuilds the derived files, and closes the directory with a new journal. Unlike a store, it neither deletes nor compacts.
 fn recover(storage: &Arc<dyn Storage>, path: &Path) -> Result<()> {
-    let file = ConfigFile::read(&**storage, path)?;
     let options = StoreOptions::default().storage(Arc::clone(storage)).accept_data_loss();
-    let settings = Settings::parse(&file.properties)?;
-    let Recovered { root, journal, .. } = open_root(path, &options, &settings, &file, &mut Phases::start())?;
+    let Recovered { file, settings, root, journal, .. } = open_root(path, &options, &mut Phases::start())?;
     let journal = Arc::new(journal.expect("the options have no replicas"));
     for (config, logs) in find_topics(&root, &settings, &mut file.clone())?.into_values() {
         for log in logs {
