@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::aborted::AbortedTransactions;
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
-use super::index::stored::StoredIndex;
+use super::index::stored::{StoredIndex, count_while};
 use super::index::{AbortedTransaction, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
@@ -401,12 +401,14 @@ fn read_index<const N: usize>(
         None => StoredIndex::read::<N>(storage, path, INDEX_BYTES_MAX),
     };
     match read {
-        // An open segment stays readable without its indexes after a running broker has replaced it.
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(&e) => {
-            Ok(StoredIndex::default())
-        }
+        Err(error) if is_gone(&error) => Ok(StoredIndex::default()),
         other => other.map_err(Error::io("read", path)),
     }
+}
+
+/// An open segment stays readable without its indexes after a running broker has replaced it.
+fn is_gone(error: &std::io::Error) -> bool {
+    error.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(error)
 }
 
 /// The offset index of a segment from its file, as far as its entries continue each other; none if there is no file.
@@ -425,7 +427,32 @@ pub(super) fn load_offset_index(
     Ok(index)
 }
 
-/// The time index of a segment, likewise.
+/// Finds the entry from which a scan for `target` starts, by a binary search in the file. Like a loaded entry it is only a hint,
+/// which the caller checks against its batch.
+pub(super) fn search_offset_index(
+    storage: &dyn Storage,
+    location: &Location,
+    log_bytes: u64,
+    target: Offset,
+) -> Result<OffsetIndexEntry, Error> {
+    let path = location.path(SegmentFileKind::OffsetIndex);
+    let mut found = OffsetIndexEntry { offset: location.base_offset, position: 0 };
+    let searched = storage.open(&path).and_then(|file| {
+        let count = file.size()?.min(INDEX_BYTES_MAX as u64) as usize / OffsetIndexEntry::BYTES;
+        count_while(&*file, count, |bytes: &[u8; OffsetIndexEntry::BYTES]| {
+            let used = OffsetIndex::new(location.base_offset, bytes).entries_used(log_bytes).next();
+            let Some(entry) = used.filter(|entry| entry.offset <= target) else { return false };
+            found = entry;
+            true
+        })
+    });
+    match searched {
+        Err(error) if !is_gone(&error) => Err(Error::io("read", path)(error)),
+        _ => Ok(found),
+    }
+}
+
+/// The time index of a segment from its file, like [`load_offset_index`].
 pub(super) fn load_time_index(
     storage: &dyn Storage,
     location: &Location,

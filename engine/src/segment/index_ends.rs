@@ -1,15 +1,23 @@
 //! The accessors of a segment's indexes, which load them as far as the caller needs.
 //!
 //! An open leaves all but the end of the active segment's indexes in their files. Appends and searches near the log end use only
-//! the last entries, so it reads the same few pages whatever the size of the segment. The first search for an earlier entry loads
-//! the rest, as it does the whole index of a sealed segment.
+//! the last entries, so it reads the same few pages whatever the size of the segment. The first few searches for an earlier
+//! entry, or in a large sealed segment, read single entries from the file. A later search loads the whole index.
 
-use super::files::{load_offset_index, load_time_index};
+use std::sync::atomic::Ordering;
+
+use super::files::{load_offset_index, load_time_index, search_offset_index};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{OffsetIndexEntry, TimeIndexEntry};
 use super::segment::Segment;
 use crate::error::Error;
+use crate::threshold::Threshold;
 use crate::types::Offset;
+
+/// The index of a smaller segment has a few pages, and is loaded at once.
+const SEARCHED_SEGMENT_BYTES_MIN: Threshold<u64> = Threshold::new(8 << 20, &[0]);
+/// A search in the file reads up to eight pages, one after the other. This many searches take about as long as loading a full index.
+const FILE_SEARCHES_MAX: u32 = 4;
 
 impl Segment {
     /// Its offset index.
@@ -45,10 +53,15 @@ impl Segment {
 
     /// The offset index entry from which a search for `target` starts.
     pub(super) fn index_entry(&self, target: Offset) -> Result<OffsetIndexEntry, Error> {
-        match self.offset_index_end()?.lookup_in_end(target) {
-            Some(entry) => Ok(entry),
-            None => Ok(self.offset_index()?.lookup(target)),
+        let loaded = self.offset_index.get();
+        if let Some(entry) = loaded.and_then(|index| index.lookup_in_end(target)) {
+            return Ok(entry);
         }
+        let is_large = self.written_size() >= SEARCHED_SEGMENT_BYTES_MIN.get();
+        if is_large && self.file_searches.fetch_add(1, Ordering::Relaxed) < FILE_SEARCHES_MAX {
+            return search_offset_index(&*self.storage, &self.location(), self.written_size(), target);
+        }
+        Ok(self.offset_index()?.lookup(target))
     }
 
     /// Its offset index, whose first entries may be [skipped](LiveOffsetIndex::skipped).

@@ -18,7 +18,7 @@ use crate::io::storage::remove_if_there;
 use crate::io::{Region, Storage, StorageFile, WritableFile};
 use crate::journal::SegmentSink;
 use crate::machine::mapping::prefetch_pages;
-use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU64, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU32, AtomicU64, Mutex, OnceLock, RwLock};
 use crate::types::Offset;
 
 /// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::writer::SegmentWriter)
@@ -38,6 +38,8 @@ pub struct Segment {
     max_timestamp_offset: AtomicI64,
     /// The last read limit, as its relative offset in the upper half and its byte position in the lower.
     pub(super) read_limit: AtomicU64,
+    /// The number of searches that have needed entries of the offset index that were not loaded.
+    pub(super) file_searches: AtomicU32,
     /// The highest offset that its batches may have: the last one appended, or the one before the next segment.
     pub(super) offset_max: AtomicI64,
     pub(super) offset_index: OnceLock<LiveOffsetIndex>,
@@ -171,6 +173,7 @@ impl Segment {
             max_timestamp: AtomicI64::new(UNKNOWN),
             max_timestamp_offset: AtomicI64::new(0),
             read_limit: AtomicU64::new(0),
+            file_searches: AtomicU32::new(0),
             offset_max: AtomicI64::new(i64::MAX),
             offset_index: OnceLock::new(),
             time_index: OnceLock::new(),

@@ -3,10 +3,14 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nix::sys::resource::{UsageWho, getrusage};
 use redrive::internals::evict_file;
+use redrive::io::FileSystem;
 use redrive::store::{Store, StoreOptions, Table, TopicConfig};
+use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::kernel_probe::require_eviction;
 use tempfile::TempDir;
 
@@ -121,6 +125,46 @@ fn a_cold_checkpoint_after_a_few_updates_reads_only_their_older_keys_from_the_lo
     let read = read_bytes()? - before;
     assert!(read < 10_000_000, "{read} bytes were read for a log of 20 MB");
     assert_eq!(table.len()?, KEYS as usize);
+    Ok(())
+}
+
+/// Counts the bytes that are read from the topic's offset indexes.
+struct IndexReads(Arc<AtomicUsize>);
+
+impl Hooks for IndexReads {
+    fn after_read(&self, path: &Path, _: u64, bytes: &mut [u8]) {
+        if path.to_string_lossy().contains("stock-0") && path.extension().is_some_and(|end| end == "index") {
+            self.0.fetch_add(bytes.len(), Ordering::SeqCst);
+        }
+    }
+}
+
+#[test]
+fn the_first_reads_of_a_large_segment_do_not_load_its_offset_index() -> Outcome {
+    let directory = filled()?;
+    for is_sealed in [false, true] {
+        let read = Arc::new(AtomicUsize::new(0));
+        let storage = with_hooks(Arc::new(FileSystem), IndexReads(Arc::clone(&read)));
+        let store = Store::options().storage(storage).set("log.cleaner.threads", 0).open(&directory)?;
+        let stock = store.get_topic("stock").ok_or("no topic")?;
+        let read_from = |key: u64| -> Outcome<usize> {
+            let before = read.load(Ordering::SeqCst);
+            // Each commit of 1,000 keys has a marker.
+            let offset = (key + key / 1000) as i64;
+            let record = stock.read_committed(0, offset..)?.next().ok_or("no record")??;
+            assert_eq!(record.value(), Some(&value(key)[..]));
+            Ok(read.load(Ordering::SeqCst) - before)
+        };
+        for key in [0, 9_999, 12_345] {
+            let bytes = read_from(key)?;
+            assert!(bytes <= 16 * 8, "{bytes} bytes of 2,500 entries for key {key}; sealed: {is_sealed}");
+        }
+        let many: Outcome<usize> = (0..KEYS).step_by(777).map(read_from).sum();
+        assert!(many? > 10_000, "many reads load the index");
+        assert_eq!(read_from(5_000)?, 0);
+        stock.partition(0)?.log().roll(0)?;
+        store.close()?;
+    }
     Ok(())
 }
 
