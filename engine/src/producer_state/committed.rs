@@ -19,7 +19,7 @@ use crate::batch::{
 };
 use crate::io::Region;
 use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
-use crate::machine::prefetch::{prefetch_ahead, prefetch_at, prefetch_far};
+use crate::machine::prefetch::{fault_ahead, prefetch_ahead, prefetch_at, prefetch_far};
 use crate::types::{Offset, ProducerId};
 
 /// How far each batch prefetches ahead.
@@ -28,6 +28,8 @@ const BATCH_AHEAD: usize = 2048;
 const RUN_AHEAD: usize = 4 << 10;
 /// How far each record prefetches ahead. The CRC reads a whole batch first, so this is more than a store's batch.
 const RECORD_AHEAD: usize = 10 << 10;
+/// A reader whose runs may be this long has come far, and takes the page faults of its segment ahead of time.
+const LONG_RUN_BYTES: usize = 20 << 10;
 
 /// The receiver of the fast path's records.
 pub(crate) trait RecordSink {
@@ -517,6 +519,9 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         let Self { reader, count_max, bytes_max, sink } = self;
         let until = reader.at + bytes_max;
+        if bytes_max >= LONG_RUN_BYTES {
+            fault_ahead(reader.bytes.as_ref(), reader.at);
+        }
         let mut count = 0;
         loop {
             count += reader.take_from_batch(count_max - count, sink)?;

@@ -71,7 +71,7 @@ impl Records {
     fn fill(&mut self) {
         let Some(source) = self.source.as_mut().filter(|_| self.decoded.is_empty()) else { return };
         // Runs grow with what the caller has taken, so a reader that stops early wastes a small share.
-        let count_max = (FIRST_RUN + self.count / 2).min(DecodedRecords::RUN_MAX.get());
+        let count_max = (FIRST_RUN + self.count / 4).min(DecodedRecords::RUN_MAX.get());
         let mut taken = source.take_run(count_max, count_max * RUN_BYTES_PER_RECORD, &mut self.decoded);
         let past_end = self.decoded.offsets().rev().take_while(|offset| *offset >= self.end).count();
         if past_end > 0 {
