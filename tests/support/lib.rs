@@ -10,6 +10,7 @@
 //! - [`logs`]: an independent writer of batches and random transaction logs.
 //! - [`scale`], [`kernel_probe`]: run sizes and kernel features.
 //! - [`isolation`]: a process for one test.
+//! - [`thread_probe`]: waits for a condition or a blocked thread.
 //! - [`seccomp`]: the system call filter of a hardened service.
 //!
 //! Only `harness` and `workload` use the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
@@ -28,6 +29,8 @@ pub use redrive_naive as naive;
 pub mod rows;
 pub mod scale;
 pub mod seccomp;
+#[path = "../../engine/src/machine/thread_probe.rs"]
+pub mod thread_probe;
 pub mod vectors;
 pub mod workload;
 

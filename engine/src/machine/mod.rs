@@ -19,5 +19,7 @@ pub(crate) mod prefetch;
 pub(crate) mod residency;
 pub(crate) mod sync;
 pub(crate) mod text;
+#[cfg(test)]
+pub(crate) mod thread_probe;
 pub(crate) mod uring;
 pub(crate) mod writeback;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use redrive::Error;
 use redrive::coordinator::{
@@ -16,6 +16,7 @@ use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
 };
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::thread_probe::spawn_until_blocked;
 
 use crate::harness::topic::{ManagerFixture, Topic, append_and_acknowledge, init, value};
 use crate::harness::{Answer, NOW};
@@ -282,12 +283,8 @@ fn a_load_waits_until_the_previous_shard_has_resigned() {
             thread::yield_now();
         }
         let load = start_load(1);
-        let loading = scope.spawn(move || load.run().expect("a load").is_some());
-        // An unblocked load would finish within this time.
-        for _ in 0..50 {
-            thread::sleep(Duration::from_millis(1));
-            assert!(!loading.is_finished());
-        }
+        let loading = spawn_until_blocked(scope, move || load.run().expect("a load").is_some());
+        assert!(!loading.is_finished());
         resume.send(()).expect("a receiver");
         assert!(loading.join().expect("no panic"));
     });

@@ -3,7 +3,6 @@
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
 
 use redrive::durability::Durability;
 use redrive::io::Storage;
@@ -12,6 +11,7 @@ use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bases, epochs, lead, range, state};
+use redrive_tests::thread_probe::ThreadProbe;
 
 use crate::support::{append, config, crash_storage, done, open};
 
@@ -112,22 +112,22 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
     let inner = crash_storage();
     inner.set_fault(at, CrashFault::Io);
     let (paused, is_paused) = mpsc::channel();
-    let (resume, resumed) = mpsc::channel::<()>();
-    let resumed = Mutex::new(resumed);
+    let syncing = Mutex::new(Some(ThreadProbe::current()));
     // Pauses the thread that records the failed sync.
     let (log, appended) = start(hooked(Arc::new(inner), move |call, path| {
-        if call == "create_file" && path.ends_with("redrive-sync-failed") && paused.send(()).is_ok() {
-            // A correct log makes the other thread wait for this one, so the timeout is the normal case.
-            let _ = resumed.lock().expect("a lock").recv_timeout(Duration::from_millis(50));
+        let is_recording = call == "create_file" && path.ends_with("redrive-sync-failed");
+        let syncing = syncing.lock().expect("a lock").take_if(|_| is_recording);
+        if let Some(syncing) = syncing {
+            paused.send(()).expect("a receiver");
+            // A correct log makes the other thread wait for this one.
+            syncing.wait_until_blocked();
         }
         Ok(())
     }));
     std::thread::scope(|scope| {
         scope.spawn(|| log.roll(NOW).expect_err("a failed sync"));
         is_paused.recv().expect("a failure");
-        let synced = log.sync();
-        drop(resume);
-        assert!(synced.is_err());
+        assert!(log.sync().is_err());
     });
     assert_eq!(done(&appended), Some(false));
 }

@@ -10,6 +10,7 @@ use redrive::internals::CoordinatorRecord;
 use redrive::testing::Operation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::NOW;
+use redrive_tests::thread_probe::spawn_until_blocked;
 
 use super::support::{LOG_DIR, config, create, filled, memory_storage, opened, partition};
 use crate::support::{append_timestamps, create_log, empty_storage, open_manager, record_at, test_partition};
@@ -108,8 +109,8 @@ fn deleting_a_partition_cancels_its_compaction_and_waits() {
     std::thread::scope(|scope| {
         let deletion = std::cell::OnceCell::new();
         let pace = |_| {
-            deletion.get_or_init(|| scope.spawn(|| manager.delete(&partition(0), NOW).unwrap()));
-            std::thread::sleep(std::time::Duration::from_millis(200));
+            deletion
+                .get_or_init(|| spawn_until_blocked(scope, || manager.delete(&partition(0), NOW).unwrap()));
             assert!(log.directory().ends_with("t-0"), "renamed during compaction");
             std::ops::ControlFlow::Continue(())
         };

@@ -2,8 +2,8 @@
 
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use redrive::Error;
 use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
@@ -16,6 +16,7 @@ use redrive_tests::logs::{
     encode_key, random_log,
 };
 use redrive_tests::scale::scaled;
+use redrive_tests::thread_probe::{ThreadProbe, eventually};
 
 /// Byte positions at which batches of a segment begin, with their last offsets.
 fn batches(segment: &SegmentFile) -> Vec<(u64, i64)> {
@@ -366,14 +367,23 @@ fn a_workers_panic_reaches_the_caller_without_a_hang() {
     };
     let log = [SegmentFile { base_offset: 0, bytes: (0..2000).flat_map(batch).collect() }];
     let root = with_indexes(&log, |segment| index(segment.base_offset, batches(segment).into_iter()));
-    let replay = replay_with_hook(&root, |path, position, _, _| {
-        // The first chunk is late, so that others wait for it.
-        if position == 0 && path.extension().is_some_and(|end| end == "log") {
-            std::thread::sleep(std::time::Duration::from_millis(20));
-            std::panic::resume_unwind(Box::new("of the storage"));
+    let later_worker = Arc::new(OnceLock::<ThreadProbe>::new());
+    let shared = Arc::clone(&later_worker);
+    let replay = replay_with_hook(&root, move |path, position, _, _| {
+        if path.extension().is_none_or(|end| end != "log") {
+            return;
         }
+        if position > 0 {
+            shared.get_or_init(ThreadProbe::current);
+            return;
+        }
+        // The first chunk panics once the worker of a later one waits for it.
+        eventually(|| shared.get().is_some());
+        shared.get().expect("a worker").wait_until_blocked();
+        std::panic::resume_unwind(Box::new("of the storage"));
     });
     let replay = replay.threads(NonZero::new(3).expect("threads")).chunk_bytes(1000);
     let run = std::panic::AssertUnwindSafe(|| replay.run());
     assert!(std::panic::catch_unwind(run).is_err());
+    assert!(later_worker.get().is_some(), "no other worker has read a chunk");
 }

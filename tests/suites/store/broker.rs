@@ -1,7 +1,7 @@
 //! The broker API, and metrics.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use redrive::batch::{BatchBuilder, NewRecord};
@@ -13,6 +13,7 @@ use redrive::producer_state::Isolation::ReadCommitted;
 use redrive::store::{Partition, Store, StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive::types::Offset;
+use redrive_tests::thread_probe::ThreadProbe;
 
 use super::support::{
     DAY_MS, DIR, Outcome, batch, clock, commit, eager, eventually, in_memory, init, on, values, with_orders,
@@ -114,6 +115,7 @@ fn each_step_of_a_commit_waits_for_the_previous_one() -> Outcome {
     {
         eventually(|| ends() == expected);
         eventually(|| announced.lock().expect("a lock").remove(partitions[next].topic_partition()));
+        // No event shows that a step was not taken. The pause only gives a premature one time to appear.
         std::thread::sleep(Duration::from_millis(10));
         assert_eq!((ends(), committing.is_finished()), (expected.to_vec(), false));
         acknowledge(&partitions[next]);
@@ -222,13 +224,17 @@ fn a_commit_that_is_fenced_midway_ends_after_its_abort_markers() -> Outcome {
             partitions[..2].iter().all(|partition| partition.log().log_end_offset() == Offset(end))
         })
     };
-    let committing = std::thread::spawn(move || commit(&producer, &orders, "v"));
+    let (sender, probe) = mpsc::channel();
+    let committing = std::thread::spawn(move || {
+        sender.send(ThreadProbe::current()).expect("a receiver");
+        commit(&producer, &orders, "v")
+    });
     data_reaches(1);
     let other = store.clone();
     let fencing = std::thread::spawn(move || other.producer("p"));
     data_reaches(2);
     partitions[..2].iter().try_for_each(|partition| partition.set_high_watermark(Offset(1)))?;
-    std::thread::sleep(Duration::from_millis(50));
+    probe.recv()?.wait_until_blocked();
     assert!(!committing.is_finished());
     replicating(&store, || fencing.join().expect("no panic"))?;
     assert!(committing.join().expect("no panic").is_err_and(|error| error.is_fenced()));

@@ -5,15 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::thread;
-use std::time::Duration;
 
 use redrive::transaction_log::TransactionState;
 use redrive::{Store, StoreError, Topic, TopicConfig, TopicPartition, block_on};
 
 use super::support::{Outcome, commit, eventually, in_memory, spawn_until_blocked, values, with_orders};
-
-/// The time in which a call that wrongly does not wait would return.
-const HEAD_START: Duration = Duration::from_millis(100);
 
 /// Commits enough to partition 0 that the calling thread appends the records itself.
 fn commit_large(store: &Store, topic: &Topic) -> Result<(), StoreError> {
@@ -52,7 +48,8 @@ fn a_new_producer_sees_the_last_commit_of_its_id_after_a_rival_or_cancelled_requ
                 assert!(rival.as_mut().poll(&mut context).is_pending());
                 state() == Ok(TransactionState::Empty)
             });
-            thread::sleep(HEAD_START);
+            // The coordinator answers in order, so the rival has its answer once a later request has one.
+            store.producer("later")?;
             assert!(rival.as_mut().poll(&mut context).is_pending());
             if is_cancelled {
                 drop(rival);

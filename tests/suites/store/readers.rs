@@ -10,7 +10,9 @@ use redrive::testing::CrashStorage;
 use redrive::{Isolation, Offset};
 
 use super::image::crash;
-use super::support::{DIR, Outcome, STATE, commit, eventually, in_memory, on, text, values, with_orders};
+use super::support::{
+    DIR, Outcome, STATE, commit, eventually, in_memory, on, spawn_until_blocked, text, values, with_orders,
+};
 
 #[test]
 fn every_range_of_a_long_batch_yields_its_records_with_all_fields() -> Outcome {
@@ -120,9 +122,7 @@ fn a_truncation_ends_a_strict_wait_that_it_leaves_beyond_the_end() -> Outcome {
     let partition = orders.partition(0)?;
     partition.reset(Offset(5))?;
     std::thread::scope(|scope| {
-        let wait = scope.spawn(|| orders.wait(0, 5, Duration::MAX));
-        // Usually the wait has begun by then. It must fail either way.
-        std::thread::sleep(Duration::from_millis(20));
+        let wait = spawn_until_blocked(scope, || orders.wait(0, 5, Duration::MAX));
         partition.reset(Offset(2))?;
         let result = wait.join().expect("no panic");
         assert!(matches!(result, Err(StoreError::OffsetBeyondEnd { offset: 5, end: 2, .. })), "{result:?}");

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::thread::{Scope, ScopedJoinHandle};
-use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
@@ -12,6 +10,7 @@ use redrive::store::{Broker, Producer, Store, StoreError, StoreOptions, Topic, T
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive::types::Offset;
 use redrive::{Clock, SystemClock};
+pub(super) use redrive_tests::thread_probe::{eventually, spawn_until_blocked};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -90,15 +89,6 @@ pub(super) fn batch_of_keys(producer: ProducerIdAndEpoch, keys: &[&str], value: 
     batch.build().expect("a batch")
 }
 
-#[track_caller]
-pub(super) fn eventually(mut is_true: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !is_true() {
-        assert!(started.elapsed() < Duration::from_secs(60), "the condition never became true");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 /// Fails with the findings if `verify` reports an error.
 pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
     let report =
@@ -107,29 +97,6 @@ pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
         0 => Ok(()),
         _ => Err(format!("{path}: {:?}", Vec::from_iter(report.all_findings())).into()),
     }
-}
-
-/// Runs a call on a new thread, and returns once that thread sleeps in the kernel or has ended. Unlike a sleep, this also
-/// waits for a thread that a busy machine has not run yet.
-pub(super) fn spawn_until_blocked<'scope, T: Send + 'scope>(
-    scope: &'scope Scope<'scope, '_>,
-    call: impl FnOnce() -> T + Send + 'scope,
-) -> ScopedJoinHandle<'scope, T> {
-    /// A call also sleeps briefly, while another thread works for it.
-    const SAMPLES: usize = 50;
-    let (sender, receiver) = std::sync::mpsc::channel();
-    let handle = scope.spawn(move || {
-        sender.send(std::fs::canonicalize("/proc/thread-self/status").expect("procfs")).expect("a receiver");
-        call()
-    });
-    let path = receiver.recv().expect("a path");
-    let mut asleep = 0;
-    eventually(|| {
-        let is_asleep = std::fs::read_to_string(&path).is_ok_and(|status| status.contains("S (sleeping)"));
-        asleep = if is_asleep { asleep + 1 } else { 0 };
-        asleep >= SAMPLES || handle.is_finished()
-    });
-    handle
 }
 
 /// Writes a transaction to partition 0 as a broker's client does, whose batches a store does not divide.

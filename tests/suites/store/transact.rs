@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, stream};
 use redrive::testing::CrashStorage;
 use redrive::{Result, StoreError, Topic, TopicConfig, Transaction, block_on};
+use redrive_tests::thread_probe::ThreadProbe;
 
 use super::hooked::hooked;
 use super::shop::{JournalSyncs, Shop, assert_conflict};
@@ -107,24 +108,26 @@ fn a_guard_is_not_returned_while_its_commit_shows_in_only_one_of_its_topics() ->
         |shop, txn| txn.expect_no_records_from(&shop.stock, 0, 4),
     ];
     for guard in guards {
-        let (scanned, scan) = mpsc::channel::<()>();
-        let pause = Arc::new(Mutex::new(None::<mpsc::Receiver<()>>));
+        let (announce_reader, announced_reader) = mpsc::channel();
+        let pause = Arc::new(Mutex::new(None::<mpsc::Receiver<ThreadProbe>>));
         let armed = Arc::clone(&pause);
         let shop = Shop::with(in_memory().on_append(move |partition| {
-            let scan = armed.lock().expect("a lock").take_if(|_| partition.topic == "items");
-            // A correct reader waits for this commit, so the pause must end by itself.
-            let _ = scan.map(|scan| scan.recv_timeout(Duration::from_millis(200)));
+            let announced = armed.lock().expect("a lock").take_if(|_| partition.topic == "items");
+            if let Some(announced) = announced {
+                // A correct reader waits for this commit.
+                announced.recv_timeout(Duration::from_secs(60)).expect("a reader").wait_until_blocked();
+            }
         }))?;
         let items = shop.store.topic("items", TopicConfig::partitions(1))?;
         let (mut writer, mut reader) = (shop.begin()?, shop.begin()?);
         shop.add(&mut writer, "x", 1)?;
         writer.send(&items, 0, "item", "new")?;
-        *pause.lock().expect("a lock") = Some(scan);
+        *pause.lock().expect("a lock") = Some(announced_reader);
         let commit = writer.commit_async();
         eventually(|| shop.values()[0] == "11");
+        announce_reader.send(ThreadProbe::current())?;
         guard(&shop, &mut reader)?;
         assert_eq!(values(&items, 0), ["new"]);
-        drop(scanned);
         block_on(commit)?;
         reader.commit()?;
     }

@@ -11,6 +11,7 @@ use crate::log::append::CoordinatorRecord;
 use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, KeptTombstones, LogConfig};
 use crate::log_dir::OpenOptions;
+use crate::machine::thread_probe::{eventually, spawn_until_blocked};
 use crate::types::TopicPartition;
 
 const NOW: i64 = 1_700_000_000_000;
@@ -99,8 +100,9 @@ fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
     run.update(18);
     let gate = run.log.compaction.enter().expect("an open log");
     thread::scope(|scope| {
-        scope.spawn(|| run.cleaner.before_close(vec![Arc::clone(&run.log)]));
-        thread::sleep(Duration::from_millis(200));
+        spawn_until_blocked(scope, || run.cleaner.before_close(vec![Arc::clone(&run.log)]));
+        // The flag lifts the throttle of the checkpoint that the close waits for.
+        eventually(|| run.log.compaction.is_hurried());
         drop(gate);
     });
     run.end();
