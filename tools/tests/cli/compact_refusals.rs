@@ -252,9 +252,12 @@ fn an_interrupted_copy_leaves_no_files() {
     }
     fs::write(root.join(".lock"), "").expect("a file");
     let entries = || fs::read_dir(dir.path()).unwrap().count();
-    let interrupt_with = |interrupt: &dyn Fn(Pid)| {
+    let out = dir.path().join("out");
+    let new_file = root.join("recovery-point-offset-checkpoint.tmp");
+    let held = Mutex::new(None);
+    let attempt = |interrupt: &dyn Fn(Pid)| {
         let child = command()
-            .args(["compact", text(&root), "--threads", "1", "--out", text(&dir.path().join("out"))])
+            .args(["compact", text(&root), "--threads", "1", "--out", text(&out)])
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
@@ -262,6 +265,14 @@ fn an_interrupted_copy_leaves_no_files() {
         wait_for("work in progress", || entries() > 1);
         interrupt(Pid::from_raw(child.id().cast_signed()));
         let output = child.wait_with_output().expect("an end");
+        drop(held.lock().expect("no panic").take());
+        let _ = fs::remove_file(&new_file);
+        let has_finished = fs::remove_dir_all(&out).is_ok();
+        (!has_finished).then_some(output)
+    };
+    let interrupt_with = |interrupt: &dyn Fn(Pid)| {
+        // On a busy machine, the copy can finish before this thread interrupts it.
+        let output = (0..5).find_map(|_| attempt(interrupt)).expect("a copy that has left no output");
         assert_eq!(entries(), 1);
         (output.status.code(), String::from_utf8(output.stderr).expect("text"))
     };
@@ -276,13 +287,11 @@ fn an_interrupted_copy_leaves_no_files() {
     assert_eq!(interrupted, (Some(130), "redrive: interrupted\n".to_owned()));
     assert!(before == listing(dir.path()), "something was changed");
     // A broker starts during the copy: it either still holds the lock, or has created a file.
-    let held = Mutex::new(None);
     for starts in [&|| *held.lock().expect("no panic") = Some(hold(&root)), &|| {
-        fs::write(root.join("recovery-point-offset-checkpoint.tmp"), "").expect("a file")
+        fs::write(&new_file, "").expect("a file")
     }] as [&dyn Fn(); 2]
     {
         let (code, stderr) = interrupt_with(&|_| starts());
         assert!(code == Some(3) && stderr.contains("changed during the copy"), "{code:?}, {stderr}");
-        drop(held.lock().expect("no panic").take());
     }
 }
