@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
+use redrive::coordinator::CoordinatorError;
 use redrive::io::{EntryKind, Storage};
-use redrive::store::{Store, StoreOptions, Topic, TopicConfig};
+use redrive::store::{Store, StoreError, StoreOptions, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
 use redrive_tests::corpus::fixtures;
 use redrive_tests::isolation::ran_in_child;
@@ -138,7 +139,8 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
     }
     let store = options.open(DIR)?;
     let described = redrive::block_on(store.broker().describe_transaction(id(0, 0).as_bytes()));
-    assert!(described.is_err(), "the first id is still known");
+    let error = described.err().ok_or("the first id is still known")?;
+    assert!(matches!(error, StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound)), "{error}");
     Ok(())
 }
 

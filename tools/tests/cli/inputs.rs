@@ -190,7 +190,11 @@ fn other_spellings_give_the_same_output() {
     ] {
         let (expected, run) =
             (sandbox.run(&format!("{command} {usual}")), sandbox.run(&format!("{command} {other}")));
-        assert!(expected.code < Some(2) && !expected.stdout.is_empty(), "{usual}: {}", expected.stderr);
+        assert!(
+            matches!(expected.code, Some(0 | 1)) && !expected.stdout.is_empty(),
+            "{usual}: {}",
+            expected.stderr
+        );
         assert_eq!((run.code, run.text()), (expected.code, expected.text()), "{other}: {}", run.stderr);
     }
     sandbox.assert_says("abort d --topic hang --partition 0 --start-offset 33 --dry-run", 0, "hang-0");

@@ -106,7 +106,8 @@ fn a_follower_that_is_not_compacted_fails_the_check_until_its_broker_has_restart
     eventually("the leader's compaction", || {
         trial.commit();
         let takeovers = trial.profile()["kafka"]["takeovers"].take();
-        takeovers[0]["bytes"].as_u64() > Some(20_000_000) && takeovers[1]["bytes"].as_u64() < Some(1_000_000)
+        takeovers[0]["bytes"].as_u64() > Some(20_000_000)
+            && takeovers[1]["bytes"].as_u64().is_some_and(|bytes| bytes < 1_000_000)
     });
     let mut report = trial.profile();
     let finding = report["findings"][0].take();
@@ -114,7 +115,7 @@ fn a_follower_that_is_not_compacted_fails_the_check_until_its_broker_has_restart
         (&finding["cause"], &report["kafka"]["takeovers"][0]["broker"]),
         (&"replicaNotCompacted".into(), &3.into())
     );
-    assert!(report["kafka"]["brokers"][0]["seconds"].as_f64() < Some(0.1), "{}", report["kafka"]);
+    assert!(report["kafka"]["brokers"][0]["seconds"].as_f64().unwrap() < 0.1, "{}", report["kafka"]);
     let check = "profile @ --max-window 200ms";
     println!("{}", trial.session.run(check).expect(1).text());
     trial.session.says(GATE, 0, "broker 3 would load");
