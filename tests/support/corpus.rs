@@ -153,9 +153,13 @@ pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
 
+fn zipped(path: &Path) -> PathBuf {
+    PathBuf::from(format!("{}.gz", path.display()))
+}
+
 /// Text of a file, or of the same name with `.gz` where that exists instead; `None` where neither does.
 pub fn read_text(path: &Path) -> Option<String> {
-    let zipped = PathBuf::from(format!("{}.gz", path.display()));
+    let zipped = zipped(path);
     let mut text = String::new();
     if path.is_file() {
         File::open(path)
@@ -170,6 +174,11 @@ pub fn read_text(path: &Path) -> Option<String> {
         return None;
     }
     Some(text)
+}
+
+/// Whether [`read_text`] would find a file. It reads nothing.
+pub fn has_text(path: &Path) -> bool {
+    path.is_file() || zipped(path).is_file()
 }
 
 /// SHA-256 of a file, in hex.

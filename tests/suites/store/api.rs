@@ -6,6 +6,7 @@ use redrive::batch::NewRecord;
 use redrive::durability::{Durability, GroupCommit};
 use redrive::store::{Broker, Partition, Producer, Record, Store, StoreError, Topic, TopicConfig, block_on};
 use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::scale::scratch_dir;
 
 use super::support::{
     DAY_MS, DIR, Outcome, START_MS, STATE, clock, commit, eventually, in_memory, on, values, with_orders,
@@ -220,7 +221,7 @@ fn a_background_failure_is_reported_and_retried() -> Outcome {
 
 #[test]
 fn many_partitions_stay_within_the_descriptor_limit() -> Outcome {
-    let dir = tempfile::tempdir()?;
+    let dir = scratch_dir()?;
     let store = Store::options().set("redrive.max.open.files", 8).open(&dir)?;
     let wide = store.topic("wide", TopicConfig::partitions(20))?;
     commit(&store.producer("p")?, &wide, "v")?;

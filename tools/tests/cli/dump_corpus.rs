@@ -65,7 +65,7 @@ fn files(case: &Case) -> Vec<Dumped> {
     files.retain(|file| ["log", "index", "timeindex", "snapshot", "txnindex"].contains(&file.suffix()));
     files.sort_by(|a, b| a.path.cmp(&b.path));
     let all = files.len();
-    files.retain(|file| file.oracle_text(".txt").is_some());
+    files.retain(|file| corpus::has_text(&file.oracle.join(format!("{}.txt", file.name))));
     // For two partitions of one case, only the logs were dumped; see its `case.json`.
     assert_eq!(all - files.len(), if case.name == "txn-state-50" { 48 } else { 0 }, "{}", case.name);
     files

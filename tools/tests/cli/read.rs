@@ -73,7 +73,7 @@ fn records_equal_those_that_a_java_consumer_got() {
         let root = &case.data_dirs[0];
         for entry in fs::read_dir(root).expect("a root").flatten() {
             let name = entry.file_name().into_string().expect("text");
-            if case.oracle_text(&format!("fetch/{name}.read_committed.16384.jsonl")).is_none() {
+            if !corpus::has_text(&case.oracle.join(format!("fetch/{name}.read_committed.16384.jsonl"))) {
                 continue;
             }
             for (isolation, arg) in
@@ -87,11 +87,11 @@ fn records_equal_those_that_a_java_consumer_got() {
                 assert!(last.starts_with("redrive: log start offset "), "{last}");
                 (logs, records) = (logs + 1, records + printed.len());
                 // The comparison detects a changed or missing record.
-                if let Some(last) = printed.last_mut() {
+                if let Some(mut last) = printed.pop() {
+                    let expected = &consumed[printed.len()..];
                     last["timestamp"] = json!(1);
-                    assert!(difference(&printed, &consumed).is_some());
-                    printed.pop();
-                    assert!(difference(&printed, &consumed).is_some());
+                    assert!(difference(&[last], expected).is_some());
+                    assert!(difference(&[], expected).is_some());
                 }
             }
         }

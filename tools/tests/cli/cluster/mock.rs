@@ -201,6 +201,11 @@ impl Partition {
     }
 
     pub(super) fn bytes_from(&self, offset: i64) -> Vec<u8> {
+        self.first_bytes_from(offset, usize::MAX)
+    }
+
+    /// The same, truncated to `len_max`. The later batches are not encoded.
+    fn first_bytes_from(&self, offset: i64, len_max: usize) -> Vec<u8> {
         let range = offset
             ..self
                 .stops_at
@@ -213,6 +218,7 @@ impl Partition {
             .iter()
             .filter(|batch| range.contains(&(batch.base_offset + i64::from(last_delta(batch)))))
             .flat_map(BatchSpec::encode)
+            .take(len_max)
             .collect()
     }
 
@@ -513,8 +519,7 @@ impl State {
                 0 if partition.stops_at == Some(asked.fetch_offset) => data.error_code = 6,
                 0 if epoch_end < asked.fetch_offset => data.diverging_epoch.end_offset = epoch_end,
                 0 => {
-                    let mut records = partition.bytes_from(asked.fetch_offset);
-                    records.truncate(space);
+                    let records = partition.first_bytes_from(asked.fetch_offset, space);
                     space -= records.len();
                     data.records = Some(records.into());
                 }
