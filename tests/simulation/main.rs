@@ -10,7 +10,7 @@
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `serializable/` | transactions that read, and a checker that searches for their serial order |
-//! | `search`, `planted`, `public_api` | the tests |
+//! | `history_search`, `planted`, `public_api` | the tests |
 //!
 //! This is a binary of its own, because it replaces functions of the C library. A process can run only one simulation at
 //! a time, so each test runs in a child.
@@ -25,6 +25,7 @@ mod disk;
 mod events;
 mod faults;
 mod history;
+mod history_search;
 #[path = "../../engine/src/machine/interpose.rs"]
 mod interpose;
 mod jobs;
@@ -43,7 +44,6 @@ mod races;
 mod rules;
 mod runner;
 mod scheduler;
-mod search;
 mod serializable;
 mod tables;
 mod world;

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use redrive_tests::isolation::ran_in_child;
 
 use crate::history::{Focus, History, Operation};
+use crate::history_search::SHORT_RUN;
 use crate::rules::Invariant;
 use crate::runner::run;
-use crate::search::SHORT_RUN;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {

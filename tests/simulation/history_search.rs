@@ -1,4 +1,6 @@
 //! Runs many histories, and shrinks one that fails.
+//!
+//! Tests start in the order of their names. This module has the longest, so its name sorts before those of the other tests.
 
 use std::collections::BTreeSet;
 use std::env;
