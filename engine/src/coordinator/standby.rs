@@ -219,3 +219,39 @@ impl<'a> Throttle<'a> {
         ControlFlow::Break(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::mpsc;
+    use std::thread;
+
+    use super::*;
+    use crate::io::memory::MemoryStorage;
+    use crate::log::{LogConfig, LogState};
+    use crate::types::TopicPartition;
+
+    #[test]
+    fn a_checkpoint_is_not_throttled_while_a_start_or_a_close_waits_for_its_log() -> Result<(), Error> {
+        let memory = MemoryStorage::new();
+        memory.create_directory("/logs");
+        let directory = Path::new("/logs/__transaction_state-0");
+        let partition = TopicPartition::new("__transaction_state", 0);
+        let log_config = LogConfig { segment_index_bytes: 1200, ..LogConfig::default() };
+        let (log, _) = Log::open(Arc::new(memory), directory, partition, log_config, &LogState::default())?;
+        let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?;
+        let config = StandbyConfig { io_max_bytes_per_second: 1.0, ..StandbyConfig::default() };
+        let followed = FollowedLog::new(Arc::new(log), config, replay);
+
+        let (sender, receiver) = mpsc::channel();
+        let paced = thread::scope(|scope| {
+            // At this rate, the bytes take an hour.
+            scope.spawn(|| sender.send(Throttle::new(None).pace(&followed, 3600)).expect("a receiver"));
+            let paced = followed.log.compaction.hurry(|| receiver.recv_timeout(Duration::from_secs(30)));
+            followed.cancel.cancel();
+            paced
+        });
+        assert_eq!(paced, Ok(ControlFlow::Continue(())));
+        Ok(())
+    }
+}

@@ -522,4 +522,31 @@ mod tests {
         assert!(is_woken.load(Ordering::SeqCst));
         Ok(())
     }
+
+    #[test]
+    fn an_id_with_a_record_in_flight_is_checked_for_expiration_again()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let coordinator = owned(&Arc::default())?;
+        let shard = coordinator.shard("", Some(b"id"))?;
+        let acknowledged = |answer: PendingAnswer| {
+            coordinator.serve_once(0);
+            shard.log().increment_high_watermark(shard.log().log_end_offset()).expect("a high watermark");
+            shard.acknowledge(0);
+            answer.wait()
+        };
+        let (reply, answer) = PendingAnswer::new();
+        shard.init_producer_id(b"id", &InitProducerIdRequest::new(60_000), 0, reply);
+        let producer = acknowledged(answer)?;
+        let (reply, answer) = PendingAnswer::new();
+        let partitions = PartitionSet::from_iter([("orders", 0)]);
+        shard.add_partitions(b"id", producer, &partitions, TransactionVersion::V2, 0, reply);
+        acknowledged(answer)?;
+        assert_eq!(coordinator.expire_ids(5, &|| {}), Ok(None), "an open transaction cannot expire");
+
+        let (reply, _unacknowledged) = PendingAnswer::new();
+        shard.end_transaction(b"id", producer, true, TransactionVersion::V2, 0, reply);
+        coordinator.serve_once(0);
+        assert_eq!(coordinator.expire_ids(5, &|| {}), Ok(Some(5)));
+        Ok(())
+    }
 }

@@ -290,3 +290,30 @@ fn dropping_the_epochs_of_deleted_segments_is_reported() {
     let (log, report) = opened.expect("a log");
     assert_eq!((log.leader_epochs().entries()[0].start_offset, report.epochs_changed), (Offset(27), true));
 }
+
+#[test]
+fn the_savepoint_of_a_recovery_keeps_only_the_transactions_with_unreplicated_markers() {
+    let storage = storage();
+    let log = open(&storage, &config(), true);
+    // Each transaction has a record at an even offset, and its marker at the next.
+    for producer_id in [7, 8, 9].map(ProducerId) {
+        let mut builder = BatchBuilder::new(Offset(0));
+        let record = NewRecord { timestamp: 500, key: Some(b"k"), value: Some(b"v"), headers: &[] };
+        builder.push(&record).expect("a record").producer(producer_id, 0, 0).transactional();
+        let mut batch = builder.build().expect("a batch");
+        let verification_guard =
+            log.start_verification(producer_id, 0, 0, false, 1000).expect("a new producer");
+        let request = LeaderRequest { verification_guard, ..LeaderRequest::new(2, 1000) };
+        log.append_as_leader(&mut batch, &request).expect("an append");
+        let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+        let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
+        log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 2, 1000).expect("a marker");
+    }
+    drop(log);
+
+    let state = LogState { high_watermark: Some(Offset(4)), now_ms: 1000, ..LogState::default() };
+    let opened = Log::open(storage, Path::new("/r/t-0"), TopicPartition::new("t", 0), config(), &state);
+    let log = opened.expect("a log").0;
+    let unreplicated = log.lock().savepoints.newest().expect("a savepoint").unreplicated();
+    assert_eq!(unreplicated, [(Offset(5), Offset(4))]);
+}

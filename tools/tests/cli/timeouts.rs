@@ -5,7 +5,7 @@ use std::path::Path;
 use redrive_tests::logs::{BatchSpec, TopicPartitions, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
-use crate::common::{Run, data, redrive, value, write_log, write_topic};
+use crate::common::{Run, batches, data, redrive, value, write_log, write_topic};
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::retention::assert_says;
 
@@ -165,6 +165,27 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
         "timestamp": START_MS + 7 * DAY_MS, "lastUsedTimestamp": START_MS,
     }]);
     assert_eq!((&report["expired"], report["missing"].as_array().unwrap().len()), (&expired, 2));
+}
+
+/// Describes an id that expired, and that a batch with a bad CRC has created again.
+fn describe_after_damage(options: &[&str]) -> Run {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = batches(&[
+        (b"nightly", Some(value(EMPTY))),
+        (b"nightly", None),
+        (b"nightly", Some(value(EMPTY))),
+        (b"other", Some(value(EMPTY))),
+    ]);
+    log[2].crc_flip = 1;
+    write_log(dir.path(), 0, &log);
+    run("describe", dir.path(), &[&["nightly"], options].concat())
+}
+
+#[test]
+fn an_id_is_not_called_expired_if_damage_ends_its_history_after_the_tombstone() {
+    let run = describe_after_damage(&["--lenient"]).expect(1);
+    assert_says(&run, &["there is no transactional id nightly"]);
+    assert!(!run.stderr.contains("expired"), "{}", run.stderr);
 }
 
 #[test]

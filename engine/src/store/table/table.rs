@@ -293,3 +293,31 @@ impl fmt::Debug for Table {
         write!(f, "Table({})", self.state.topic.name)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::crash::CrashStorage;
+    use crate::store::{Store, TopicConfig};
+
+    #[test]
+    #[cfg_attr(miri, ignore = "a whole store")]
+    fn a_get_repeats_a_failed_catch_up_so_that_upkeep_resumes() -> Result<()> {
+        let options = Store::options().set("log.index.size.max.bytes", 1024);
+        let store = options.storage(Arc::new(CrashStorage::new(0))).open("/data/store")?;
+        let stock = store.topic("stock", TopicConfig::partitions(1))?;
+        stock.append(0, "apples", "12")?;
+        let table = stock.table()?;
+        let partition = Arc::clone(&table.state.partitions()?.list[0]);
+        // From here on, the background leaves the partition alone.
+        let progress = partition.progress.lock();
+        partition.set_failed(true);
+        drop(progress);
+
+        // The list of recent records could serve this one.
+        stock.append(0, "apples", "11")?;
+        assert_eq!(table.get("apples")?.as_deref(), Some(&b"11"[..]));
+        assert!(!partition.has_failed());
+        Ok(())
+    }
+}
