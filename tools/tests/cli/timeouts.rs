@@ -189,6 +189,13 @@ fn an_id_is_not_called_expired_if_damage_ends_its_history_after_the_tombstone() 
 }
 
 #[test]
+fn an_id_is_not_called_expired_if_its_partition_was_refused() {
+    let run = describe_after_damage(&[]).expect(1);
+    assert_says(&run, &["was refused", "there is no transactional id nightly"]);
+    assert!(!run.stderr.contains("expired"), "{}", run.stderr);
+}
+
+#[test]
 fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
     let dir = tempfile::tempdir().unwrap();
     let orders =

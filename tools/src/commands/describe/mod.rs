@@ -230,12 +230,19 @@ impl<'a> Describe<'a> {
                 continue;
             }
             let mut search = ExpirySearch::default();
-            self.walk(&id, count.map(|count| partition_for(id.as_bytes(), count)), &mut |row| {
+            let only = count.map(|count| partition_for(id.as_bytes(), count));
+            self.walk(&id, only, &mut |row| {
                 search.see(&row);
                 Ok(())
             })?;
+            // In a refused partition, the walk ends at the damage without an error.
+            let is_refused = self
+                .load
+                .loaded
+                .refused()
+                .any(|outcome| only.is_none_or(|number| number == outcome.topic_partition.partition));
             // The id may have been created again after the place where the walk ended.
-            if self.broken.is_empty() {
+            if self.broken.is_empty() && !is_refused {
                 self.expired.extend(search.found);
             }
             // The load has reported the damage, and a history reports where it ends.
