@@ -1,7 +1,15 @@
-//! The parser against frames that no store would write. `tests/suites/store/journal.rs` tests whole directories.
+//! The parser against frames that no store would write, and the times of flushes and checkpoints.
+//! `tests/suites/store/journal.rs` tests whole directories.
 
-use super::Contents;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::format::{Entry, FrameBuilder, Header, LogEnd, LogEntry, Origin, Salt};
+use super::{Contents, Journal, JournalFiles, JournaledLog, SegmentSink, SyncedLog};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::memory::MemoryStorage;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 fn log() -> Entry<'static> {
@@ -86,4 +94,68 @@ fn a_write_that_is_torn_at_any_byte_does_not_revive_the_old_frame_under_it() {
         let tail = tail(None, &torn).expect("a torn last frame is tolerated");
         assert!(tail.is_empty() || tail == b"new", "{} bytes: {tail:?}", written - last);
     }
+}
+
+/// A log of one segment, which counts the work that the journal gives it.
+#[derive(Debug, Default)]
+struct CountingLog {
+    written_bytes: AtomicUsize,
+    syncs: AtomicUsize,
+}
+
+impl SegmentSink for CountingLog {
+    fn write(&self, batches: &[u8]) -> Result<(), Error> {
+        self.written_bytes.fetch_add(batches.len(), Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl SyncedLog for CountingLog {
+    fn start_writeback(&self) {}
+
+    fn sync_segments(&self) -> Result<(), Error> {
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+/// Starts a journal with files of 4 MiB, and queues 100 bytes for its only log.
+fn with_queued_append(counts: &Arc<CountingLog>) -> Result<JournaledLog, Error> {
+    let memory = MemoryStorage::new();
+    memory.create_directory("/store");
+    let storage: Arc<dyn Storage> = Arc::new(memory);
+    let files = JournalFiles::list(&storage, Path::new("/store"))?;
+    let journal = Arc::new(Journal::new(files, true, 4 << 20, ProducerId(0)));
+    let Entry::Log(_, entry) = log() else { unreachable!() };
+    let journaled = journal.attach(entry, Arc::<CountingLog>::downgrade(counts));
+    journal.start()?;
+    journaled.push(Arc::<CountingLog>::clone(counts), &[7; 100], Offset(2));
+    Ok(journaled)
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "megabytes")]
+fn an_append_flushes_the_queue_only_if_that_exceeds_a_mebibyte() -> Result<(), Error> {
+    let counts = Arc::new(CountingLog::default());
+    let journaled = with_queued_append(&counts)?;
+    journaled.journal.admit()?;
+    assert_eq!(counts.written_bytes.load(Ordering::Relaxed), 0);
+
+    let large = vec![7; 1 << 20];
+    journaled.push(Arc::<CountingLog>::clone(&counts), &large, Offset(3));
+    journaled.journal.admit()?;
+    assert_eq!(counts.written_bytes.load(Ordering::Relaxed), 1_048_676);
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_of_a_file_that_is_not_full_syncs_the_logs_only_if_it_is_forced() -> Result<(), Error> {
+    let counts = Arc::new(CountingLog::default());
+    let journal = with_queued_append(&counts)?.journal;
+    journal.flush()?;
+    journal.checkpoint(false)?;
+    assert_eq!(counts.syncs.load(Ordering::Relaxed), 0);
+    journal.checkpoint(true)?;
+    assert_eq!(counts.syncs.load(Ordering::Relaxed), 1);
+    Ok(())
 }

@@ -79,6 +79,33 @@ fn the_earliest_deadline_counts_and_a_run_cancels_the_others() {
 }
 
 #[test]
+fn a_job_with_several_monotonic_deadlines_runs_at_the_earliest() {
+    let mut queue = Queue::new(Box::new(policy));
+    let now = Instant::now();
+    for seconds in [5, 3, 4] {
+        queue.schedule(&"a", Due::At(now + Duration::from_secs(seconds)));
+    }
+    queue.advance_to(now + Duration::from_secs(3));
+    assert!(take(&mut queue, "a"));
+}
+
+#[test]
+fn only_a_retired_job_that_runs_on_another_thread_is_waited_for() {
+    let runner = thread::current().id();
+    let closer = thread::spawn(|| thread::current().id()).join().expect("no panic");
+    let mut queue = Queue::new(Box::new(policy));
+    for job in ["a", "b"] {
+        queue.schedule(&job, Due::Now);
+        assert!(take(&mut queue, job));
+    }
+    queue.retire(|job| *job == "a");
+    assert!(queue.has_retired_run(closer));
+    assert!(!queue.has_retired_run(runner), "a job does not wait for itself");
+    finish(&mut queue, "a", done(0));
+    assert!(!queue.has_retired_run(closer), "the other job is not retired");
+}
+
+#[test]
 fn a_job_with_an_interval_waits_for_it_unless_the_clock_is_set_back() {
     let mut queue = Queue::new(Box::new(policy));
     queue.schedule(&"interval", Due::Now);

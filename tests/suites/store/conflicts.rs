@@ -11,7 +11,9 @@ use redrive::{Offset, Result, StoreError, TableOptions, TopicConfig, Transaction
 
 use super::hooked::hooked;
 use super::shop::{JournalSyncs, Shop, assert_conflict};
-use super::support::{DAY_MS, DIR, Outcome, START_MS, STATE, clock, eventually, in_memory, text, values};
+use super::support::{
+    DAY_MS, DIR, Outcome, START_MS, STATE, clock, eventually, in_memory, init, text, values,
+};
 
 type Change = fn(&Shop) -> Outcome;
 type Commit = fn(&Shop, Transaction) -> Result<()>;
@@ -546,6 +548,31 @@ fn a_commit_that_has_seen_a_deletion_of_records_waits_until_that_is_durable() ->
         block_on(commit)
     })?;
     assert_eq!(shop.values(), ["", "refunded"]);
+    Ok(())
+}
+
+#[test]
+fn a_producer_that_is_fenced_during_a_commit_that_conflicts_learns_of_the_fencing() -> Outcome {
+    let (shop, gate) = shop_with_log_start_gate()?;
+    let mut outdated = shop.store.producer("replaced")?.begin()?;
+    read_x(&shop, &mut outdated)?;
+    shop.put(&mut outdated, "y", "21")?;
+    let mut later = shop.begin()?;
+    shop.put(&mut later, "a", "1")?;
+    let result = std::thread::scope(|scope| -> Result<_> {
+        // The deletion changes `x`, and holds back the commit that has read it.
+        let gate = gate.lock().expect("a gate");
+        let deletion = scope.spawn(|| shop.stock.delete_records(0, 1));
+        eventually(|| shop.values()[0].is_empty());
+        let commit = outdated.commit_async();
+        // Commits start in order, so the first has found its producer unfenced by the end of this one.
+        block_on(later.commit_async())?;
+        init(&shop.store.broker(), b"replaced")?;
+        drop(gate);
+        deletion.join().expect("no panic")?;
+        Ok(block_on(commit))
+    })?;
+    assert!(result.as_ref().is_err_and(StoreError::is_fenced), "{result:?}");
     Ok(())
 }
 

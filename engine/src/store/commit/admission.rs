@@ -179,3 +179,31 @@ impl Drop for Claim {
         wakers.into_iter().for_each(Waker::wake);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Access::{Checked, Exclusive, Large, Small};
+    use super::*;
+
+    #[test]
+    fn a_claim_waits_only_for_an_earlier_one_that_excludes_it_on_the_same_topic() {
+        let all = [Small, Large, Checked, Exclusive];
+        for (earlier, excluded) in [
+            (Small, &[Exclusive][..]),
+            (Large, &[Checked, Exclusive]),
+            (Checked, &[Large, Exclusive]),
+            (Exclusive, &all),
+        ] {
+            let admission = Arc::new(Admission::default());
+            let _held = admission.enqueue(earlier, Topics::from([1]));
+            let has_to_wait = |access, topic| {
+                let claim = admission.enqueue(access, Topics::from([topic]));
+                admission.claims.lock().waiting.contains_key(&claim.number)
+            };
+            for later in all {
+                assert_eq!(has_to_wait(later, 1), excluded.contains(&later), "{later:?} after {earlier:?}");
+                assert!(!has_to_wait(later, 2), "{later:?} after {earlier:?} on another topic");
+            }
+        }
+    }
+}
