@@ -53,7 +53,3 @@ struct TablesExamples;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding/running.md")]
 struct RunningExamples;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/embedding/broker.md")]
-struct BrokerExamples;
