@@ -59,7 +59,8 @@ run_tests() {
     echo "$stage selects no test" >&2
     return 1
   fi
-  cargo test --workspace --tests --no-fail-fast -- --include-ignored "$@" --exact "${names[@]}"
+  # Brokers and browsers need a core each.
+  RUST_TEST_THREADS=$(nproc) cargo test --workspace --tests --no-fail-fast -- --include-ignored "$@" --exact "${names[@]}"
 }
 
 # need COMMAND PACKAGE...: installs Debian packages if the command is missing.
