@@ -12,10 +12,10 @@
 //!
 //! Each startup gives two figures. The first load runs in a cold JVM, as after a crash. For the second, the process is
 //! suspended until its controller fences the broker. On resuming, the broker loses its partitions, is re-elected and
-//! loads them again with compiled code and a grown heap.
+//! loads them again with compiled code, as after a failover.
 //!
-//! The broker uses the collector and compilers of Kafka's start script, but a larger heap: ten million ids do not fit
-//! in the default 1 GB.
+//! The broker uses the collector and compilers of Kafka's start script, and like it sets `-Xms` equal to `-Xmx`. The
+//! heap is larger: ten million ids do not fit in the default 1 GB.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -40,7 +40,7 @@ const FENCING: &str = "because its session has timed out";
 pub(crate) const BROKER: i32 = 1;
 pub(crate) const CONTROLLER: i32 = 2;
 
-/// Finds or downloads Kafka. Its heap may grow to half the memory; the other half caches the log.
+/// Finds or downloads Kafka. Its heap is half the memory; the other half caches the log.
 pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
     let kafka = Kafka::fetch(version, cache)
         .map_err(|error| BenchError::Broker(format!("{error}; it needs JDK 17 and Maven")))?;

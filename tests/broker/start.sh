@@ -9,6 +9,7 @@
 # port can be given that very port for its own end and then talk to itself.
 # FORMAT_FLAGS is handed to the storage tool, e.g. "--feature transaction.version=0" for values of version 0.
 # BROKER_CLASSES is a directory with plugins.
+# BROKER_HEAP sets both -Xms and -Xmx, as Kafka's start script does. Without it, the heap grows to at most 512 MiB.
 set -euo pipefail
 jars=$1 dir=$2 port=$3
 shift 3
@@ -51,7 +52,7 @@ log4j.appender.out.layout.ConversionPattern = [%d] %p %m (%c)%n
 LOGGING
 
 # Short lives: the first compiler and the smallest collector start fastest.
-java=(java "-Xmx${BROKER_HEAP:-512m}" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
+java=(java "-Xmx${BROKER_HEAP:-512m}" ${BROKER_HEAP:+"-Xms$BROKER_HEAP"} -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
   -cp "$jars/*${BROKER_CLASSES:+:$BROKER_CLASSES}" "-Dlog4j2.configurationFile=$dir/log4j2.properties"
   "-Dlog4j.configuration=file:$dir/log4j.properties")
 # Started by root, the broker runs as the owner of DIR, who may have no access to JARS.

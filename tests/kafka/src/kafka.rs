@@ -34,7 +34,7 @@ pub enum Jvm {
     Quick,
     /// The compilers and garbage collector of Kafka's start scripts, for benchmarks.
     Production {
-        /// The maximum heap of each process.
+        /// The maximum heap of each process, and the initial heap of a broker or controller.
         heap_mib: u64,
     },
 }
