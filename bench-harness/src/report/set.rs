@@ -10,10 +10,11 @@ use crate::scenarios::ALL;
 use crate::suite::{Benchmark, Outcome, Results};
 
 /// The bars of the load time chart: scenario, case and label. All use the same log.
-const LOADS: [[&str; 3]; 6] = [
+const LOADS: [[&str; 3]; 7] = [
     ["replay", "Kafka, first load", "Kafka, first load"],
     ["replay", "Kafka, warm JVM", "Kafka, warm JVM"],
     ["replay", "HashMap loader", "plain HashMap loader in Rust"],
+    ["replay", "redrive, 1 thread, every id decoded", "redrive, every id decoded on 1 thread"],
     ["replay", "redrive, 1 thread", "redrive, full replay on 1 thread"],
     ["checkpoints", "1 % tail, warm, checkpoints", "redrive, checkpoints, 1% tail, all threads"],
     ["standby", "takeover", "redrive, warm standby, without detection"],

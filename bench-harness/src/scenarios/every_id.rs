@@ -2,6 +2,7 @@
 
 use std::hint::black_box;
 use std::ops::ControlFlow;
+use std::time::Instant;
 
 use redrive::replay::PartitionMap;
 use redrive::transaction_log::TransactionState;
@@ -37,6 +38,24 @@ fn run(b: &mut Bench) -> Outcome {
     }
     b.cost(BORROWED, "load").required(2.0).goal(0.7);
     b.cost(OWNED, "load");
+    Ok(())
+}
+
+/// Loads a log directory on one thread, and keeps every id and its value as owned objects, as Kafka's loader does. Prints the
+/// seconds and the number of ids.
+pub(super) fn load_and_decode(arguments: &[String]) -> Outcome {
+    let [root] = arguments else { return Err("expected a log directory".into()) };
+    let started = Instant::now();
+    let loaded = redrive::replay(root)?.threads(ONE_THREAD).run()?;
+    let mut decoded = Vec::with_capacity(loaded.maps().map(PartitionMap::len).sum());
+    for map in loaded.maps() {
+        for entry in map.iter() {
+            let entry = entry?;
+            decoded.push((entry.id().into_owned(), entry.metadata()?));
+        }
+    }
+    let ids = black_box(&decoded).len();
+    println!("{}", serde_json::to_string(&(started.elapsed().as_secs_f64(), ids))?);
     Ok(())
 }
 

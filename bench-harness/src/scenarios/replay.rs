@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use redrive::replay::CpuPath;
 
+use super::every_id;
 use crate::job::{IdentityName, IoName, Job, Once, Work, resolve_cpu};
 use crate::logs::ONE_THREAD;
 use crate::read::Pages;
@@ -15,15 +16,18 @@ use crate::{cores, data, read};
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "replay",
     "Replay",
-    "A full load with CRC checks in a fresh process, until any id can be answered and pending completions are known. \
+    "A full load with CRC checks in a fresh process, until any id can be looked up and pending completions are known. \
+     It builds an index, and Kafka builds objects, so one case also decodes every id into objects and keeps them. \
      The page cache is warm unless stated. Kafka and the HashMap loader use one thread.",
     run,
 )
-.gib([1, 5], [4, 14]);
+.gib([1, 5], [4, 14])
+.child(every_id::load_and_decode);
 
 pub(super) const SINGLE: &str = "redrive, 1 thread";
 pub(super) const KAFKA: &str = "Kafka, first load";
 const KAFKA_WARM: &str = "Kafka, warm JVM";
+const DECODED: &str = "redrive, 1 thread, every id decoded";
 const COLD: &str = "redrive, cold, all threads";
 const COLD_PREAD: &str = "redrive with pread, cold, all threads";
 const DIRECT: &str = "direct read";
@@ -39,7 +43,20 @@ fn run(b: &mut Bench) -> Outcome {
     b.record("ids", Unit::Count, data.ids as f64);
     b.speedup(SINGLE, KAFKA).required(40.0).goal(80.0);
     compare(b, &data)?;
+    decoded_loads(b, &data)?;
     io_modes(b, &data)
+}
+
+fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
+    let root = data.root.to_str().ok_or("the path of --data is not UTF-8")?;
+    for _ in b.rounds() {
+        b.cache(&data.root, Cache::Warm)?;
+        let (seconds, ids): (f64, u64) = b.in_child(&[root])?;
+        b.same_answer("the decoded ids", ids, data.ids)?;
+        b.record(DECODED, Unit::Seconds, seconds);
+    }
+    b.speedup(DECODED, KAFKA_WARM);
+    Ok(())
 }
 
 fn load(threads: NonZero<usize>, io: IoName) -> Work {
