@@ -36,7 +36,7 @@ use crate::page_cache::{self, Cache};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
 /// Logged by the controller when it fences a broker.
-const FENCING: &str = "because its session has timed out";
+pub(crate) const FENCING: &str = "because its session has timed out";
 pub(crate) const BROKER: i32 = 1;
 pub(crate) const CONTROLLER: i32 = 2;
 

@@ -287,6 +287,7 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     let results = Results::read(&dir.path().join("out/lived-in.json")).expect("a result");
     let samples = |case: &str| results.case(case).expect(case).samples.clone();
     assert_eq!([samples("Flink, ids"), samples("Streams, offsets")], [[200.0], [256.0]]);
+    assert_eq!(samples("empty, server, restart after a kill").len(), 1);
     for shape in ["Flink", "Streams"] {
         let samples = |case: &str| samples(&format!("{shape}, {case}"));
         let restarts =
@@ -295,6 +296,10 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
         assert_eq!(samples("slowest restart"), [restarts.concat().into_iter().fold(0.0, f64::max)]);
         for cold in ["cold clean restart", "cold restart after a kill"] {
             assert_eq!(samples(cold).len(), 1);
+            assert_eq!(samples(&format!("server, {cold}")).len(), 1);
+        }
+        for warm in ["server, clean restart", "server, restart after a kill"] {
+            assert_eq!(samples(warm).len(), 1);
         }
         let nested =
             ["election to first OffsetFetch", "election to first commit", "leader's kill to first commit"];

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -91,16 +90,10 @@ pub(super) fn finish_writeback(b: &Bench) -> Outcome {
 
 /// Returns the seconds from the Unix time `since` until a node first logged `event`, which must be at most `limit`.
 pub(super) fn first_logged(logs: &[PathBuf], event: &str, since: f64, limit: f64) -> Outcome<f64> {
-    Ok(logged(logs, event, since, limit)?.start)
-}
-
-/// The same until the first and until the last time.
-pub(super) fn logged(logs: &[PathBuf], event: &str, since: f64, limit: f64) -> Outcome<Range<f64>> {
     let text = read_logs(logs)?;
     let delays = text.lines().filter(|line| line.contains(event)).filter_map(|line| delay(line, since));
-    let delays = delays.filter(|delay| *delay <= limit);
-    let first = delays.clone().min_by(f64::total_cmp).ok_or(format!("no node logged {event:?}"))?;
-    Ok(first..delays.fold(first, f64::max))
+    let first = delays.filter(|delay| *delay <= limit).min_by(f64::total_cmp);
+    Ok(first.ok_or(format!("no node logged {event:?}"))?)
 }
 
 pub(super) fn now() -> f64 {

@@ -16,6 +16,9 @@ use crate::suite::Outcome;
 /// The last version of OffsetFetch with a single group.
 const OFFSET_FETCH_VERSION: i16 = 7;
 
+/// The answer to OffsetFetch for a group that has committed nothing.
+pub(super) const NO_POSITION: i64 = -1;
+
 /// The application that wrote a history, now over the network.
 pub(super) struct Application {
     pub(super) history: History,
@@ -34,11 +37,23 @@ pub(super) struct WrongPosition {
 }
 
 impl Application {
-    pub(super) fn client(&self) -> Client {
+    fn client(&self) -> Client {
         let mut client = Client::new(&self.addresses);
         client.retry_backoff = self.backoff;
         client.retry_timeout = WAIT_LIMIT;
         client
+    }
+
+    /// Creates the history's topic on a single node.
+    pub(super) fn create_topic(&self) -> Outcome {
+        let name = self.history.topic_name();
+        let mut client = self.client();
+        client.create_topic(name, self.history.partitions, 1, &[])?;
+        // A partition can be read once its directory exists.
+        for partition in 0..self.history.partitions {
+            client.read_committed(name, partition)?;
+        }
+        Ok(())
     }
 
     pub(super) fn leader(&self) -> Outcome<SocketAddr> {

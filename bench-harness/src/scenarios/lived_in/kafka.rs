@@ -1,8 +1,8 @@
 //! A Kafka broker on copies of used stores.
 //!
-//! The broker creates the topics, and its files are then replaced while it is stopped. For an election, it is fenced until
-//! its next heartbeat. Like a follower, it then has its producer state in memory, and loads both coordinators' logs.
+//! The broker creates the topics, and its files are then replaced while it is stopped.
 
+use std::fmt::Display;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -11,34 +11,31 @@ use std::{fs, thread};
 use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, output};
 use tempfile::TempDir;
 
-use super::client::{Application, WrongPosition};
-use super::history::Shape;
-use super::restarts::{CLEAN, KILLED, SPAN, Used, bulk, prepare_cache, random_delay, record_cold};
-use super::servers::{FETCH, WINDOW};
-use crate::broker::{BROKER, CONTROLLER, loaded_ids};
+use super::client::{Application, NO_POSITION, WrongPosition};
+use super::history::{History, Shape};
+use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch};
+use super::restarts::{Used, bulk, random_delay};
+use crate::broker::{BROKER, CONTROLLER, FENCING, loaded_ids};
 use crate::data;
-use crate::facts::storage_read_bytes_of;
-use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT, first_logged, logged, now};
-use crate::storage_reads::StorageReads;
+use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT};
 use crate::suite::{Bench, Cache, Outcome, Unit};
 
 const SETTINGS: [&str; 4] = [
     "transaction.state.log.num.partitions=1",
     "offsets.topic.num.partitions=1",
     "log.cleaner.enable=false",
-    // With the defaults, a killed broker would wait up to 9 s for its old session to end.
+    // With the default, each kill would be followed by a wait of 9 s for the fencing.
     "broker.session.timeout.ms=3000",
 ];
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
 const SAMPLE_ATTEMPTS: usize = 10;
 /// Ends the line that Kafka 4 logs at the end of a load whose group coordinator was already answering.
 const IGNORED_LOAD: &str = "because context is in ACTIVE state";
-/// Kafka 4 continues with "of metadata", and Kafka 3 with "offsets". The transaction coordinator has a number there.
-const OFFSETS_LOADED: &str = "Finished loading of";
 
 /// One broker and its controller.
 pub(super) struct Peer {
     cluster: Cluster,
+    is_running: bool,
     /// The live heap before any history.
     empty_heap_bytes: Option<f64>,
     _dir: TempDir,
@@ -50,65 +47,61 @@ impl Peer {
         let mut settings = Vec::from_iter(QUIET.iter().chain(&SETTINGS).map(ToString::to_string));
         settings.push(format!("broker.heartbeat.interval.ms={}", HEARTBEAT_INTERVAL.as_millis()));
         let cluster = Cluster::start(kafka, dir.path(), 1, Controllers::Dedicated, |_| settings.clone())?;
-        let mut peer = Self { cluster, empty_heap_bytes: None, _dir: dir };
+        let mut peer = Self { cluster, is_running: true, empty_heap_bytes: None, _dir: dir };
         peer.cluster.create_transaction_log(None)?;
         peer.cluster.create_offsets_log(None)?;
         peer.empty_heap_bytes = peer.heap_bytes(b);
         Ok(peer)
     }
 
-    pub(super) fn measure(&mut self, b: &mut Bench, used: &Used) -> Outcome {
-        let history = used.history;
-        let application = Application {
-            history,
-            position: used.position,
-            addresses: vec![self.broker().address().parse()?],
-            backoff: Duration::from_millis(20),
-        };
-        // Each sample takes up to half a minute, so the default size repeats only the cases of the README.
-        let all = b.kafka_rounds() as u32;
-        let few = b.size(1, 1, all);
-        let (kills, elections) = match history.shape {
-            Shape::Flink => (all, all),
-            Shape::Streams => (b.size(0, 0, all), few),
-        };
-
-        self.create_topic(&application)?;
-        let mut has_history = false;
-        for _ in 0..few {
-            sample(|| {
-                self.broker().stop()?;
-                if !has_history {
-                    replace_logs(used.dir.path(), &self.broker().log_dir())?;
-                    has_history = true;
-                }
-                self.restart(b, &application, used, CLEAN)
-            })?;
-        }
-        for round in 0..kills {
-            sample(|| {
-                application.work(random_delay(round, 300))?;
-                self.broker().kill();
-                self.restart(b, &application, used, KILLED)
-            })?;
-        }
-        for _ in 0..elections {
-            sample(|| self.try_election(b, &application, used))?;
-        }
-        for round in 0..kills {
-            sample(|| {
-                application.work(random_delay(round, 300))?;
-                self.broker().kill();
-                self.restart_cold(b, &application, used, KILLED)
-            })?;
-        }
-        for _ in 0..kills.min(few) {
-            sample(|| {
-                self.broker().stop()?;
-                self.restart_cold(b, &application, used, CLEAN)
-            })?;
+    /// Kills and restarts the broker while it has only the client's own few commits.
+    pub(super) fn measure_empty(&mut self, b: &mut Bench, history: History) -> Outcome {
+        let application = self.application(history, NO_POSITION)?;
+        application.create_topic()?;
+        application.resume()?;
+        for round in 0..b.kafka_rounds() as u32 {
+            self.restart(b, &application, EMPTY, Conditions::KILLED, round)?;
         }
         Ok(())
+    }
+
+    pub(super) fn measure(&mut self, b: &mut Bench, used: &Used) -> Outcome {
+        let application = self.application(used.history, used.position)?;
+        // Each sample takes up to half a minute, so the default size repeats only the case of the README.
+        let all = b.kafka_rounds() as u32;
+        let few = b.size(1, 1, all);
+        let kills = match used.history.shape {
+            Shape::Flink => all,
+            Shape::Streams => b.size(0, 0, all),
+        };
+
+        // `create_topic` reads the topic, and would wait for the transaction that earlier restarts have left open in it.
+        if !self.broker().log_dir().join(format!("{}-0", used.history.topic_name())).exists() {
+            application.create_topic()?;
+        }
+        self.shut_down()?;
+        replace_logs(used.dir.path(), &self.broker().log_dir())?;
+        for (conditions, rounds) in [
+            (Conditions::CLEAN, few),
+            (Conditions::KILLED, kills),
+            (Conditions::COLD_KILLED, kills.min(few)),
+            (Conditions::COLD_CLEAN, kills.min(few)),
+        ] {
+            for round in 0..rounds {
+                self.restart(b, &application, used.history, conditions, round)?;
+                let ids = loaded_ids(&self.broker().log()?);
+                b.same_answer("the ids of Kafka and of the store", ids, Some(used.ids))?;
+                if conditions.cache == Cache::Warm {
+                    self.measure_heap(b, &application, used)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn application(&mut self, history: History, position: i64) -> Outcome<Application> {
+        let addresses = vec![self.broker().address().parse()?];
+        Ok(Application { history, position, addresses, backoff: BACKOFF })
     }
 
     fn ignored_loads(&mut self) -> Outcome<usize> {
@@ -140,110 +133,68 @@ impl Peer {
         self.cluster.broker(BROKER)
     }
 
-    fn create_topic(&self, application: &Application) -> Outcome {
-        let history = application.history;
-        let mut client = application.client();
-        client.create_topic(history.topic_name(), history.partitions, 1, &[])?;
-        // A partition can be read once its directory exists.
-        for partition in 0..history.partitions {
-            client.read_committed(history.topic_name(), partition)?;
+    /// Shuts the broker down cleanly, unless it is stopped.
+    fn shut_down(&mut self) -> Outcome {
+        if self.is_running {
+            self.broker().stop()?;
+            self.is_running = false;
         }
         Ok(())
     }
 
+    /// Kills the broker during a transaction, and waits for its fencing. A broker that restarts earlier replays metadata in
+    /// which it still leads, so it is elected twice and loads twice.
+    fn kill(&mut self, application: &Application, round: u32) -> Outcome {
+        let fencings = self.cluster.broker(CONTROLLER).log()?.matches(FENCING).count();
+        application.work(random_delay(round, 300))?;
+        self.broker().kill();
+        self.is_running = false;
+        let is_fenced = |log: &str| (log.matches(FENCING).count() > fencings).then_some(());
+        Ok(self.cluster.broker(CONTROLLER).wait_for("the fencing", WAIT_LIMIT, is_fenced)?)
+    }
+
+    /// Ends the process as the conditions demand, and times a new one until the client's first commit. Repeats that if the
+    /// broker was elected twice, or answered before it had loaded.
     fn restart(
         &mut self,
         b: &mut Bench,
         application: &Application,
-        used: &Used,
-        case: &str,
-    ) -> Outcome<bool> {
-        let invalid = prepare_cache(b, &self.broker().log_dir(), Cache::Warm)?;
-        let Some(seconds) = self.time_restart(b, application, used)? else { return Ok(false) };
-        b.invalid = invalid;
-        record(b, used, case, Unit::Seconds, seconds);
+        contents: impl Display,
+        conditions: Conditions,
+        round: u32,
+    ) -> Outcome {
+        for _ in 0..SAMPLE_ATTEMPTS {
+            if conditions.is_killed {
+                self.kill(application, round)?;
+            } else {
+                self.shut_down()?;
+            }
+            let launch = Launch::begin(b, &self.broker().log_dir(), conditions)?;
+            self.broker().restart()?;
+            self.is_running = true;
+            // Each start has a new log.
+            let Some([_, committed]) = self.resume(application, 0)? else { continue };
+            if self.broker().log()?.matches(KAFKA_ELECTED).count() == 1 {
+                launch.record(b, contents, KAFKA, self.broker().pid(), committed);
+                return Ok(());
+            }
+            eprintln!("      Kafka was elected twice; repeating the restart");
+        }
+        Err(format!("none of {SAMPLE_ATTEMPTS} restarts of Kafka had a single election and load").into())
+    }
 
+    fn measure_heap(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome {
         let ignored_loads = self.ignored_loads()?;
         if let Some((bytes, empty)) = self.heap_bytes(b).zip(self.empty_heap_bytes) {
             let (item, items) = bulk(used.history, used.ids);
-            record(b, used, &format!("heap per {item}"), Unit::Bytes, (bytes - empty) / items);
+            let baseline = format!("{}, {KAFKA}, heap per {item}", used.history);
+            b.record(&baseline, Unit::Bytes, (bytes - empty) / items);
+            b.speedup(format!("{}, heap per {item}", used.history), baseline);
         }
         // The collection may have outlasted the broker's session, and so have caused another load.
         thread::sleep(HEARTBEAT_INTERVAL);
         self.resume(application, ignored_loads)?;
-        Ok(true)
-    }
-
-    /// Only the log directory is evicted, so the JVM and Kafka's jars start from the cache.
-    fn restart_cold(
-        &mut self,
-        b: &mut Bench,
-        application: &Application,
-        used: &Used,
-        kind: &str,
-    ) -> Outcome<bool> {
-        let dir = self.broker().log_dir();
-        let invalid = prepare_cache(b, &dir, Cache::Cold)?;
-        let before = StorageReads::now(&dir)?;
-        let Some(seconds) = self.time_restart(b, application, used)? else { return Ok(false) };
-        let requests = StorageReads::now(&dir)?.since(before).requests;
-        let reads = storage_read_bytes_of(self.broker().pid()).map(|bytes| StorageReads { bytes, requests });
-        let case = format!("{}, cold {kind}", used.history);
-        let baseline = format!("{}, Kafka, cold {kind}", used.history);
-        record_cold(b, &baseline, seconds, reads, invalid);
-        b.speedup(&case, &baseline);
-        for what in ["read", "requests"] {
-            b.speedup(format!("{case}, {what} {SPAN}"), format!("{baseline}, {what} {SPAN}"));
-        }
-        Ok(true)
-    }
-
-    /// Returns the seconds until the first commit. A broker that restarts before it is fenced is elected twice, and starts
-    /// over. Only its last load counts, which favors Kafka, because that one has a warmer JVM and page cache.
-    fn time_restart(&mut self, b: &Bench, application: &Application, used: &Used) -> Outcome<Option<f64>> {
-        let started = now();
-        self.broker().restart()?;
-        // Each start has a new log.
-        let Some([_, committed]) = self.resume(application, 0)? else { return Ok(None) };
-        self.check_ids(b, used)?;
-        let seconds = committed - started;
-        let elections = logged(&[self.broker().log_file()], KAFKA_ELECTED, started, seconds)?;
-        Ok(Some(seconds - (elections.end - elections.start)))
-    }
-
-    /// Records nothing and returns false if the group coordinator kept its state. That happens if the broker learns of
-    /// its fencing and of its election at once.
-    fn try_election(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome<bool> {
-        let log = self.broker().log()?;
-        let elections = log.matches(KAFKA_ELECTED).count();
-        let ignored_loads = self.ignored_loads()?;
-        let offset_loads = log.matches(OFFSETS_LOADED).count();
-
-        let fenced = now();
-        self.cluster.fence(BROKER, CONTROLLER)?;
-        // Until it learns that it was fenced, the broker answers from its old state.
-        let is_elected = |log: &str| (log.matches(KAFKA_ELECTED).count() > elections).then_some(());
-        self.broker().wait_for("the election", WAIT_LIMIT, is_elected)?;
-        let Some(times) = self.resume(application, ignored_loads)? else { return Ok(false) };
-        let [fetched, committed] = times.map(|time| time - fenced);
-        if self.broker().log()?.matches(OFFSETS_LOADED).count() == offset_loads {
-            eprintln!("      Kafka kept its offsets; repeating the election");
-            return Ok(false);
-        }
-        let elected = first_logged(&[self.broker().log_file()], KAFKA_ELECTED, fenced, fetched)?;
-        self.check_ids(b, used)?;
-        let is_disturbed = self.broker().log()?.matches(KAFKA_ELECTED).count() > elections + 1;
-        let invalid = is_disturbed.then(|| "the broker lost its session and loaded again".to_owned());
-        for (case, end) in [(FETCH, fetched), (WINDOW, committed)] {
-            b.invalid.clone_from(&invalid);
-            record(b, used, case, Unit::Seconds, end - elected);
-        }
-        Ok(true)
-    }
-
-    /// Checks the ids of the last load.
-    fn check_ids(&mut self, b: &Bench, used: &Used) -> Outcome {
-        b.same_answer("the ids of Kafka and of the store", loaded_ids(&self.broker().log()?), Some(used.ids))
+        Ok(())
     }
 
     /// Returns the heap in use after a full collection, or reports it as skipped.
@@ -257,23 +208,6 @@ impl Peer {
         };
         total().map_err(|error| b.skip("Kafka's heap", error)).ok()
     }
-}
-
-/// Repeats an attempt until it returns true, which means that it has recorded its sample.
-fn sample(mut attempt: impl FnMut() -> Outcome<bool>) -> Outcome {
-    for _ in 0..SAMPLE_ATTEMPTS {
-        if attempt()? {
-            return Ok(());
-        }
-    }
-    Err(format!("in {SAMPLE_ATTEMPTS} attempts, Kafka never loaded its offsets before it answered").into())
-}
-
-/// Records a sample of Kafka, as the baseline of redrive's case.
-fn record(b: &mut Bench, used: &Used, case: &str, unit: Unit, value: f64) {
-    let baseline = format!("{}, Kafka, {case}", used.history);
-    b.record(&baseline, unit, value);
-    b.speedup(format!("{}, {case}", used.history), baseline);
 }
 
 /// Empties a stopped broker's partitions, and copies a closed store's files and offset checkpoints into its directory.

@@ -3,6 +3,7 @@
 mod client;
 pub(crate) mod history;
 mod kafka;
+mod launch;
 mod life;
 mod restarts;
 mod scenario;

@@ -2,6 +2,7 @@
 
 use super::history::{History, Shape, WRITERS};
 use super::kafka::Peer;
+use super::launch::EMPTY;
 use super::life::Life;
 use super::{restarts, servers};
 use crate::scenarios::server::serve;
@@ -11,7 +12,8 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
     "lived-in",
     "Restart and failover of a store in use",
     "Two stores are filled through `Store`, so that they have producer state and committed offsets as well as ids. Each \
-     time runs until a client has read a position and committed a record with the oldest id. A restart begins with \
+     time runs until a client has read a position and committed a record with the oldest id. A restart of the server or of \
+     Kafka begins with the launch of its process, and both have the same client. The library's restart begins with \
      `Store::open` in a new process, and a failover with the kill of the leader of three servers. The cache is warm, \
      except that the store's files are evicted before a cold restart. Its bytes are those that the process has read from storage, \
      and its requests those that the whole device has served.",
@@ -40,8 +42,10 @@ fn run(b: &mut Bench) -> Outcome {
         let used = restarts::measure(b, history)?;
         if history.shape == Shape::Flink {
             restarts::measure_tenth(b, history)?;
+            servers::empty_restarts(b, history)?;
         }
         eprintln!("      {history}: servers");
+        servers::restarts(b, &used)?;
         servers::failovers(b, &used)?;
         if history.shape == Shape::Streams {
             servers::first_fetches(b, &used)?;
@@ -52,10 +56,12 @@ fn run(b: &mut Bench) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
     b.note(
         "Kafka gets the same copies. It is one broker with a separate controller, a 3 s session timeout, no cleaner and \
-         no fsync. Its restart includes the start of the JVM. For an election, it is fenced until its next heartbeat. Its heap \
+         no fsync. After a kill, its clock starts once the controller has fenced it. Its heap \
          is the live objects beyond those of an empty broker.",
     );
     let mut peer = Peer::start(b, &kafka)?;
+    eprintln!("      {EMPTY}: Kafka");
+    peer.measure_empty(b, flink)?;
     for used in &stores {
         eprintln!("      {}: Kafka", used.history);
         peer.measure(b, used)?;

@@ -1,12 +1,18 @@
 //! `redrive-server` on copies of a used store.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use redrive_kafka::Process;
+use tempfile::TempDir;
 
-use super::client::Application;
+use super::client::{Application, NO_POSITION};
+use super::history::History;
+use super::launch::{BACKOFF, Conditions, EMPTY, Launch, SERVER};
 use super::life::{Life, Task};
 use super::restarts::{Used, prepare_cache, random_delay};
 use crate::data;
@@ -14,8 +20,8 @@ use crate::scenarios::nodes::{ELECTED, Nodes, finish_writeback, first_logged, no
 use crate::scenarios::server;
 use crate::suite::{Bench, Cache, Outcome, Unit};
 
-pub(super) const WINDOW: &str = "election to first commit";
-pub(super) const FETCH: &str = "election to first OffsetFetch";
+const WINDOW: &str = "election to first commit";
+const FETCH: &str = "election to first OffsetFetch";
 const OUTAGE: &str = "leader's kill to first commit";
 
 fn application(used: &Used, addresses: &[SocketAddr]) -> Application {
@@ -25,6 +31,82 @@ fn application(used: &Used, addresses: &[SocketAddr]) -> Application {
         addresses: addresses.to_vec(),
         backoff: Duration::from_millis(2),
     }
+}
+
+/// A single node and its client.
+struct Server {
+    process: Process,
+    application: Application,
+}
+
+impl Server {
+    fn start(b: &Bench, dir: &Path, history: History, position: i64) -> Outcome<Self> {
+        let (process, address) = server::start(b, dir, &[])?;
+        let application = Application { history, position, addresses: vec![address], backoff: BACKOFF };
+        Ok(Self { process, application })
+    }
+
+    /// Ends the process as the conditions demand, and times a new one until the client's first commit.
+    fn restart(
+        &mut self,
+        b: &mut Bench,
+        dir: &Path,
+        contents: impl Display,
+        conditions: Conditions,
+        round: u32,
+    ) -> Outcome {
+        if conditions.is_killed {
+            self.application.work(random_delay(round, b.size(20, 300, 300)))?;
+            self.process.0.kill()?;
+            self.process.0.wait()?;
+        } else {
+            stop(b, &mut self.process)?;
+        }
+        let launch = Launch::begin(b, dir, conditions)?;
+        *self = Self::start(b, dir, self.application.history, self.application.position)?;
+        let [_, committed] = self.application.resume()?;
+        launch.record(b, contents, SERVER, self.process.0.id(), committed);
+        Ok(())
+    }
+}
+
+/// Shuts a server down cleanly.
+fn stop(b: &Bench, process: &mut Process) -> Outcome {
+    kill(Pid::from_raw(process.0.id().try_into()?), Signal::SIGTERM)?;
+    b.same_answer("the server's exit code", process.0.wait()?.code(), Some(0))
+}
+
+fn copy(b: &Bench, used: &Used) -> Outcome<TempDir> {
+    let dir = b.temp_dir()?;
+    data::copy(&data::files_below(used.dir.path())?, used.dir.path(), dir.path())?;
+    Ok(dir)
+}
+
+/// Restarts a single node under the same conditions, and in the same order, as Kafka.
+pub(super) fn restarts(b: &mut Bench, used: &Used) -> Outcome {
+    let dir = copy(b, used)?;
+    // The first start adopts the directory, and is not timed.
+    let mut server = Server::start(b, dir.path(), used.history, used.position)?;
+    server.application.read_position()?;
+    for conditions in [Conditions::CLEAN, Conditions::KILLED, Conditions::COLD_KILLED, Conditions::COLD_CLEAN]
+    {
+        for round in b.rounds() {
+            server.restart(b, dir.path(), used.history, conditions, round)?;
+        }
+    }
+    Ok(())
+}
+
+/// Kills and restarts a single node that has only the client's own few commits.
+pub(super) fn empty_restarts(b: &mut Bench, history: History) -> Outcome {
+    let dir = b.temp_dir()?;
+    let mut server = Server::start(b, dir.path(), history, NO_POSITION)?;
+    server.application.create_topic()?;
+    server.application.resume()?;
+    for round in b.rounds() {
+        server.restart(b, dir.path(), EMPTY, Conditions::KILLED, round)?;
+    }
+    Ok(())
 }
 
 /// Kills the leader of three nodes in each round.
@@ -63,15 +145,13 @@ pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
 /// Compares the first OffsetFetch with a replay of the offsets: on a single node that starts, and after a failover.
 pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
     let history = used.history;
-    let dir = b.temp_dir()?;
-    data::copy(&data::files_below(used.dir.path())?, used.dir.path(), dir.path())?;
+    let dir = copy(b, used)?;
     let start_and_fetch = |b: &Bench| -> Outcome<f64> {
         let started = now();
         let (mut process, address) = server::start(b, dir.path(), &[])?;
         application(used, &[address]).read_position()?;
         let seconds = now() - started;
-        kill(Pid::from_raw(process.0.id().try_into()?), Signal::SIGTERM)?;
-        b.same_answer("the server's exit code", process.0.wait()?.code(), Some(0))?;
+        stop(b, &mut process)?;
         Ok(seconds)
     };
     // Only a server's first start has to adopt the directory.

@@ -1,0 +1,80 @@
+//! The clock and the cases that the restarts of `redrive-server` and of Kafka share.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::restarts::{CLEAN, KILLED, SPAN, prepare_cache, record_cold};
+use crate::facts::storage_read_bytes_of;
+use crate::scenarios::nodes::now;
+use crate::storage_reads::StorageReads;
+use crate::suite::{Bench, Cache, Outcome, Unit};
+
+pub(super) const SERVER: &str = "server";
+pub(super) const KAFKA: &str = "Kafka";
+/// Takes the place of a shape in the cases of a log directory without data.
+pub(super) const EMPTY: &str = "empty";
+/// The client's pause between attempts. A shorter one would take processor time from Kafka's load.
+pub(super) const BACKOFF: Duration = Duration::from_millis(10);
+
+/// How the previous process has ended, and the page cache that the next one finds.
+#[derive(Clone, Copy)]
+pub(super) struct Conditions {
+    pub(super) is_killed: bool,
+    pub(super) cache: Cache,
+}
+
+impl Conditions {
+    pub(super) const CLEAN: Self = Self { is_killed: false, cache: Cache::Warm };
+    pub(super) const KILLED: Self = Self { is_killed: true, cache: Cache::Warm };
+    pub(super) const COLD_CLEAN: Self = Self { is_killed: false, cache: Cache::Cold };
+    pub(super) const COLD_KILLED: Self = Self { is_killed: true, cache: Cache::Cold };
+
+    fn case(self, contents: &impl Display, side: &str) -> String {
+        let cold = if self.cache == Cache::Cold { "cold " } else { "" };
+        let kind = if self.is_killed { KILLED } else { CLEAN };
+        format!("{contents}, {side}, {cold}{kind}")
+    }
+}
+
+/// A restart whose clock is running.
+pub(super) struct Launch {
+    conditions: Conditions,
+    dir: PathBuf,
+    invalid: Option<String>,
+    reads_before: Option<StorageReads>,
+    started: f64,
+}
+
+impl Launch {
+    /// Caches or evicts the log directory, and starts the clock. The program and Kafka's jars stay in the page cache.
+    pub(super) fn begin(b: &Bench, dir: &Path, conditions: Conditions) -> Outcome<Self> {
+        let invalid = prepare_cache(b, dir, conditions.cache)?;
+        let reads_before = StorageReads::now(dir).ok();
+        Ok(Self { conditions, dir: dir.to_owned(), invalid, reads_before, started: now() })
+    }
+
+    /// Records one side's time until the Unix time `committed`, and the reads of a cold restart.
+    pub(super) fn record(self, b: &mut Bench, contents: impl Display, side: &str, pid: u32, committed: f64) {
+        let seconds = committed - self.started;
+        let case = self.conditions.case(&contents, side);
+        let server = self.conditions.case(&contents, SERVER);
+        let kafka = self.conditions.case(&contents, KAFKA);
+        b.speedup(&server, &kafka);
+        if self.conditions.cache == Cache::Warm {
+            b.invalid = self.invalid;
+            b.record(case, Unit::Seconds, seconds);
+            return;
+        }
+        record_cold(b, &case, seconds, self.reads(pid), self.invalid);
+        for what in ["read", "requests"] {
+            b.speedup(format!("{server}, {what} {SPAN}"), format!("{kafka}, {what} {SPAN}"));
+        }
+    }
+
+    /// The bytes that the new process has read, and the requests that the device has served since the launch.
+    fn reads(&self, pid: u32) -> Option<StorageReads> {
+        let requests = StorageReads::now(&self.dir).ok()?.since(self.reads_before?).requests;
+        Some(StorageReads { bytes: storage_read_bytes_of(pid)?, requests })
+    }
+}
