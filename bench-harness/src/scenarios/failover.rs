@@ -12,7 +12,8 @@ use redrive_wire::{Client, Producer, Protocol};
 use super::nodes::{
     ELECTED, KAFKA_ELECTED, Nodes, WAIT_LIMIT, finish_writeback, first_logged, now, until_idle, until_logged,
 };
-use crate::suite::{Bench, Benchmark, Outcome, Unit};
+use crate::broker::FENCING;
+use crate::suite::{Bench, Benchmark, Outcome, Size, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "failover",
@@ -22,7 +23,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      answers, until the interrupted transaction is complete, and until a new one is committed.",
     run,
 )
-.gib([2, 5], [6, 10])
+.gib([2, 5], [8, 12])
 .child(super::server::serve);
 
 const PRODUCERS: usize = 8;
@@ -32,6 +33,8 @@ const WINDOW: &str = "election to first commit";
 /// The outage as a client sees it, with the detection of the failure.
 const OUTAGE: &str = "kill to first commit";
 const SMALL: &str = "redrive with 1,000 ids";
+/// The node id of Kafka's controller, which follows those of the three brokers.
+const CONTROLLER: i32 = 4;
 
 /// The end of each phase, in seconds after the kill.
 type Timeline = [f64; 5];
@@ -39,36 +42,49 @@ type Timeline = [f64; 5];
 fn run(b: &mut Bench) -> Outcome {
     let (ids, dir) = (b.size(5_000, 1_000_000, 5_000_000), b.temp_dir()?);
     let (small, large) = (generate(b, dir.path(), 1_000)?, generate(b, dir.path(), ids)?);
-    let mut clusters = [("redrive", Nodes::start(b, &large)?), (SMALL, Nodes::start(b, &small)?)];
+    let timeout_ms = timeout_ms(b);
+    b.record("ids", Unit::Count, ids as f64);
+    b.record("timeout", Unit::Seconds, f64::from(timeout_ms) / 1e3);
+    let flags = [format!("--election-timeout-ms={timeout_ms}")];
+    let mut clusters =
+        [("redrive", Nodes::start(b, &large, &flags)?), (SMALL, Nodes::start(b, &small, &flags)?)];
     // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
     for round in 0..b.rounds().end * b.size(1, 1, 4) {
         for (name, nodes) in &mut clusters {
             let timeline = measure(b, nodes, round)?;
-            record(b, name, timeline);
+            record(b, name, timeline, None);
         }
     }
     drop(clusters);
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
         for _ in 0..b.kafka_rounds() {
-            let timeline = measure_kafka(b, &kafka, &large)?;
-            record(b, "Kafka", timeline);
+            let (timeline, invalid) = measure_kafka(b, &kafka, &large)?;
+            record(b, "Kafka", timeline, invalid);
         }
         b.note(
-            "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2, no fsync, and the default \
-             9 s session timeout. Each kill has a new cluster, and moves a third of the ids.",
+            "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2 and no fsync. Its \
+             session timeout equals redrive's election timeout, and spans four heartbeats. Each kill has a new cluster, and moves a third of the ids.",
         );
     }
     b.note(format!(
-        "Each node holds {ids} ids with finished transactions. redrive syncs on a majority, has default options with a 1 s \
-         election timeout, and moves all ids. Each kill waits for the nodes to be idle and for their standbys to be \
-         warm. Clients retry every 5 ms."
+        "Each node holds {ids} ids with finished transactions, in {} partitions. redrive syncs on a majority, has a \
+         {timeout_ms} ms election timeout, and moves all ids. Each kill waits for the nodes to be idle and for their \
+         standbys to be warm. Clients retry every 5 ms.",
+        state_partitions(b)
     ));
     let window = |name| format!("{name}, {WINDOW}");
     b.speedup(format!("redrive, {OUTAGE}"), format!("Kafka, {OUTAGE}"));
     b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
     b.cost(window("redrive"), window(SMALL)).required(1.5).goal(1.0);
     Ok(())
+}
+
+/// The failure timeout of both sides. The defaults are 1 s in redrive and 9 s in Kafka, whose JVMs can miss a second of
+/// heartbeats when they share few processors.
+fn timeout_ms(b: &Bench) -> u32 {
+    let is_quick_test = b.options.size == Size::Smoke && b.options.kafka.is_none();
+    if is_quick_test { 1000 } else { 3000 }
 }
 
 fn state_partitions(b: &Bench) -> usize {
@@ -85,14 +101,18 @@ fn generate(b: &Bench, dir: &Path, ids: u64) -> Outcome<PathBuf> {
     Ok(path)
 }
 
-fn record(b: &mut Bench, name: &str, timeline: Timeline) {
+fn record(b: &mut Bench, name: &str, timeline: Timeline, invalid: Option<&str>) {
+    let mut record = |case: &str, seconds: f64| {
+        b.invalid = invalid.map(str::to_owned);
+        b.record(format!("{name}, {case}"), Unit::Seconds, seconds);
+    };
     if name != SMALL {
         for ((phase, end), start) in PHASES.iter().zip(timeline).zip([0.0].into_iter().chain(timeline)) {
-            b.record(format!("{name}, {phase}"), Unit::Seconds, end - start);
+            record(phase, end - start);
         }
-        b.record(format!("{name}, {OUTAGE}"), Unit::Seconds, timeline[4]);
+        record(OUTAGE, timeline[4]);
     }
-    b.record(format!("{name}, {WINDOW}"), Unit::Seconds, timeline[4] - timeline[1]);
+    record(WINDOW, timeline[4] - timeline[1]);
 }
 
 fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<Timeline> {
@@ -104,10 +124,13 @@ fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<Timeline> {
     Ok(timeline)
 }
 
-fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
+/// Also returns the reason to exclude the sample, if any.
+fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(Timeline, Option<&'static str>)> {
     let dir = b.temp_dir()?;
     let mut settings = Vec::from(QUIET.map(String::from));
     settings.push(format!("transaction.state.log.num.partitions={}", state_partitions(b)));
+    settings.push(format!("broker.session.timeout.ms={}", timeout_ms(b)));
+    settings.push(format!("broker.heartbeat.interval.ms={}", timeout_ms(b) / 4));
     let mut cluster = Cluster::start(kafka, dir.path(), 3, Controllers::Dedicated, |_| settings.clone())?;
     cluster.create_transaction_log(Some(data))?;
     let logs = [1, 2, 3, 4].map(|node| cluster.broker(node).log_file());
@@ -115,8 +138,16 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
     until_idle(&[1, 2, 3, 4].map(|node| cluster.broker(node).pid()), 100);
     let addresses = cluster.bootstrap().split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
     let trial = Trial::prepare(b, &addresses, 0)?;
-    let victim = cluster.broker(trial.victim as i32 + 1);
-    trial.run(&logs, ["Fencing broker", KAFKA_ELECTED], || Ok(victim.signal(nix::sys::signal::SIGKILL)?))
+    let victim = trial.victim as i32 + 1;
+    // A broker that has lost its session has also lost its partitions, so the kill might not move a third of the ids.
+    let moved = cluster.leaders()?.iter().filter(|leader| **leader == victim).count();
+    let is_balanced = (3 * moved).abs_diff(state_partitions(b)) < 3;
+    let fencings = cluster.broker(CONTROLLER).log()?.matches(FENCING).count();
+    let kill = || Ok(cluster.broker(victim).signal(nix::sys::signal::SIGKILL)?);
+    let timeline = trial.run(&logs, ["Fencing broker", KAFKA_ELECTED], kill)?;
+    let is_only_fencing = cluster.broker(CONTROLLER).log()?.matches(FENCING).count() == fencings + 1;
+    let is_valid = is_balanced && is_only_fencing;
+    Ok((timeline, (!is_valid).then_some("a running broker lost its session")))
 }
 
 /// Producers that share a coordinator, each with an open transaction.
@@ -250,7 +281,7 @@ mod tests {
     #[test]
     fn the_outage_includes_the_detection_and_the_window_does_not() {
         let mut b = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
-        record(&mut b, "Kafka", [8.0, 9.0, 12.0, 12.5, 13.0]);
+        record(&mut b, "Kafka", [8.0, 9.0, 12.0, 12.5, 13.0], None);
         let results = b.finish();
         for (case, seconds) in
             [("Kafka, kill to first commit", 13.0), ("Kafka, election to first commit", 4.0)]

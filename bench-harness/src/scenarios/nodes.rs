@@ -23,15 +23,17 @@ pub(super) struct Nodes {
     pub(super) addresses: [SocketAddr; 3],
     pub(super) logs: [PathBuf; 3],
     dir: tempfile::TempDir,
+    flags: Vec<String>,
 }
 
 impl Nodes {
-    pub(super) fn start(b: &Bench, data: &Path) -> Outcome<Self> {
+    /// Starts each server on a copy of `data`, with these extra flags.
+    pub(super) fn start(b: &Bench, data: &Path, flags: &[String]) -> Outcome<Self> {
         let dir = b.temp_dir()?;
         let addresses =
             [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let logs = ["0.out", "1.out", "2.out"].map(|name| dir.path().join(name));
-        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir };
+        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir, flags: flags.to_vec() };
         for node in 0..3 {
             output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
             nodes.processes.push(nodes.spawn(b, node)?);
@@ -72,6 +74,7 @@ impl Nodes {
         let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
         let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
         command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
+        command.args(&self.flags);
         Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
     }
 

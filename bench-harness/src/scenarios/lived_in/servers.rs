@@ -112,7 +112,7 @@ pub(super) fn empty_restarts(b: &mut Bench, history: History) -> Outcome {
 /// Kills the leader of three nodes in each round.
 pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
     let history = used.history;
-    let mut nodes = Nodes::start(b, used.dir.path())?;
+    let mut nodes = Nodes::start(b, used.dir.path(), &[])?;
     let application = application(used, &nodes.addresses);
     let mut slowest = 0_f64;
     let mut stopped = None;
