@@ -131,11 +131,16 @@ fn table_conditions(set: &ResultSet, rows: &[Vec<String>]) -> String {
     Vec::from_iter(machines.chain(kafka)).join(" ")
 }
 
-/// Returns a row's label, in which `{CASE}` stands for the median of that case.
+/// Returns a row's label, in which each `{CASE}` stands for the median of that case.
 fn label(set: &ResultSet, row: &[String]) -> Option<String> {
-    let Some((before, rest)) = row[0].split_once('{') else { return Some(row[0].clone()) };
-    let (case, after) = rest.split_once('}')?;
-    Some(format!("{before}{}{after}", median(set.get(&row[1])?, case)?))
+    let mut parts = row[0].split('{');
+    let mut label = parts.next()?.to_owned();
+    for part in parts {
+        let (case, after) = part.split_once('}')?;
+        label += &median(set.get(&row[1])?, case)?;
+        label += after;
+    }
+    Some(label)
 }
 
 fn median(results: &Results, case: &str) -> Option<String> {
@@ -219,6 +224,7 @@ mod tests {
     fn a_label_quotes_the_median_of_a_case() {
         for (figures, expected) in [
             (one_row("in {redrive} flat"), "| in 1 s flat | 1 s | 4 s | 4× faster |"),
+            (one_row("{redrive} of {Kafka}"), "| 1 s of 4 s | 1 s | 4 s | 4× faster |"),
             (one_row("{unknown}"), "| {unknown} | not measured |  |  |"),
         ] {
             assert_eq!(last_line(against_kafka(&[4.0; 3]), &figures), expected);
