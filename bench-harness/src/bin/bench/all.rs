@@ -68,7 +68,7 @@ pub(crate) struct Selection {
     /// Compare two redrive executables, which take turns in the scenario binaries, or in as-used if --only names it
     #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["skip", "log_dir"])]
     pub(crate) binaries: Vec<PathBuf>,
-    /// Whether the run ends with the README's table. Without `--full`, one broker then loads a generated log instead of three.
+    /// Whether the run prints the README's table instead of every case. Without `--full`, one broker then loads a generated log instead of three.
     #[arg(skip)]
     pub(crate) is_for_headlines: bool,
     #[arg(skip)]
@@ -149,9 +149,21 @@ pub(crate) fn run(
     if !shortages.is_empty() {
         return Err(shortages.join("\n").into());
     }
-    let all = measure(&runner, &chosen, &flags, timeout)?;
+    let all = measure(&runner, &chosen, &flags, timeout, selection.is_for_headlines)?;
+    if flags.targets {
+        println!("{}", report::targets(&all));
+    }
+    // The table of headlines is alone on standard output.
+    let tell = |line: &str| if selection.is_for_headlines { eprintln!("{line}") } else { println!("{line}") };
+    tell(&times(&all));
+    for line in report::summary(&all) {
+        tell(&line);
+    }
+    if let Some(out) = &flags.out {
+        tell(&format!("Report: {}", report::write_html(out)?.display()));
+    }
     if selection.is_for_headlines {
-        println!("\n{}", report::headlines(&all)?);
+        println!("{}", report::headlines(&all)?);
     }
     Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
 }
@@ -161,6 +173,7 @@ fn measure(
     chosen: &[&Benchmark],
     flags: &SuiteFlags,
     timeout: Duration,
+    is_quiet: bool,
 ) -> Outcome<Vec<Results>> {
     let mut all = Vec::new();
     for benchmark in chosen {
@@ -175,20 +188,19 @@ fn measure(
             // Another scenario's damaged file must not end the run. It is reported at the end.
             let _ = report::write_html(out);
         }
-        println!("{}", report::text(&results));
+        if !is_quiet {
+            println!("{}", report::text(&results));
+        }
         all.push(results);
     }
-    if flags.targets {
-        println!("{}", report::targets(&all));
-    }
-    let times: Vec<_> =
-        all.iter().map(|results| format!("{} {:.0}", results.scenario, results.seconds)).collect();
-    println!("Took {:.0} s: {}.", all.iter().map(|results| results.seconds).sum::<f64>(), times.join(", "));
-    report::summary(&all).iter().for_each(|line| println!("{line}"));
-    if let Some(out) = &flags.out {
-        println!("Report: {}", report::write_html(out)?.display());
-    }
     Ok(all)
+}
+
+fn times(all: &[Results]) -> String {
+    let seconds: f64 = all.iter().map(|results| results.seconds).sum();
+    let each: Vec<_> =
+        all.iter().map(|results| format!("{} {:.0}", results.scenario, results.seconds)).collect();
+    format!("Took {seconds:.0} s: {}.", each.join(", "))
 }
 
 /// Refuses to replace a result with a smaller run, or with one on other data.
