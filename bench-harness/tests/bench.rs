@@ -270,7 +270,7 @@ fn the_default_run_has_only_published_scenarios() {
     check_report(dir.path(), &["small"]);
 }
 
-const HEADLINES: [&str; 2] = ["replay", "lived-in"];
+const HEADLINES: [&str; 4] = ["replay", "lived-in", "event-log", "failover"];
 
 #[test]
 fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {

@@ -52,7 +52,8 @@ mod updates;
 mod ycsb;
 
 /// The scenarios of `bench headlines`, from which the README's figures come.
-pub const HEADLINES: &[crate::suite::Benchmark] = &[replay::BENCHMARK, lived_in::BENCHMARK];
+pub const HEADLINES: &[crate::suite::Benchmark] =
+    &[replay::BENCHMARK, lived_in::BENCHMARK, event_log::BENCHMARK, failover::BENCHMARK];
 
 /// The scenarios that `bench all` runs by default: those that feed a figure in the README or the manual.
 pub const PUBLISHED: &[&str] = &[
@@ -63,7 +64,10 @@ pub const PUBLISHED: &[&str] = &[
     "checkpoints",
     "as-used",
     "durable",
+    "markers",
+    "event-log",
     "truncation",
+    "compaction",
     "commits",
     "ycsb",
     "table",

@@ -36,7 +36,8 @@ const SHAPES: [(&str, Shape, Option<[f64; 2]>); 6] = [
 ];
 
 fn run(b: &mut Bench) -> Outcome {
-    let records = b.size(1000, 1_000_000, 2_000_000);
+    let records = b.size(1000, 500_000, 2_000_000);
+    b.record("records", Unit::Count, records as f64);
     let mut dirs = Vec::new();
     for (name, shape, targets) in SHAPES {
         let dir = b.temp_dir()?;
