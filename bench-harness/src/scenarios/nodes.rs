@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -24,15 +23,17 @@ pub(super) struct Nodes {
     pub(super) addresses: [SocketAddr; 3],
     pub(super) logs: [PathBuf; 3],
     dir: tempfile::TempDir,
+    flags: Vec<String>,
 }
 
 impl Nodes {
-    pub(super) fn start(b: &Bench, data: &Path) -> Outcome<Self> {
+    /// Starts each server on a copy of `data`, with these extra flags.
+    pub(super) fn start(b: &Bench, data: &Path, flags: &[String]) -> Outcome<Self> {
         let dir = b.temp_dir()?;
         let addresses =
             [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let logs = ["0.out", "1.out", "2.out"].map(|name| dir.path().join(name));
-        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir };
+        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir, flags: flags.to_vec() };
         for node in 0..3 {
             output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
             nodes.processes.push(nodes.spawn(b, node)?);
@@ -73,6 +74,7 @@ impl Nodes {
         let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
         let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
         command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
+        command.args(&self.flags);
         Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
     }
 
@@ -91,16 +93,10 @@ pub(super) fn finish_writeback(b: &Bench) -> Outcome {
 
 /// Returns the seconds from the Unix time `since` until a node first logged `event`, which must be at most `limit`.
 pub(super) fn first_logged(logs: &[PathBuf], event: &str, since: f64, limit: f64) -> Outcome<f64> {
-    Ok(logged(logs, event, since, limit)?.start)
-}
-
-/// The same until the first and until the last time.
-pub(super) fn logged(logs: &[PathBuf], event: &str, since: f64, limit: f64) -> Outcome<Range<f64>> {
     let text = read_logs(logs)?;
     let delays = text.lines().filter(|line| line.contains(event)).filter_map(|line| delay(line, since));
-    let delays = delays.filter(|delay| *delay <= limit);
-    let first = delays.clone().min_by(f64::total_cmp).ok_or(format!("no node logged {event:?}"))?;
-    Ok(first..delays.fold(first, f64::max))
+    let first = delays.filter(|delay| *delay <= limit).min_by(f64::total_cmp);
+    Ok(first.ok_or(format!("no node logged {event:?}"))?)
 }
 
 pub(super) fn now() -> f64 {
