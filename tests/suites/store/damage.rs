@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
+use redrive::inspect::verify::Verify;
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::testing::{CrashStorage, Operation};
 use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
@@ -327,10 +329,10 @@ fn a_damaged_or_missing_expiration_time_is_restored_before_it_expires_anything()
                 settings.contains(IDS) && settings.contains(PRODUCERS)
             };
             let storage = restore(&damaged);
-            if matches!(ending, Ending::Closed) {
-                let error = assert_verifies(&storage, DIR).err().ok_or(case)?;
-                assert!(error.to_string().contains("expiration times"), "{case}: {error}");
-            }
+            let verify = Verify::open(Arc::new(storage.clone()), [DIR])?;
+            let report = verify.run(&AtomicBool::new(false), &mut |_| {})?;
+            let findings = format!("{:?}", Vec::from_iter(report.all_findings()));
+            assert!(findings.contains(IDS.trim_end()), "{case}: {findings}");
             open_manager(&storage)?.close(-1)?;
             assert!(is_restored(&storage), "{case}");
 
@@ -340,6 +342,9 @@ fn a_damaged_or_missing_expiration_time_is_restored_before_it_expires_anything()
             assert_eq!(events.log().config().producer_id_expiration_ms, 1_900_000_000, "{case}");
             assert!(is_restored(&storage), "{case}");
         }
+        let invalid = restore(&replaced(&image, SETTINGS, "=2000000000", "=0000000000"));
+        let error = options(&invalid).open(DIR).err().ok_or("an invalid time was accepted")?;
+        assert!(error.to_string().contains("transactional.id.expiration.ms"), "{error}");
     }
     Ok(())
 }

@@ -33,6 +33,15 @@ pub(crate) fn expirations(properties: &BTreeMap<String, String>) -> Expirations 
     EXPIRATIONS.map(|name| properties.get(name)?.trim().parse().ok())
 }
 
+/// The times for a message, so that a user can repair a line that does not parse.
+pub(super) fn describe_expirations(times: Expirations) -> String {
+    let lines = EXPIRATIONS.into_iter().zip(times).map(|(name, time)| match time {
+        Some(time) => format!("{name}={time}"),
+        None => format!("no {name}"),
+    });
+    Vec::from_iter(lines).join(" and ")
+}
+
 /// The text of the settings file with the `recorded` expiration times, unless it has them. A file that is malformed as a whole is
 /// left for the store to refuse.
 pub(super) fn with_expirations(text: &str, recorded: Expirations) -> Option<String> {

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::comparison::Comparison;
-use super::policies::{SETTINGS_HEADER, with_expirations};
+use super::policies::{SETTINGS_HEADER, describe_expirations, with_expirations};
 use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::checkpoint::StoreFile;
@@ -371,10 +371,11 @@ impl Search<'_> {
             read => String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned(),
         };
         let Some(restored) = with_expirations(&text, recorded) else { return Ok(None) };
-        let reason = "its expiration times differ from those in the store's journal".to_owned();
-        // An open writes new times before its journal, and may have been interrupted.
-        let fault =
-            if self.dir.is_clean_shutdown() { FileFault::Wrong(reason) } else { FileFault::Outdated(reason) };
+        // An open writes new times before its journal, and may have failed in between.
+        let fault = FileFault::Outdated(format!(
+            "its expiration times differ from those in the store's journal, which has {}",
+            describe_expirations(recorded)
+        ));
         Ok(Some(Repair { path, fault, action: Action::Write(restored) }))
     }
 

@@ -130,6 +130,7 @@ fn open_with_stored_settings(
         prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, &settings, &file, phases)?;
         has_repaired_settings = !file.is_stored(&**dir.storage(), dir.root())?;
         if has_repaired_settings {
+            // The error only stops this attempt, and no caller sees it.
             return Err(Error::Cancelled);
         }
         phases.finish("journal");
