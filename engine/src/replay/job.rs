@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::checkpoint::{Checkpoints, Pace};
+use super::checkpoint::{Checkpoints, Pacer};
 use super::open_log::OpenLog;
 use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
@@ -125,7 +125,7 @@ impl<'a> Job<'a> {
         checkpoints: &Checkpoints,
         may_map: bool,
         lenient: bool,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) {
         let Some((log, path)) = self.snapshot.as_ref().and_then(|log| Some((log, checkpoints.path(log)?)))
         else {

@@ -213,7 +213,7 @@ fn a_broker_serves_the_transactions_that_redrive_completed() {
     let (root, recovery) = open(&log_dir, now_ms());
     assert!(recovery.was_clean);
     let raised = open_ones.into_iter().map(|mut one| {
-        // As a coordinator does that fences the producer.
+        // A coordinator that fences a producer raises its epoch.
         one.marker.producer_epoch += 1;
         one
     });

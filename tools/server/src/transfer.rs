@@ -58,9 +58,9 @@ async fn read(
     budget: &Budget,
 ) -> io::Result<()> {
     frame.reserve_exact(left);
-    let mut pace = Pace::new(budget);
+    let mut deadline = TransferDeadline::new(budget);
     while left > 0 {
-        left -= pace.step(stream.read_buf(&mut (&mut *frame).limit(left))).await?;
+        left -= deadline.step(stream.read_buf(&mut (&mut *frame).limit(left))).await?;
     }
     Ok(())
 }
@@ -73,21 +73,21 @@ pub(crate) async fn send(
     if frame.len() <= SMALL_FRAME_BYTES {
         return stream.write_all(frame).await;
     }
-    let mut pace = Pace::new(&context.responses);
+    let mut deadline = TransferDeadline::new(&context.responses);
     while !frame.is_empty() {
-        frame = &frame[pace.step(stream.write(frame)).await?..];
+        frame = &frame[deadline.step(stream.write(frame)).await?..];
     }
     Ok(())
 }
 
-struct Pace<'a> {
+struct TransferDeadline<'a> {
     budget: &'a Budget,
     deadline: Instant,
     /// The bytes since the deadline was set.
     moved: usize,
 }
 
-impl<'a> Pace<'a> {
+impl<'a> TransferDeadline<'a> {
     fn new(budget: &'a Budget) -> Self {
         Self { budget, deadline: Instant::now() + STEP_TIME, moved: 0 }
     }

@@ -19,9 +19,9 @@ use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::types::Offset;
 
 /// Called with the bytes processed since the last call. It may sleep, or break to cancel the work.
-pub(crate) type Pace<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
+pub(crate) type Pacer<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
 
-pub(crate) const UNPACED: Pace<'static> = &|_| ControlFlow::Continue(());
+pub(crate) const UNPACED: Pacer<'static> = &|_| ControlFlow::Continue(());
 
 /// Bytes read at once.
 const READ_BYTES: u64 = 128 << 10;
@@ -48,7 +48,7 @@ pub(crate) struct CoveredSegment {
 
 impl CoveredSegment {
     /// Identifies a segment that was just replayed. Checks its CRCs again, so that new damage is not recorded as valid.
-    pub(crate) fn read(storage: &dyn Storage, info: &SegmentInfo, pace: Pace<'_>) -> Result<Self, Error> {
+    pub(crate) fn read(storage: &dyn Storage, info: &SegmentInfo, pace: Pacer<'_>) -> Result<Self, Error> {
         Self::read_after(None, storage, info, pace)
     }
 
@@ -57,7 +57,7 @@ impl CoveredSegment {
         earlier: Option<&Self>,
         storage: &dyn Storage,
         info: &SegmentInfo,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) -> Result<Self, Error> {
         Self::read_visiting(earlier, storage, info, pace, &mut |_| {})
     }
@@ -67,7 +67,7 @@ impl CoveredSegment {
         earlier: Option<&Self>,
         storage: &dyn Storage,
         info: &SegmentInfo,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<Self, Error> {
         let earlier = earlier.copied().unwrap_or(Self { leader_epoch: -1, ..Self::default() });
@@ -134,7 +134,7 @@ impl CoveredSegment {
         covered: &[Self],
         storage: &dyn Storage,
         log: &[SegmentInfo],
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) -> Result<bool, Mismatch> {
         let mut is_compared = true;
         for (number, segment) in covered.iter().enumerate() {
@@ -151,7 +151,7 @@ impl CoveredSegment {
         storage: &dyn Storage,
         info: &SegmentInfo,
         is_last: bool,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) -> Result<bool, Mismatch> {
         self.ensure(info.base_offset == self.base_offset, "was compacted or deleted")?;
         self.ensure(info.len == self.len || is_last && info.len > self.len, "was compacted or truncated")?;
@@ -181,7 +181,7 @@ impl CoveredSegment {
         &self,
         storage: &dyn Storage,
         info: &SegmentInfo,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) -> Result<(), Mismatch> {
         let file = storage.open(&info.path).map_err(Error::io("open", &info.path))?;
         self.ensure(crc_of(&*file, info, 0..self.len, pace)? == self.crc, "has different content")
@@ -204,7 +204,7 @@ fn crc_of(
     file: &dyn StorageFile,
     info: &SegmentInfo,
     range: Range<u64>,
-    pace: Pace<'_>,
+    pace: Pacer<'_>,
 ) -> Result<u32, Error> {
     let mut crc = crc32fast::Hasher::new();
     let mut buffer = vec![0; (range.end - range.start).min(READ_BYTES) as usize];

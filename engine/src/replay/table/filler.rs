@@ -317,6 +317,7 @@ impl Filler {
                 index.grow(charge, expected_keys(index.table.len()))
             } else {
                 self.has_overflowed.store(true, Ordering::Relaxed);
+                // The error only stops the threads. The merge sees the flag, and builds a larger index.
                 Err(Error::Cancelled)
             }
         })?;

@@ -17,7 +17,7 @@ use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::checkpoint::{CoveredSegment, Pace};
+use crate::replay::checkpoint::{CoveredSegment, Pacer};
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
 
@@ -102,7 +102,7 @@ impl Image {
         &self,
         storage: &dyn Storage,
         log: &LogListing,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) -> Result<bool, Mismatch> {
         let Header { log_start_offset, ref segments, .. } = self.header;
         if log_start_offset != log.log_start_offset() {
@@ -148,7 +148,7 @@ impl Image {
     }
 
     /// Checks every checksum of the file.
-    pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Mismatch> {
+    pub(crate) fn verify(&self, pace: Pacer<'_>) -> Result<(), Mismatch> {
         let mapping = self.scan_mapping();
         for number in 0..self.header.layout.blocks {
             match mapping {

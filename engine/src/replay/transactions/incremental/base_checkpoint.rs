@@ -7,7 +7,7 @@ use crate::checkpoint::{Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::{LogListing, SegmentInfo};
-use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Pace};
+use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Pacer};
 use crate::replay::scan::Start;
 use crate::replay::stats::PartitionStats;
 use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
@@ -29,7 +29,7 @@ impl OpenCheckpoint {
         image: Image,
         storage: &dyn Storage,
         log: &LogListing,
-        pace: Pace<'_>,
+        pace: Pacer<'_>,
     ) -> Result<Self, Mismatch> {
         let is_verified = image.check(storage, log, pace)?.into();
         Ok(Self { image, is_verified, damage: Damage::default() })
@@ -71,7 +71,7 @@ pub(crate) fn write(
     layer: &Layer,
     storage: &dyn Storage,
     checkpoints: &Checkpoints,
-    pace: Pace<'_>,
+    pace: Pacer<'_>,
 ) -> Result<u64, Error> {
     let records = &layer.records;
     let locations = layer.locate(&|_| true);

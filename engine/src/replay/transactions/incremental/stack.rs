@@ -15,7 +15,7 @@ use crate::checkpoint::{Checkpoint, Mismatch};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::replay::checkpoint::{CheckpointStatus, Pace};
+use crate::replay::checkpoint::{CheckpointStatus, Pacer};
 use crate::replay::scan::{
     Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
 };
@@ -346,7 +346,7 @@ impl Stack {
 
     /// Checks the bytes that the checkpoint let the load skip. After a mismatch, a replay decides whether they are
     /// corrupt.
-    pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Error> {
+    pub(crate) fn verify(&self, pace: Pacer<'_>) -> Result<(), Error> {
         let Some(checkpoint) = self.checkpoint() else {
             return if self.is_provisional() { self.whole().map(drop) } else { Ok(()) };
         };
