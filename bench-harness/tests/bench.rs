@@ -279,7 +279,7 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
     assert!(check_report(dir.path(), &HEADLINES) > HEADLINES.len());
     let headlines = Vec::from_iter(output.lines().filter(|line| line.starts_with("Time ")));
-    assert_eq!(headlines.len(), 5, "{output}");
+    assert_eq!(headlines.len(), 7, "{output}");
     assert!(headlines.iter().all(|line| !line.contains('{')), "{output}");
     assert!(!output.contains("== "), "only the report has every case: {output}");
     // A row has no figure if the page cache was not as its case needs it.

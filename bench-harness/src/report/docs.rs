@@ -288,17 +288,29 @@ mod tests {
     }
 
     #[test]
-    fn the_headlines_come_from_their_command_and_disclose_generated_logs_and_detection() {
+    fn the_headlines_come_from_their_command_and_disclose_generated_logs_and_timeouts() {
         let Figures { rows, states_conditions, .. } = &published()["headlines"];
         assert!(*states_conditions);
-        assert!(rows.len() <= 5, "the README has at most five headlines");
+        assert!(rows.len() <= 7, "the README has at most seven headlines");
         for row in rows {
             assert!(HEADLINES.iter().any(|benchmark| benchmark.name == row[1]), "{row:?}");
             assert_eq!(row[0].contains("generated"), row[1] != "lived-in", "{row:?}");
         }
-        let failover = rows.iter().find(|row| row[0].contains("killing the leader")).expect("a failover");
-        assert!(failover[0].contains("warm standby, detection included"), "{failover:?}");
-        assert_eq!(failover[2], "Flink, leader's kill to first commit");
+        let failover = rows.iter().find(|row| row[1] == "failover").expect("a failover");
+        assert!(failover[0].contains("{timeout} timeout on both sides"), "{failover:?}");
+        assert_eq!(failover[2], "redrive, kill to first commit");
+    }
+
+    #[test]
+    fn only_the_servers_restarts_are_compared_with_kafkas() {
+        let tables = published();
+        let rows = tables.values().flat_map(|figures| &figures.rows);
+        let is_kafka_restart = |case: &String| case.contains("Kafka") && case.contains("restart");
+        let compared = Vec::from_iter(rows.filter(|row| row.get(3).is_some_and(is_kafka_restart)));
+        assert!(!compared.is_empty());
+        for row in compared {
+            assert_eq!(row[2], row[3].replace("Kafka", "server"));
+        }
     }
 
     #[test]

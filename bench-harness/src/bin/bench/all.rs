@@ -27,7 +27,7 @@ pub(crate) struct SuiteFlags {
     /// Tiny sizes that only test the scenarios
     #[arg(long, conflicts_with = "full")]
     smoke: bool,
-    /// The sizes of the published figures
+    /// The largest sizes
     #[arg(long)]
     full: bool,
     /// Rounds [default: 3; 1 with --smoke, 6 with --full; 9 in binaries and small, 1 in steady and idle]
