@@ -23,7 +23,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      answers, until the interrupted transaction is complete, and until a new one is committed.",
     run,
 )
-.gib([2, 5], [8, 12])
+.gib([2, 5], [6, 10])
 .child(super::server::serve);
 
 const PRODUCERS: usize = 8;
@@ -35,6 +35,8 @@ const OUTAGE: &str = "kill to first commit";
 const SMALL: &str = "redrive with 1,000 ids";
 /// The node id of Kafka's controller, which follows those of the three brokers.
 const CONTROLLER: i32 = 4;
+/// The most invalid samples of Kafka that are taken again. A broker that misses its heartbeats during the setup spoils one.
+const KAFKA_REPEATS_MAX: usize = 2;
 
 /// The end of each phase, in seconds after the kill.
 type Timeline = [f64; 5];
@@ -58,9 +60,16 @@ fn run(b: &mut Bench) -> Outcome {
     drop(clusters);
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
-        for _ in 0..b.kafka_rounds() {
+        let mut missing = b.kafka_rounds();
+        for _ in 0..missing + KAFKA_REPEATS_MAX {
             let (timeline, invalid) = measure_kafka(b, &kafka, &large)?;
             record(b, "Kafka", timeline, invalid);
+            if invalid.is_none() {
+                missing -= 1;
+            }
+            if missing == 0 {
+                break;
+            }
         }
         b.note(
             "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2 and no fsync. Its \

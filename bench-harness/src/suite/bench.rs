@@ -25,10 +25,10 @@ use crate::facts::{Facts, free_bytes};
 pub enum Size {
     /// Tests the scenarios. The figures are meaningless.
     Smoke,
-    /// Indicative figures.
+    /// Sizes that take minutes.
     #[default]
     Default,
-    /// Figures to publish.
+    /// The largest sizes.
     Full,
 }
 

@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use super::client::{Application, NO_POSITION, WrongPosition};
 use super::history::{History, Shape};
-use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch};
-use super::restarts::{Used, bulk, random_delay};
+use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch, work_before_kill};
+use super::restarts::{Used, bulk};
 use crate::broker::{BROKER, CONTROLLER, FENCING, loaded_ids};
 use crate::data;
 use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT};
@@ -67,7 +67,7 @@ impl Peer {
 
     pub(super) fn measure(&mut self, b: &mut Bench, used: &Used) -> Outcome {
         let application = self.application(used.history, used.position)?;
-        // Each sample takes up to half a minute, so the default size repeats only the case of the README.
+        // Each sample takes up to half a minute, so the default size repeats only the kills of the Flink store.
         let all = b.kafka_rounds() as u32;
         let few = b.size(1, 1, all);
         let kills = match used.history.shape {
@@ -84,7 +84,7 @@ impl Peer {
         for (conditions, rounds) in [
             (Conditions::CLEAN, few),
             (Conditions::KILLED, kills),
-            (Conditions::COLD_KILLED, kills.min(few)),
+            (Conditions::COLD_KILLED, kills),
             (Conditions::COLD_CLEAN, kills.min(few)),
         ] {
             for round in 0..rounds {
@@ -144,9 +144,9 @@ impl Peer {
 
     /// Kills the broker during a transaction, and waits for its fencing. A broker that restarts earlier replays metadata in
     /// which it still leads, so it is elected twice and loads twice.
-    fn kill(&mut self, application: &Application, round: u32) -> Outcome {
+    fn kill(&mut self, b: &Bench, application: &Application, round: u32) -> Outcome {
         let fencings = self.cluster.broker(CONTROLLER).log()?.matches(FENCING).count();
-        application.work(random_delay(round, 300))?;
+        application.work(work_before_kill(b, round))?;
         self.broker().kill();
         self.is_running = false;
         let is_fenced = |log: &str| (log.matches(FENCING).count() > fencings).then_some(());
@@ -165,7 +165,7 @@ impl Peer {
     ) -> Outcome {
         for _ in 0..SAMPLE_ATTEMPTS {
             if conditions.is_killed {
-                self.kill(application, round)?;
+                self.kill(b, application, round)?;
             } else {
                 self.shut_down()?;
             }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::restarts::{CLEAN, KILLED, SPAN, prepare_cache, record_cold};
+use super::restarts::{CLEAN, KILLED, SPAN, prepare_cache, random_delay, record_cold};
 use crate::facts::storage_read_bytes_of;
 use crate::scenarios::nodes::now;
 use crate::storage_reads::StorageReads;
@@ -16,6 +16,11 @@ pub(super) const KAFKA: &str = "Kafka";
 pub(super) const EMPTY: &str = "empty";
 /// The client's pause between attempts. A shorter one would take processor time from Kafka's load.
 pub(super) const BACKOFF: Duration = Duration::from_millis(10);
+
+/// The time for which the client commits before a kill. It varies, so that the kill finds checkpoints of different ages.
+pub(super) fn work_before_kill(b: &Bench, round: u32) -> Duration {
+    Duration::from_millis(b.size(0, 1000, 1000)) + random_delay(round, b.size(20, 2000, 2000))
+}
 
 /// How the previous process has ended, and the page cache that the next one finds.
 #[derive(Clone, Copy)]

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::client::{Application, NO_POSITION};
 use super::history::History;
-use super::launch::{BACKOFF, Conditions, EMPTY, Launch, SERVER};
+use super::launch::{BACKOFF, Conditions, EMPTY, Launch, SERVER, work_before_kill};
 use super::life::{Life, Task};
 use super::restarts::{Used, prepare_cache, random_delay};
 use crate::data;
@@ -56,7 +56,7 @@ impl Server {
         round: u32,
     ) -> Outcome {
         if conditions.is_killed {
-            self.application.work(random_delay(round, b.size(20, 300, 300)))?;
+            self.application.work(work_before_kill(b, round))?;
             self.process.0.kill()?;
             self.process.0.wait()?;
         } else {
