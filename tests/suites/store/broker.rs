@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use redrive::batch::{BatchBuilder, NewRecord};
@@ -122,6 +123,45 @@ fn each_step_of_a_commit_waits_for_the_previous_one() -> Outcome {
     }
     committing.join().expect("no panic")?;
     eventually(|| ends() == [2, 2, 4]);
+    Ok(())
+}
+
+#[test]
+fn a_producer_whose_renewal_times_out_is_fenced_only_by_a_rival() -> Outcome {
+    for has_rival in [false, true] {
+        let clock = clock();
+        let (store, orders) = with_orders(in_memory().replicated().clock(clock.clone()))?;
+        let state = lead(&store, 1)?.remove(2);
+        let producer = replicating(&store, || store.producer("p"))?;
+        let broker = store.broker();
+        clock.advance(8 * DAY_MS);
+        replicating(&store, || {
+            eventually(|| {
+                broker.coordinator().run_maintenance();
+                block_on(broker.describe_transaction(b"p")).is_err()
+            })
+        });
+
+        let end = state.offsets().log_end_offset;
+        let committing = std::thread::spawn(move || commit(&producer, &orders, "v"));
+        eventually(|| state.offsets().log_end_offset > end);
+        // The renewal's record waits for the replicas for longer than `request.timeout.ms`.
+        clock.advance(31_000);
+        broker.coordinator().poll();
+        let mut rival = Box::pin(store.producer_async("p"));
+        if has_rival {
+            assert!(rival.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        let committed = replicating(&store, || committing.join().expect("no panic"));
+        assert_eq!(committed.map_err(|error| error.is_fenced()), if has_rival { Err(true) } else { Ok(()) });
+        if !has_rival {
+            let epoch = block_on(broker.describe_transaction(b"p"))?.producer().producer_epoch;
+            assert_eq!(
+                epoch, 2,
+                "the attempt that timed out had epoch 0, the next 1, and the commit adds one"
+            );
+        }
+    }
     Ok(())
 }
 

@@ -1,14 +1,16 @@
 //! The coordinator requests with which a producer takes its id, and takes it back after a timeout or expiration.
 
 use std::future::ready;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::holder::Holder;
 use crate::coordinator::CoordinatorError::{ConcurrentTransactions, CoordinatorNotAvailable, ProducerFenced};
-use crate::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch, Shard};
+use crate::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch, Shard, TransactionStateMachine};
+use crate::machine::sync::AtomicBool;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TransactionState::{CompleteAbort, PrepareAbort};
+use crate::transaction_log::TransactionState::{CompleteAbort, Empty, PrepareAbort};
 
 /// Kafka's default `transaction.timeout.ms`. It counts from the start of a commit without a journal.
 const TIMEOUT_MS: i32 = 60_000;
@@ -43,10 +45,14 @@ pub(crate) async fn init(
     id: &[u8],
     producer: ProducerIdAndEpoch,
 ) -> Result<ProducerIdAndEpoch> {
+    let request = init_request(requests, producer);
+    patiently(requests, || requests.init(id, &request)).await
+}
+
+fn init_request(requests: &Requests, producer: ProducerIdAndEpoch) -> InitProducerIdRequest {
     let timeout_ms =
         TIMEOUT_MS.min(requests.catalog.context.settings.leadership.config.transaction_timeout_ms_max);
-    let request = InitProducerIdRequest { producer, ..InitProducerIdRequest::new(timeout_ms) };
-    patiently(requests, || requests.init(id, &request)).await
+    InitProducerIdRequest { producer, ..InitProducerIdRequest::new(timeout_ms) }
 }
 
 /// Takes the id back after it has expired or its transaction has timed out. The coordinator has forgotten an expired
@@ -57,14 +63,52 @@ pub(crate) async fn renew(
     producer: ProducerIdAndEpoch,
 ) -> Result<ProducerIdAndEpoch> {
     holder.check_unchallenged()?;
-    let found = requests.retry(&holder.id, |shard| ready(shard.describe(&holder.id))).await?;
+    let (found, coordinator_epoch) = describe(requests, &holder.id).await?;
+    let Some(found) = found else { return create_again(requests, holder, producer, coordinator_epoch).await };
     // The request would abort the open transaction of a newer producer elsewhere.
-    let is_own = found.is_none_or(|found| {
-        let last = ProducerIdAndEpoch { producer_epoch: found.last_producer_epoch(), ..found.producer() };
-        found.producer() == producer
-            || last == producer && matches!(found.state(), PrepareAbort | CompleteAbort)
-    });
+    let last = ProducerIdAndEpoch { producer_epoch: found.last_producer_epoch(), ..found.producer() };
+    let is_own = found.producer() == producer
+        || last == producer && matches!(found.state(), PrepareAbort | CompleteAbort);
     if is_own { init(requests, &holder.id, producer).await } else { Err(ProducerFenced.into()) }
+}
+
+/// Takes an expired id. That request is not idempotent: an attempt that times out may still give the id a new producer id, and
+/// the next attempt is then fenced by the first.
+async fn create_again(
+    requests: &Requests,
+    holder: &Holder,
+    producer: ProducerIdAndEpoch,
+    coordinator_epoch: i32,
+) -> Result<ProducerIdAndEpoch> {
+    let request = init_request(requests, producer);
+    let has_timed_out = AtomicBool::new(false);
+    let attempt = || async {
+        let answer = requests.init(&holder.id, &request).await;
+        if let Err(StoreError::Coordinator(CoordinatorNotAvailable)) = answer {
+            has_timed_out.store(true, Ordering::Relaxed);
+        }
+        answer
+    };
+    match patiently(requests, attempt).await {
+        Err(StoreError::Coordinator(ProducerFenced)) if has_timed_out.load(Ordering::Relaxed) => {}
+        answer => return answer,
+    }
+    let (found, later_epoch) = describe(requests, &holder.id).await?;
+    // Without another leader in between, any rival has come through this process, and has challenged the holder.
+    holder.check_unchallenged()?;
+    let created = found.filter(|found| found.state() == Empty && found.producer().producer_epoch == 0);
+    match created {
+        Some(created) if later_epoch == coordinator_epoch => {
+            init(requests, &holder.id, created.producer()).await
+        }
+        _ => Err(ProducerFenced.into()),
+    }
+}
+
+/// The state of an id, and the epoch of the coordinator that has it.
+async fn describe(requests: &Requests, id: &[u8]) -> Result<(Option<TransactionStateMachine>, i32)> {
+    let describe = |shard: &Shard| ready(shard.describe(id).map(|found| (found, shard.leadership().epoch)));
+    requests.retry(id, describe).await
 }
 
 /// Waits until the id's partition is loaded and the id has no change in flight.
