@@ -170,6 +170,8 @@ impl Image {
                 has_crashed && position >= JOURNAL_HEADER_BYTES
             }
             (StoreFile::Journal, Damage::Older { .. }) => has_crashed,
+            // In a topic that is being deleted, only this file shows that no other program has opened the partition.
+            (StoreFile::Witness, _) => !name.to_string_lossy().starts_with("__transaction_state"),
             _ => false,
         }
     }

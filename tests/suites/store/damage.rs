@@ -166,6 +166,24 @@ fn a_damaged_transaction_index_or_topic_id_gets_its_bytes_back() -> Outcome {
 }
 
 #[test]
+fn the_id_of_a_topic_that_was_created_just_before_a_crash_is_restored_from_the_settings() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    store.topic("events", TopicConfig::partitions(1).compacted())?;
+    crash(&storage, &store, None);
+    let image = capture(&storage);
+    let other_id = changed(&image, TOPIC_ID, |bytes| bytes[24..34].fill(b'A'));
+    for (case, damaged) in faults(&image, TOPIC_ID).into_iter().chain([("another id".to_owned(), other_id)]) {
+        let storage = restore(&damaged);
+        let store = options(&storage).open(DIR)?;
+        let events = store.get_topic("events").ok_or("a topic")?.partition(0)?;
+        assert!(events.log().config().cleanup_policy.compact, "{case}");
+        assert_eq!(content(&storage, TOPIC_ID).as_ref(), image.get(Path::new(TOPIC_ID)), "{case}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_recovery_point_or_high_watermark_after_the_log_end_is_no_loss() -> Outcome {
     for ending in [Ending::Closed, Ending::Killed] {
         let image = directory(ending)?;

@@ -19,6 +19,7 @@ use crate::journal::{Contents, Expirations};
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::layout::CHECKPOINT_BYTES_MAX;
 use crate::machine::crc::crc32c;
+use crate::types::TopicPartition;
 
 const PROPERTIES: [&str; 5] =
     ["cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"];
@@ -68,6 +69,23 @@ fn store_section_len(text: &str) -> usize {
     if text[..end].ends_with("\n\n") { end - 1 } else { end }
 }
 
+/// Each topic of the settings file, with its lines.
+fn sections(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split("\n[").skip(1).filter_map(|section| section.split_once(']'))
+}
+
+fn topic_id(properties: &BTreeMap<String, String>) -> Option<Uuid> {
+    properties.get("id")?.parse().ok()
+}
+
+/// The id of a partition's topic, if the settings file has that partition.
+pub(super) fn stored_topic_id(text: &str, partition: &TopicPartition) -> Option<Uuid> {
+    let (_, lines) = sections(text).find(|(topic, _)| *topic == partition.topic)?;
+    let properties = properties(lines);
+    let count: i32 = properties.get("partitions")?.parse().ok()?;
+    topic_id(&properties).filter(|_| partition.partition < count)
+}
+
 fn properties(section: &str) -> BTreeMap<String, String> {
     let pairs = section.lines().filter_map(|line| line.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).cold_collect()
@@ -95,10 +113,9 @@ pub(super) fn check(storage: &dyn Storage, root: &Path, journal: &Contents) -> R
         .values()
         .filter_map(|log| Some((&*log.entry.partition.topic, log.facts.policy?)))
         .collect();
-    for section in String::from_utf8_lossy(&bytes).split("\n[").skip(1) {
-        let Some((topic, lines)) = section.split_once(']') else { continue };
+    for (topic, lines) in sections(&String::from_utf8_lossy(&bytes)) {
         let properties = properties(lines);
-        let id = properties.get("id").and_then(|id| id.parse().ok());
+        let id = topic_id(&properties);
         if recorded.get(topic).is_some_and(|recorded| *recorded != policy_checksum(id, &properties)) {
             let reason = format!(
                 "{}: the id, cleanup policy or retention of [{topic}] is not what the store has written; restore the file, \

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::comparison::Comparison;
-use super::policies::{SETTINGS_HEADER, describe_expirations, with_expirations};
+use super::policies::{SETTINGS_HEADER, describe_expirations, stored_topic_id, with_expirations};
 use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::checkpoint::StoreFile;
@@ -98,6 +98,7 @@ impl Repairs {
         }
         let search = Search {
             dir,
+            settings: journal.map(|_| read_settings(dir)).transpose()?,
             storage: &**dir.storage(),
             has_facts: journal.is_some_and(|journal| journal.identity.is_some()),
             is_closed: journal.is_some_and(|journal| journal.is_closed),
@@ -122,7 +123,7 @@ impl Repairs {
             repairs.list.push(repair);
         }
         if let Some(recorded) = logs.values().find_map(|log| log.facts.expirations) {
-            repairs.list.extend(search.expirations(recorded)?);
+            repairs.list.extend(search.expirations(recorded));
         }
         Ok(repairs)
     }
@@ -182,6 +183,8 @@ impl Repair {
 struct Search<'a> {
     dir: &'a LogDir,
     storage: &'a dyn Storage,
+    /// The text of the settings file, if there is a journal that knows every write.
+    settings: Option<String>,
     /// Whether the journal has facts. That of a release up to 0.5.0 has only topic ids and the ends of the logs.
     has_facts: bool,
     is_closed: bool,
@@ -194,14 +197,17 @@ impl Search<'_> {
         (partition, mut expected): Listed<'e>,
     ) -> Result<(Vec<Repair>, Option<&'e Expected>), Error> {
         let mut repairs = Vec::new();
-        if let Some(known) = expected
-            && let Some(repair) = self.topic_id(partition, known)?
-        {
-            if self.is_as_recorded(partition, known)? {
-                repairs.push(repair);
-            } else {
-                expected = None;
+        let journaled_id = expected.map(|known| Uuid(known.entry.topic_id)).filter(|id| id.0 != [0; 16]);
+        if let Some((known, id)) = expected.zip(journaled_id) {
+            if let Some(repair) = self.topic_id(partition, id, "journal")? {
+                if self.is_as_recorded(partition, known)? {
+                    repairs.push(repair);
+                } else {
+                    expected = None;
+                }
             }
+        } else if let Some(id) = self.unjournaled_topic_id(partition) {
+            repairs.extend(self.topic_id(partition, id, "settings")?);
         }
         let vouched = expected.filter(|_| self.has_facts);
         repairs.extend(self.epochs(partition, vouched)?);
@@ -224,18 +230,28 @@ impl Search<'_> {
         Ok(expected.entry.is_open_ended || !log.has_more()?)
     }
 
-    fn topic_id(&self, partition: &PartitionDir, expected: &Expected) -> Result<Option<Repair>, Error> {
-        let topic_id = Uuid(expected.entry.topic_id);
-        if topic_id.0 == [0; 16] {
-            return Ok(None);
-        }
+    /// A topic change is durable in the settings file when it returns, but in the journal only with the next frame. Until then no
+    /// record or position depends on the id, so the unchecked one of the settings will do.
+    fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Option<Uuid> {
+        let settings = self.settings.as_ref().filter(|_| !self.is_closed)?;
+        stored_topic_id(settings, &partition.topic_partition)
+    }
+
+    /// `source` names the file that has `topic_id`.
+    fn topic_id(
+        &self,
+        partition: &PartitionDir,
+        topic_id: Uuid,
+        source: &str,
+    ) -> Result<Option<Repair>, Error> {
         let path = partition.path.join(PARTITION_METADATA);
         let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?);
         let right = PartitionMetadata { version: 0, topic_id };
         if found.is_ok_and(|found| found == right) {
             return Ok(None);
         }
-        let fault = FileFault::Wrong(format!("it does not match topic id {topic_id} in the store's journal"));
+        let fault =
+            FileFault::Wrong(format!("it does not match topic id {topic_id} in the store's {source}"));
         let action = Action::Write(right.encode());
         Ok(Some(Repair { path, fault, action }))
     }
@@ -364,19 +380,14 @@ impl Search<'_> {
         Ok(Some(Repair { path, fault, action: Action::RemoveIndexes }))
     }
 
-    fn expirations(&self, recorded: Expirations) -> Result<Option<Repair>, Error> {
-        let path = self.dir.root().join(StoreFile::Settings.facts().name);
-        let text = match read_small(self.storage, &path, CHECKPOINT_BYTES_MAX) {
-            Err(error) if error.kind() == ErrorKind::NotFound => format!("{SETTINGS_HEADER}\n"),
-            read => String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned(),
-        };
-        let Some(restored) = with_expirations(&text, recorded) else { return Ok(None) };
+    fn expirations(&self, recorded: Expirations) -> Option<Repair> {
+        let restored = with_expirations(self.settings.as_ref()?, recorded)?;
         // An open writes new times before its journal, and may have failed in between.
         let fault = FileFault::Outdated(format!(
             "its expiration times differ from those in the store's journal, which has {}",
             describe_expirations(recorded)
         ));
-        Ok(Some(Repair { path, fault, action: Action::Write(restored) }))
+        Some(Repair { path: settings_path(self.dir), fault, action: Action::Write(restored) })
     }
 
     /// Checks one of the four checkpoints of the log directory.
@@ -465,6 +476,19 @@ impl Search<'_> {
         } else {
             FileFault::Outdated(reason)
         }
+    }
+}
+
+fn settings_path(dir: &LogDir) -> PathBuf {
+    dir.root().join(StoreFile::Settings.facts().name)
+}
+
+/// A missing file counts as one without settings.
+fn read_settings(dir: &LogDir) -> Result<String, Error> {
+    let path = settings_path(dir);
+    match read_small(&**dir.storage(), &path, CHECKPOINT_BYTES_MAX) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(format!("{SETTINGS_HEADER}\n")),
+        read => Ok(String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned()),
     }
 }
 
