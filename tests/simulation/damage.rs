@@ -133,15 +133,19 @@ impl Image {
         self.files.keys().map(|name| kind_of(name)).collect()
     }
 
-    /// Whether a byte of a segment is in the base offset of a batch that has unused offsets before or after it.
-    fn is_offset_beside_gap(&self, segment: &Path, position: usize) -> bool {
-        let base_of = |name: &Path| name.file_stem()?.to_str()?.parse().ok().map(Offset);
+    /// The base offset of the segment after one.
+    fn next_segment(&self, segment: &Path) -> Option<Offset> {
         let is_later = |name: &&PathBuf| {
             name.parent() == segment.parent()
                 && kind_of(name) == StoreFile::Segment
                 && base_of(name) > base_of(segment)
         };
-        let next_segment = self.files.keys().find(is_later).and_then(|name| base_of(name));
+        self.files.keys().find(is_later).and_then(|name| base_of(name))
+    }
+
+    /// Whether a byte of a segment is in the base offset of a batch that has unused offsets before or after it.
+    fn is_offset_beside_gap(&self, segment: &Path, position: usize) -> bool {
+        let next_segment = self.next_segment(segment);
         let mut batches = frames(&self.files[segment]);
         let mut previous_end = base_of(segment);
         let mut start = 0;
@@ -158,12 +162,21 @@ impl Image {
     }
 
     /// Whether the other files need not show the damage. `docs/design/crash-recovery.md` lists these cases.
-    fn may_lack_evidence(&self, name: &Path, damage: Damage) -> bool {
+    fn may_lack_evidence(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
         let has_crashed = !self.kinds().contains(&StoreFile::CleanShutdown);
         match (kind_of(name), damage) {
             // An offset can move within a gap that compaction has left.
             (StoreFile::Segment, Damage::FlippedBit { position, .. }) => {
                 self.is_offset_beside_gap(name, position)
+            }
+            // The journal has only the size of the sealed segments, which compaction can leave as it was.
+            (StoreFile::Segment, Damage::Older { image }) => {
+                self.next_segment(name).is_some()
+                    && earlier[image].files[name].len() == self.files[name].len()
+            }
+            // The journal learns of added partitions when the call ends.
+            (StoreFile::PartitionsAdded, _) => {
+                has_crashed && self.model.names.values().any(|possible| possible.len() > 1)
             }
             // The loss of the last frames looks like a torn write.
             (StoreFile::Journal, Damage::FlippedBit { position, .. } | Damage::ZeroedBlock { position }) => {
@@ -175,6 +188,10 @@ impl Image {
             _ => false,
         }
     }
+}
+
+fn base_of(segment: &Path) -> Option<Offset> {
+    segment.file_stem()?.to_str()?.parse().ok().map(Offset)
 }
 
 fn kind_of(path: &Path) -> StoreFile {
@@ -246,7 +263,7 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         let kind = *random.pick(&Vec::from_iter(image.kinds()));
         let name = *random.pick(&Vec::from_iter(image.files.keys().filter(|name| kind_of(name) == kind)));
         let damage = Damage::choose(name, &image.files[name], earlier, random);
-        if image.may_lack_evidence(name, damage) {
+        if image.may_lack_evidence(name, damage, earlier) {
             continue;
         }
         let copy = PathBuf::from(format!("/damaged-{:x}", random.draw()));

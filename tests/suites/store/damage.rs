@@ -184,6 +184,22 @@ fn the_id_of_a_topic_that_was_created_just_before_a_crash_is_restored_from_the_s
 }
 
 #[test]
+fn the_offsets_of_an_addition_just_before_a_crash_are_restored() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    store.topic("prices", TopicConfig::partitions(1).compacted())?.append(0, "key", "value")?;
+    store.topic("prices", TopicConfig::partitions(2))?;
+    crash(&storage, &store, None);
+    let image = capture(&storage);
+    for (case, damaged) in faults(&image, ADDITION) {
+        let storage = restore(&damaged);
+        let _store = options(&storage).open(DIR)?;
+        assert_eq!(content(&storage, ADDITION).as_ref(), image.get(Path::new(ADDITION)), "{case}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_recovery_point_or_high_watermark_after_the_log_end_is_no_loss() -> Outcome {
     for ending in [Ending::Closed, Ending::Killed] {
         let image = directory(ending)?;

@@ -262,10 +262,14 @@ impl Catalog {
             };
             logs.push(log);
         }
+        let mut has_grown = false;
         if let Some(known) = self.topic(name) {
             let count = known.config.read().partitions as usize;
             let earlier = Vec::from_iter(known.partitions.read().values().cloned());
-            logs.get(count).map_or(Ok(()), |first_new| additions::write(context, &earlier, first_new))?;
+            if let Some(first_new) = logs.get(count) {
+                additions::write(context, &earlier, first_new)?;
+                has_grown = true;
+            }
         }
         let first = Arc::clone(&logs[0]);
         let policy = Some(policies::checksum(&config));
@@ -289,6 +293,10 @@ impl Catalog {
         }
         let topic = self.publish(name, config, logs, &directory.syncer)?;
         first.vouch(Fact::Policy(policy));
+        if has_grown {
+            // Only the journal can restore the offsets at which the partitions were added.
+            first.sync_facts()?;
+        }
         Ok(topic)
     }
 
