@@ -9,6 +9,7 @@ use super::recover::{Rebuilt, Recovered};
 use super::segment::{Segment, TimestampOffset};
 use super::truncate::RebuildFiles;
 use super::writer;
+use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::machine::crc::crc32c;
 use crate::types::Offset;
@@ -69,9 +70,12 @@ impl Segment {
         let transactions: Vec<_> = self.aborted_transactions()?.take(aborts).collect();
         let last = offset_index.lookup(offset_index.last_offset());
         let last_time = time_index.last_entry();
+        let bytes = self.bytes()?;
+        let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
         let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
             && last.position.cast_unsigned() == point.last_indexed
             && last.offset < point.next_offset
+            && (offsets == 0 || last_batch.is_some_and(|batch| batch.frame.last_offset() == last.offset))
             && last_time.timestamp <= point.max.timestamp
             && last_time.offset <= point.max.offset
             && transactions
