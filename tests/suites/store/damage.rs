@@ -194,7 +194,8 @@ fn the_offsets_of_an_addition_just_before_a_crash_are_restored() -> Outcome {
     for (case, damaged) in faults(&image, ADDITION) {
         let storage = restore(&damaged);
         let _store = options(&storage).open(DIR)?;
-        assert_eq!(content(&storage, ADDITION).as_ref(), image.get(Path::new(ADDITION)), "{case}");
+        // A flip turns the last line's end into other white space, which changes nothing.
+        assert_eq!(text(content(&storage, ADDITION).as_deref()).trim_end(), "0\n1\nprices 0 1", "{case}");
     }
     Ok(())
 }
@@ -206,6 +207,45 @@ fn a_recovery_point_or_high_watermark_after_the_log_end_is_no_loss() -> Outcome 
         for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
             open_whole(&restore(&replaced(&image, name, "events 0 12", "events 0 92")), name)?;
         }
+    }
+    Ok(())
+}
+
+/// A crashed store whose topic `events` has the values 0 to 9, and an index entry for every third.
+fn ten_appends(has_checkpoint: bool) -> Outcome<Image> {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    let events = store.topic("events", TopicConfig::partitions(1).set("index.interval.bytes", 150))?;
+    for number in 0..10 {
+        events.append(0, "k", number.to_string())?;
+    }
+    if has_checkpoint {
+        events.partition(0)?.log().checkpoint_recovery(0)?;
+    }
+    crash(&storage, &store, None);
+    Ok(capture(&storage))
+}
+
+fn assert_has_ten_values(image: &Image, case: &str) -> Outcome {
+    let store = options(&restore(image)).open(DIR).map_err(|error| format!("{case}: {error}"))?;
+    assert_eq!(values(&store.get_topic("events").ok_or("a topic")?, 0).concat(), "0123456789", "{case}");
+    Ok(())
+}
+
+#[test]
+fn a_recovery_point_among_records_that_only_the_journal_has_is_no_loss() -> Outcome {
+    let unflushed = changed(&ten_appends(false)?, SEALED, Vec::clear);
+    let damaged = changed(&unflushed, RECOVERY_POINTS, |bytes| *bytes = b"0\n1\nevents 0 8\n".to_vec());
+    assert_has_ten_values(&damaged, "a raised recovery point")
+}
+
+#[test]
+fn a_flip_in_the_last_index_entry_before_a_recovery_checkpoint_is_repaired() -> Outcome {
+    const INDEX: &str = "events-0/00000000000000000000.index";
+    let image = ten_appends(true)?;
+    assert_eq!(image[Path::new(INDEX)][16..20], [0, 0, 0, 9], "the offset of the third entry");
+    for bit in 0..8 {
+        assert_has_ten_values(&changed(&image, INDEX, |bytes| bytes[19] ^= 1 << bit), &format!("bit {bit}"))?;
     }
     Ok(())
 }

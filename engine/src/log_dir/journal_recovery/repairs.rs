@@ -430,7 +430,11 @@ impl Search<'_> {
         partition: &PartitionDir,
         expected: &Expected,
     ) -> Result<Option<Offset>, Error> {
-        let Expected { entry, facts, .. } = expected;
+        let Expected { entry, facts, tail, .. } = expected;
+        // After a power loss, the records from this offset on may be only in the journal.
+        let journaled_from =
+            tail.first_chunk().map_or(entry.end.offset, |base| Offset(i64::from_be_bytes(*base)));
+        let trusted_end = if name == RECOVERY_POINTS { journaled_from } else { entry.end.offset };
         match name {
             LOG_STARTS if self.has_facts => {
                 // An entry at or below the first segment has no effect.
@@ -441,7 +445,7 @@ impl Search<'_> {
                 Ok(self.later_log_start(partition, expected)?.or(facts.log_start))
             }
             CLEANER_OFFSETS if self.has_facts => Ok(facts.cleaner_offset),
-            RECOVERY_POINTS | HIGH_WATERMARKS if found > Some(entry.end.offset) => {
+            RECOVERY_POINTS | HIGH_WATERMARKS if found > Some(trusted_end) => {
                 // Batches that have bypassed the journal may follow its end.
                 if found <= Comparison::new(self.dir, partition, expected)?.stored_end()? {
                     return Ok(found);
