@@ -25,6 +25,8 @@ const COPIES: usize = 3;
 const BLOCK_BYTES: usize = 512;
 const BASE_OFFSET_BYTES: usize = 8;
 const JOURNAL_HEADER_BYTES: usize = 40;
+/// The position of the id in `partition.metadata`.
+const TOPIC_ID_AT: usize = "version: 0\ntopic_id: ".len();
 
 /// The directory between two processes.
 pub(crate) struct Image {
@@ -133,6 +135,12 @@ impl Image {
         self.files.keys().map(|name| kind_of(name)).collect()
     }
 
+    /// Whether the partition of a file has a batch.
+    fn has_records_beside(&self, file: &Path) -> bool {
+        let is_segment = |name: &Path| name.parent() == file.parent() && kind_of(name) == StoreFile::Segment;
+        self.files.iter().any(|(name, bytes)| is_segment(name) && frames(bytes).next().is_some())
+    }
+
     /// The base offset of the segment after one.
     fn next_segment(&self, segment: &Path) -> Option<Offset> {
         let is_later = |name: &&PathBuf| {
@@ -176,8 +184,15 @@ impl Image {
             }
             // The journal learns of added partitions when the call ends.
             (StoreFile::PartitionsAdded, _) => {
-                has_crashed && self.model.names.values().any(|possible| possible.len() > 1)
+                let is_own = |topic: &str| name.to_string_lossy().starts_with(topic);
+                has_crashed
+                    && self.model.names.iter().any(|(topic, possible)| is_own(topic) && possible.len() > 1)
             }
+            // It learns of a new topic with the next frame, and only a malformed id shows damage before that.
+            (
+                StoreFile::TopicId,
+                Damage::FlippedBit { position: TOPIC_ID_AT.., .. } | Damage::Older { .. },
+            ) => has_crashed && !self.has_records_beside(name),
             // The loss of the last frames looks like a torn write.
             (StoreFile::Journal, Damage::FlippedBit { position, .. } | Damage::ZeroedBlock { position }) => {
                 has_crashed && position >= JOURNAL_HEADER_BYTES

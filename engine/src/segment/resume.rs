@@ -71,11 +71,12 @@ impl Segment {
         let last = offset_index.lookup(offset_index.last_offset());
         let last_time = time_index.last_entry();
         let bytes = self.bytes()?;
+        // Older brokers index the last offset of an append at its first batch, so the entry may be above that batch, but never below.
         let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
         let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
             && last.position.cast_unsigned() == point.last_indexed
             && last.offset < point.next_offset
-            && (offsets == 0 || last_batch.is_some_and(|batch| batch.frame.last_offset() == last.offset))
+            && (offsets == 0 || last_batch.is_some_and(|batch| batch.frame.last_offset() <= last.offset))
             && last_time.timestamp <= point.max.timestamp
             && last_time.offset <= point.max.offset
             && transactions

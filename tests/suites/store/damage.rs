@@ -172,14 +172,24 @@ fn the_id_of_a_topic_that_was_created_just_before_a_crash_is_restored_from_the_s
     store.topic("events", TopicConfig::partitions(1).compacted())?;
     crash(&storage, &store, None);
     let image = capture(&storage);
-    let other_id = changed(&image, TOPIC_ID, |bytes| bytes[24..34].fill(b'A'));
-    for (case, damaged) in faults(&image, TOPIC_ID).into_iter().chain([("another id".to_owned(), other_id)]) {
+    let mut without = image.clone();
+    without.remove(Path::new(TOPIC_ID));
+    for (case, damaged) in [
+        ("missing", without),
+        ("empty", changed(&image, TOPIC_ID, Vec::clear)),
+        ("malformed", replaced(&image, TOPIC_ID, "version", "vursion")),
+    ] {
         let storage = restore(&damaged);
         let store = options(&storage).open(DIR)?;
         let events = store.get_topic("events").ok_or("a topic")?.partition(0)?;
         assert!(events.log().config().cleanup_policy.compact, "{case}");
         assert_eq!(content(&storage, TOPIC_ID).as_ref(), image.get(Path::new(TOPIC_ID)), "{case}");
     }
+    // The settings are not checked either, so they replace no well-formed id.
+    let other_id = changed(&image, TOPIC_ID, |bytes| bytes[24..34].fill(b'A'));
+    let storage = restore(&other_id);
+    let _store = options(&storage).open(DIR)?;
+    assert_eq!(content(&storage, TOPIC_ID).as_ref(), other_id.get(Path::new(TOPIC_ID)));
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | log start offsets | restored | refused, because deleted records would return |
 //! | cleaner offsets | restored | removed, so the next pass reads the whole log |
-//! | recovery points, high watermarks | an entry after the log end is corrected | removed |
+//! | recovery points, high watermarks | an entry that the segments do not reach is corrected | removed |
 //! | leader epochs | restored | rebuilt from the batches |
 //! | topic id, `redrive-partitions-added` | restored | left |
 //! | the expiration times in `redrive-store.conf` | restored | left |
@@ -198,16 +198,16 @@ impl Search<'_> {
     ) -> Result<(Vec<Repair>, Option<&'e Expected>), Error> {
         let mut repairs = Vec::new();
         let journaled_id = expected.map(|known| Uuid(known.entry.topic_id)).filter(|id| id.0 != [0; 16]);
-        if let Some((known, id)) = expected.zip(journaled_id) {
-            if let Some(repair) = self.topic_id(partition, id, "journal")? {
-                if self.is_as_recorded(partition, known)? {
-                    repairs.push(repair);
-                } else {
-                    expected = None;
-                }
+        if expected.is_none() {
+            repairs.extend(self.unjournaled_topic_id(partition)?);
+        } else if let Some((known, id)) = expected.zip(journaled_id)
+            && let Some(repair) = self.topic_id(partition, id)?
+        {
+            if self.is_as_recorded(partition, known)? {
+                repairs.push(repair);
+            } else {
+                expected = None;
             }
-        } else if let Some(id) = self.unjournaled_topic_id(partition) {
-            repairs.extend(self.topic_id(partition, id, "settings")?);
         }
         let vouched = expected.filter(|_| self.has_facts);
         repairs.extend(self.epochs(partition, vouched)?);
@@ -230,28 +230,27 @@ impl Search<'_> {
         Ok(expected.entry.is_open_ended || !log.has_more()?)
     }
 
-    /// A topic change is durable in the settings file when it returns, but in the journal only with the next frame. Until then no
-    /// record or position depends on the id, so the unchecked one of the settings will do.
-    fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Option<Uuid> {
-        let settings = self.settings.as_ref().filter(|_| !self.is_closed)?;
-        stored_topic_id(settings, &partition.topic_partition)
+    /// A new topic is durable in the settings file at once, but in the journal only with the next frame. Neither id is checked
+    /// until then, so that of the settings replaces only a file that has none.
+    fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Result<Option<Repair>, Error> {
+        let Some(settings) = self.settings.as_ref().filter(|_| !self.is_closed) else { return Ok(None) };
+        let path = partition.path.join(PARTITION_METADATA);
+        let Err(fault) = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?) else {
+            return Ok(None);
+        };
+        let Some(topic_id) = stored_topic_id(settings, &partition.topic_partition) else { return Ok(None) };
+        let action = Action::Write(PartitionMetadata { version: 0, topic_id }.encode());
+        Ok(Some(Repair { path, fault: FileFault::Malformed(fault.to_string()), action }))
     }
 
-    /// `source` names the file that has `topic_id`.
-    fn topic_id(
-        &self,
-        partition: &PartitionDir,
-        topic_id: Uuid,
-        source: &str,
-    ) -> Result<Option<Repair>, Error> {
+    fn topic_id(&self, partition: &PartitionDir, topic_id: Uuid) -> Result<Option<Repair>, Error> {
         let path = partition.path.join(PARTITION_METADATA);
         let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?);
         let right = PartitionMetadata { version: 0, topic_id };
         if found.is_ok_and(|found| found == right) {
             return Ok(None);
         }
-        let fault =
-            FileFault::Wrong(format!("it does not match topic id {topic_id} in the store's {source}"));
+        let fault = FileFault::Wrong(format!("it does not match topic id {topic_id} in the store's journal"));
         let action = Action::Write(right.encode());
         Ok(Some(Repair { path, fault, action }))
     }
