@@ -673,6 +673,8 @@ fn the_default_report_has_no_targets_and_names_kafkas_version_once() {
 fn the_targets_flag_shows_a_missed_target_without_failing() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut results = Results::read(Path::new(&in_harness("results/replay.json"))).expect("a result");
+    // Another size adds a remark to the count.
+    results.size = "full".to_owned();
     results.ratios.truncate(3);
     results.ratios[0].required(1e9).goal(2e9);
     results.ratios[1].required(1e-9).goal(1e9);
