@@ -16,7 +16,7 @@ use crate::types::Offset;
 
 /// The index of a smaller segment has a few pages, and is loaded at once.
 const SEARCHED_SEGMENT_BYTES_MIN: Threshold<u64> = Threshold::new(8 << 20, &[0]);
-/// A search in the file reads up to eight pages, one after the other. This many searches take about as long as loading a full index.
+/// A search in the file reads several pages, one after the other, so a reader that keeps searching is better served by a load.
 const FILE_SEARCHES_MAX: u32 = 4;
 
 impl Segment {
