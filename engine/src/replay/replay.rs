@@ -272,7 +272,8 @@ impl Replay {
     /// record adds about 56 bytes, and 8 per id; an uncompressed batch of tombstones only 8.
     ///
     /// While a partition loads without mmap, or has more than 256 segments, its table is twice as large, and with
-    /// [`Identity::Exact`] each id is also copied. So is a mapped partition whose records are mostly updates, as long as
+    /// [`Identity::Exact`] each id is also copied, with up to 18 more bytes if the budget is ample. The table and the copies
+    /// are the same for a mapped partition whose records are mostly updates, as long as
     /// the copies keep it below 128 MiB and 2²⁰ ids, and it takes at most an eighth of each thread's share of the free
     /// [`memory_budget`](Self::memory_budget).
     ///

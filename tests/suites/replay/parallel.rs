@@ -312,6 +312,26 @@ fn many_ids_at_the_start_of_a_log_do_not_inflate_the_map() {
     assert!(map.bytes() < 6000 * (16 * 22 + 200), "{} bytes", map.bytes());
 }
 
+#[test]
+fn copies_of_ids_do_not_grow_with_the_updates_of_an_unmapped_log() {
+    for batch_records in [1, 20] {
+        let peak = |records: i32| {
+            let batch = |first: i32| {
+                let record = |delta| {
+                    let key = encode_key(0, format!("id-{}", (first + delta) % 500).as_bytes());
+                    RecordSpec::new(delta, key, Some(TransactionValue::default().encode()))
+                };
+                let records = (0..batch_records).map(record).collect();
+                BatchSpec { records, ..BatchSpec::single(first.into(), Vec::new(), None) }.encode()
+            };
+            let bytes = (0..records).step_by(batch_records as usize).flat_map(batch).collect();
+            let replay = Root::of(&[SegmentFile { base_offset: 0, bytes }]).replay();
+            replay.io(IoChoice::Pread).chunk_bytes(2000).run().expect("a load").peak_map_bytes
+        };
+        assert!(peak(12_000) < 2 * peak(1000), "batches of {batch_records}");
+    }
+}
+
 /// Calls a function after each positioned read, with the path, the position, the bytes read, and the number of earlier
 /// reads of `.log` files.
 struct AfterRead<F> {

@@ -42,6 +42,18 @@ fn load_words(words: &[u64; 8]) -> [__m256i; 2] {
     unsafe { transmute(*words) }
 }
 
+#[cfg(not(miri))]
+#[inline]
+#[target_feature(enable = "avx2")]
+pub(super) fn store_shared(words: &[AtomicU64; 8], block: &[u8; BLOCK]) {
+    let [low, high] = load(block);
+    // SAFETY: it writes the 64 bytes of `words`, which are atomics. x86 does not tear an aligned word of a vector store, so this is
+    // one of the results that eight relaxed stores permit.
+    unsafe {
+        asm!("vmovdqu [{2}], {0}", "vmovdqu [{2} + 32], {1}", in(ymm_reg) low, in(ymm_reg) high, in(reg) words, options(nostack, preserves_flags));
+    }
+}
+
 impl Cpu for Avx2 {
     #[inline(never)]
     fn call<L: Loop, T>(self, _: L, inner: impl FnOnce() -> T) -> T {
@@ -136,6 +148,13 @@ impl Cpu for Avx2 {
         }
         // SAFETY: `self` proves AVX2. Both types are 64 bytes, and every bit pattern is valid.
         unsafe { transmute::<[__m256i; 2], [u8; BLOCK]>(load(words)) }
+    }
+
+    #[cfg(not(miri))]
+    #[inline(always)]
+    fn store_shared(self, words: &[AtomicU64; 8], block: &[u8; BLOCK]) {
+        // SAFETY: `self` proves AVX2.
+        unsafe { store_shared(words, block) }
     }
 
     #[inline(always)]

@@ -108,6 +108,13 @@ impl Cpu for Avx512 {
         unsafe { transmute::<__m512i, [u8; BLOCK]>(load(words)) }
     }
 
+    #[cfg(not(miri))]
+    #[inline(always)]
+    fn store_shared(self, words: &[AtomicU64; 8], block: &[u8; BLOCK]) {
+        // SAFETY: `self` proves AVX-512F, which includes AVX2.
+        unsafe { super::avx2::store_shared(words, block) }
+    }
+
     #[inline(always)]
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
         let words = load_words(words);

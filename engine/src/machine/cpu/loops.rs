@@ -68,7 +68,7 @@ loops!(ReadTableBatches, ReadTableRecords, HashKey);
 // A user's reads.
 loops!(ReadCommitted, ReadCommittedBatches, IterateTable);
 // The hash index.
-loops!(Upsert, ProbeIndex, UpdateIndex, SearchIndex, SearchCheckpoint);
+loops!(Upsert, ProbeIndex, UpdateIndex, ListIds, WriteNotes, SearchIndex, SearchCheckpoint);
 // Compaction, verification and appends.
 loops!(ReadDirtyRecords, HashDirtyKeys, FillKeyMap, CheckCleanedBatches, VerifyBatches, SealMarkers);
 #[cfg(test)]

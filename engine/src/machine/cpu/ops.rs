@@ -68,6 +68,15 @@ pub(crate) trait Cpu: Copy {
         block
     }
 
+    /// Eight relaxed stores: the inverse of [`load_shared`](Self::load_shared).
+    #[inline(always)]
+    #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
+    fn store_shared(self, words: &[AtomicU64; 8], block: &[u8; BLOCK]) {
+        for (word, bytes) in words.iter().zip(block.as_chunks().0) {
+            word.store(u64::from_ne_bytes(*bytes), Ordering::Relaxed);
+        }
+    }
+
     /// Searches the low 32 bits of eight words. Returns two bit sets: the words that equal `value` under `mask`, and
     /// the words whose low 32 bits are zero.
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32);

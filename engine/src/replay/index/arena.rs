@@ -11,7 +11,7 @@ use crate::machine::lines::{Lines, WORDS};
 use crate::machine::prefetch::prefetch_at;
 
 /// The low bits of a note: the length of the id plus one, so that a note is never 0.
-const LEN_BITS: u32 = 20;
+pub(crate) const LEN_BITS: u32 = 20;
 /// The longest id that an arena can hold.
 pub(crate) const ID_BYTES_MAX: usize = (1 << LEN_BITS) - 2;
 
@@ -71,6 +71,15 @@ impl Arena {
         Writer { words: self.lines.flat(), arena: self, extent }
     }
 
+    pub(crate) fn words(&self) -> &[AtomicU64] {
+        self.lines.flat()
+    }
+
+    /// Allocates words that the caller fills with [`copy_id`], and returns the index of the first. `None` if the arena must grow.
+    pub(crate) fn allocate(&self, count: usize) -> Option<usize> {
+        self.take(count + WORDS).map(|extent| extent.next)
+    }
+
     /// Allocates `count` words, unless the arena must grow.
     #[cold]
     fn take(&self, count: usize) -> Option<Extent> {
@@ -92,7 +101,6 @@ impl<'a> Writer<'a> {
     /// Adds an entry for the first `len` bytes of `id`, which has whole blocks, and returns its note. `None` if the arena
     /// must grow.
     #[inline(always)]
-    #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
     pub(crate) fn add(&mut self, id: &[u8], len: usize) -> Option<u64> {
         // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.
         let count = len.div_ceil(8);
@@ -100,18 +108,9 @@ impl<'a> Writer<'a> {
             *self.extent = self.arena.take(EXTENT_WORDS.max(count + WORDS))?;
         }
         let at = self.extent.next;
-        let mut done = 0;
         self.extent.next += count;
-        prefetch_at(self.words, at + 32 * WORDS);
-        while done < count {
-            let stored = &self.words[at + done..at + done + WORDS];
-            let block = &id[8 * done..][..BLOCK];
-            for (to, word) in stored.iter().zip(block.as_chunks().0) {
-                to.store(u64::from_ne_bytes(*word), Ordering::Relaxed);
-            }
-            done += WORDS;
-        }
-        Some((at as u64) << LEN_BITS | (len as u64 + 1))
+        copy_id(self.words, at, id, len);
+        Some(note(at, len))
     }
 
     /// The words from the entry of a note on: at least eight.
@@ -119,6 +118,28 @@ impl<'a> Writer<'a> {
     pub(crate) fn entry(&self, note: u64) -> &'a [AtomicU64] {
         &self.words[(note >> LEN_BITS) as usize..]
     }
+}
+
+/// Writes the blocks with the first `len` bytes of `id` from word `at` on.
+#[inline(always)]
+#[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
+pub(crate) fn copy_id(words: &[AtomicU64], at: usize, id: &[u8], len: usize) {
+    prefetch_at(words, at + 32 * WORDS);
+    let mut done = 0;
+    while done < len.div_ceil(8) {
+        let stored = &words[at + done..at + done + WORDS];
+        let block = &id[8 * done..][..BLOCK];
+        for (to, word) in stored.iter().zip(block.as_chunks().0) {
+            to.store(u64::from_ne_bytes(*word), Ordering::Relaxed);
+        }
+        done += WORDS;
+    }
+}
+
+/// The note of an entry that starts at word `at`.
+#[inline(always)]
+pub(crate) fn note(at: usize, len: usize) -> u64 {
+    (at as u64) << LEN_BITS | (len as u64 + 1)
 }
 
 /// Whether an entry's id is the first `len` bytes of `id`, which has whole blocks.

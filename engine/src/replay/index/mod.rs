@@ -12,7 +12,5 @@ pub(crate) use arena::{Arena, Extent, ID_BYTES_MAX, Writer, has_id};
 pub(crate) use growing::{Access, Growable, Growing};
 pub(crate) use sort::radix_sort;
 pub(crate) use stored::StoredTable;
-#[cfg(test)]
-pub(crate) use table::Probe;
-pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Shape, Table, Words};
+pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Probe, Shape, Table, Words};
 pub(crate) use upsert::{Entries, Upsert};

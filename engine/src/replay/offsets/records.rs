@@ -32,6 +32,9 @@ use crate::types::Offset;
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
+/// About a twentieth of the records in a short step.
+const HELD_UPDATES_MAX: usize = 128;
+
 /// Ends a key that has no partition, so that the whole key names a [row](super::row), and its value is in the first column.
 pub(super) const OWN_ROW: u8 = 0;
 
@@ -152,8 +155,11 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
 }
 
 impl Candidates for OffsetCandidates {
-    /// The records are read again when they are applied, so they should still be in the L2 cache.
-    const STEP_BYTES: usize = 256 << 10;
+    /// The records are read again when they are applied, so they should still be in the L2 cache. But the end of each step
+    /// copies the commits of all open transactions, which costs more if they are many.
+    fn step_bytes(&self) -> usize {
+        if self.ended.copies.updates.len() < HELD_UPDATES_MAX { 256 << 10 } else { usize::MAX }
+    }
 
     fn read_fast(
         scan: &mut Scan<'_, Self>,

@@ -215,8 +215,9 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 }
             }
             let begun = Instant::now();
-            let (window, end, stop) =
-                trace_span!("scan").in_scope(|| source.scan(&segment_context, worker, from, chunk.until))?;
+            let is_alone = self.workers.load(Ordering::Acquire) == 1;
+            let (window, end, stop) = trace_span!("scan")
+                .in_scope(|| source.scan(&segment_context, worker, from, chunk.until, is_alone))?;
             add_nanos(&self.scan_nanos, begun);
 
             let mut queue = self.chunks.await_turn(chunk);

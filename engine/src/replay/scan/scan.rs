@@ -164,9 +164,6 @@ pub(crate) enum FastRead {
 pub(crate) trait Candidates: Debug + Default {
     /// Bytes of copied records after which the candidates must be applied.
     const COPIED_BYTES_MAX: usize = 4 << 20;
-    /// The most that a single thread scans before it applies, if that is less than a chunk. Several threads take whole
-    /// chunks, because each waits until the previous chunk is scanned.
-    const STEP_BYTES: usize = usize::MAX;
     /// Whether the candidates refer to the scanned bytes. If not, a chunk can be read in pieces.
     const NEEDS_WINDOW: bool = true;
     /// Whether the log can be older than message format 2. The slow path converts such messages to batches.
@@ -195,6 +192,12 @@ pub(crate) trait Candidates: Debug + Default {
     /// The name that an error message gives to the record with this key.
     fn record_name(_key: &[u8]) -> Option<&[u8]> {
         None
+    }
+
+    /// The most that a thread scans before it applies, if that is less than a chunk. Threads that share a segment take whole
+    /// chunks, because each waits until the previous chunk is scanned.
+    fn step_bytes(&self) -> usize {
+        usize::MAX
     }
 
     fn len(&self) -> usize;

@@ -92,25 +92,28 @@ impl<'a> Source<'a> {
         if is_direct {
             worker.direct.begin(context.storage, segment)?;
         }
-        let chunk_bytes =
-            context.chunk_bytes.min(if context.threads == 1 { C::STEP_BYTES } else { usize::MAX });
-        Ok(Self { chunk_bytes, reader, region, is_direct, segment })
+        Ok(Self { chunk_bytes: context.chunk_bytes, reader, region, is_direct, segment })
     }
 
     /// Scans from a byte position until a batch starts at or after `until`, or for one chunk. Returns the window, where
-    /// the scan stopped, and why.
+    /// the scan stopped, and why. `is_alone` says that no other thread works on the partition.
     pub(crate) fn scan<C: Candidates>(
         &mut self,
         segment: &SegmentContext<'_>,
         worker: &mut Worker<'_, C>,
         from: u64,
         until: u64,
+        is_alone: bool,
     ) -> Result<(Bytes, u64, Stop), Error> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
         // A chunk ends at an index entry, a little after its nominal size. Scanning that rest separately would make the next
         // chunk wait until this one is applied.
-        let step = self.chunk_bytes as u64;
+        let step = if is_alone || self.is_direct {
+            self.chunk_bytes.min(scan.found.step_bytes())
+        } else {
+            self.chunk_bytes
+        } as u64;
         let until = if until.saturating_sub(from) <= step.saturating_add(step / 4) {
             until.max(from)
         } else {

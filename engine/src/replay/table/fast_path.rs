@@ -49,7 +49,9 @@ const CANDIDATES_MAX: usize = 1 << 18;
 
 impl Candidates for KeyCandidates {
     /// The candidates and their keys then stay in the L2 cache.
-    const STEP_BYTES: usize = 128 << 10;
+    fn step_bytes(&self) -> usize {
+        128 << 10
+    }
 
     fn read_fast(
         scan: &mut Scan<'_, Self>,

@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::candidates::IdCandidates;
-use super::index::{ApplyContext, Form, Index, Side};
+use super::index::{ApplyContext, Candidate, Form, Index, Side};
 use super::memory;
 use super::sizes::BatchSizes;
+use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
@@ -21,6 +22,10 @@ const COPIED_IDS_MAX: usize = 1 << 20;
 const COPIED_BYTES_MAX: usize = 128 << 20;
 /// Optional notes are kept only while this many times their index is free in the budget, for each thread.
 const FREE_PER_INDEX_BYTE: u64 = 8;
+/// A list that gets notes takes more memory than notes alone. So the free budget per thread must be this multiple of the log.
+const FREE_PER_LISTED_BYTE: u64 = 2;
+/// Sorting a candidate takes about as long as writing this many notes.
+const NOTES_PER_SORTED: usize = 4;
 
 /// The index of a partition of `__transaction_state` while it loads.
 #[derive(Debug)]
@@ -57,6 +62,11 @@ impl MapBuilder for IndexBuilder {
         let is_empty = start.remaining(snapshot) == 0;
         let form = if is_empty || context.can_keep_mappings(snapshot) {
             Form::InLog
+        } else if !context.hasher.has_digests()
+            && start.remaining(snapshot)
+                <= context.budget.free() / FREE_PER_LISTED_BYTE / context.threads as u64
+        {
+            Form::Listed
         } else {
             form_with_notes(context)
         };
@@ -77,7 +87,8 @@ impl MapBuilder for IndexBuilder {
         found: &mut IdCandidates,
         scanned: Scanned<'_>,
     ) -> Result<(), Error> {
-        found.flush_side_entries(&self.side);
+        let has_side_entries = found.flush_side_entries(&self.side);
+        self.prepare_for_list(partition, &mut found.list.slots[..found.list.len], has_side_entries)?;
         let PartitionContext { context, charge, mappings, .. } = partition;
         let list = found.list.candidates();
         let long_ids = &found.list.long_ids[..];
@@ -136,6 +147,38 @@ impl MapBuilder for IndexBuilder {
 }
 
 impl IndexBuilder {
+    /// If the index is in [`Form::Listed`], ends that form once it no longer pays, and otherwise puts the candidates in log order.
+    fn prepare_for_list(
+        &self,
+        partition: &PartitionContext<'_>,
+        candidates: &mut [Candidate],
+        has_side_entries: bool,
+    ) -> Result<(), Error> {
+        let is_listed = || self.index.read().form() == Form::Listed;
+        if !is_listed() {
+            return Ok(());
+        }
+        // Only updates disturb the order, when they are merged with an earlier candidate.
+        let is_sorted = candidates.is_sorted_by_key(|candidate| candidate.newest);
+        // The updates of side entries take no search. Without a cost, the list would grow with the records instead of the ids.
+        let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
+        let needs_notes = self.index.read().add_list_cost(cost);
+        if needs_notes {
+            self.index.change(|index| {
+                if index.form() == Form::Listed {
+                    let notes = memory::new_notes(&partition.charge, index)?;
+                    index.end_list(partition.context.hasher.cpu(), notes);
+                }
+                Ok(())
+            })?;
+        }
+        // The change is skipped while another thread grows the index.
+        if !is_sorted && is_listed() {
+            candidates.cold_sort_by_key(|candidate| candidate.newest);
+        }
+        Ok(())
+    }
+
     /// Whether an index whose log is mapped should have notes. They are faster than keys in the log if most candidates are
     /// updates, but optional, so they take only a small part of what is free in the budget.
     fn wants_notes(&self, index: &Index, candidates: usize, context: &Context<'_>) -> bool {

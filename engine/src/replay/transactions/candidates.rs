@@ -19,6 +19,8 @@ use crate::types::Offset;
 
 /// Candidates after which they must be applied: more than a default chunk has.
 const CANDIDATES_MAX: usize = 1 << 15;
+/// A step of this size takes one positioned read.
+const UNMERGED_STEP_BYTES: usize = 224 << 10;
 /// The range of the temporary record numbers.
 const NUMBER_MASK: u64 = (1 << 33) - 1;
 
@@ -39,12 +41,14 @@ pub(crate) struct IdCandidates {
 }
 
 impl IdCandidates {
-    /// Moves the side entries to `side`. Call it before applying their candidates.
-    pub(super) fn flush_side_entries(&mut self, side: &Side) {
+    /// Moves the side entries to `side`, and returns whether there were any. Call it before applying their candidates.
+    pub(super) fn flush_side_entries(&mut self, side: &Side) -> bool {
+        let has_any = !self.side.is_empty();
         for (batch, records, ids) in self.side.drain(..) {
             side.add(batch, records, ids);
         }
         side.add_tombstone_batches(&mut self.tombstone_batches);
+        has_any
     }
 }
 
@@ -134,6 +138,15 @@ impl Candidates for IdCandidates {
         match Key::parse(key).ok()? {
             Key::TransactionalId(id) => Some(id),
             Key::Unknown { .. } => None,
+        }
+    }
+
+    /// A long step finds more records to merge. Without merges, the candidates of a chunk would not fit the L2 cache.
+    fn step_bytes(&self) -> usize {
+        if self.scratch.as_ref().is_none_or(|scratch| scratch.is_merging()) {
+            usize::MAX
+        } else {
+            UNMERGED_STEP_BYTES
         }
     }
 

@@ -131,6 +131,10 @@ impl Scratch {
         singles.windows(2).map(move |pair| start(&pair[1]) - start(&pair[0])).chain(last)
     }
 
+    pub(super) fn is_merging(&self) -> bool {
+        self.recent.is_merging()
+    }
+
     /// Call it before bytes at the same address may be different ones.
     pub(crate) fn forget_window(&mut self) {
         self.tail.addresses = 0..0;

@@ -27,8 +27,10 @@ pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Res
     };
     let mut index = Index::new(capacity, allocate).map_err(|fault| charge.cannot_grow(0, &fault))?;
     charge_for(charge, &index, &Side::default())?;
-    if form != Form::InLog {
-        start_notes(charge, &mut index, form)?;
+    match form {
+        Form::InLog => {}
+        Form::Listed => index.start_list(Arena::new(charge.budget.key_buffer())),
+        Form::Arena | Form::ByHash => start_notes(charge, &mut index, form)?,
     }
     Ok(index)
 }
@@ -40,11 +42,16 @@ pub(super) fn charge_for(charge: &Charge<'_>, index: &Index, side: &Side) -> Res
 
 /// Gives an index a form with notes. After an error it is unchanged.
 pub(super) fn start_notes(charge: &Charge<'_>, index: &mut Index, form: Form) -> Result<(), Error> {
-    charge.add(bytes_of(index.lines()), index.len())?;
-    let notes = charge.budget.lines(index.lines(), charge.threads());
-    let notes = notes.map_err(|source| charge.allocation_failed(index.len(), &source))?;
+    let notes = new_notes(charge, index)?;
     index.start_notes(form, notes, || Arena::new(charge.budget.key_buffer()));
     Ok(())
+}
+
+/// Allocates a zeroed note for each slot.
+pub(super) fn new_notes(charge: &Charge<'_>, index: &Index) -> Result<Lines, Error> {
+    charge.add(bytes_of(index.lines()), index.len())?;
+    let notes = charge.budget.lines(index.lines(), charge.threads());
+    notes.map_err(|source| charge.allocation_failed(index.len(), &source))
 }
 
 /// Grows an index to hold `ids`, and at least doubles it. After an error it is unchanged.

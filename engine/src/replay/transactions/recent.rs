@@ -56,6 +56,11 @@ pub(super) struct Records<'a> {
 }
 
 impl RecentIds {
+    #[inline(always)]
+    pub(super) fn is_merging(&self) -> bool {
+        self.paused_for == 0
+    }
+
     /// Adds records to a list. One replaces an earlier candidate with its id if the cache finds that. `None` if an id is not
     /// valid UTF-8.
     #[inline(always)]
@@ -68,7 +73,7 @@ impl RecentIds {
         let before = list.len;
         let count = records.singles.len();
         // A slot of the cache has 16 bits for the index of a candidate.
-        let merges = self.paused_for == 0 && before + count <= usize::from(u16::MAX);
+        let merges = self.is_merging() && before + count <= usize::from(u16::MAX);
         if merges && before <= 1 {
             self.cache.fill(u32::MAX);
         }

@@ -1,4 +1,4 @@
-//! The index in its three forms.
+//! The index in its four forms.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -7,6 +7,7 @@ use super::apply::IdEntries;
 use super::candidate::Candidate;
 use super::entry::{Mark, Newest};
 use super::identity::{Digest, InLog, Keys, Noted};
+use super::list::{IdList, ListIds, ListedIds, WriteNotes};
 use super::side::Side;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
@@ -19,6 +20,8 @@ use crate::replay::pieces::Threads;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     InLog,
+    /// It takes only candidates that are in log order.
+    Listed,
     Arena,
     ByHash,
 }
@@ -31,6 +34,8 @@ pub(crate) struct Index {
     /// Whether some entries are older than the form, and so have no note.
     is_late: bool,
     arena: Option<Arena>,
+    /// Empty except in [`Form::Listed`].
+    list: IdList,
     /// Entries by [`Mark::code`], as they were applied.
     counts: [AtomicUsize; 16],
 }
@@ -60,6 +65,14 @@ macro_rules! apply {
                 let entries = IdEntries { side, identity: log, changes };
                 cpu.run(Upsert { shape, words, candidates, entries })
             }
+            (Form::Listed, Some(arena)) => {
+                let ids = ListedIds { list: &$index.list, arena };
+                if cpu.run(ListIds { ids, candidates, long_ids }).is_none() {
+                    return 0;
+                }
+                let identity = InLog { long_ids, keys: &ids, side };
+                cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
+            }
             (_, Some(arena)) => {
                 let identity = Noted { notes, meaning: arena.writer(extent), log, is_late };
                 cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
@@ -83,7 +96,14 @@ impl Index {
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
         let table = Table::with_capacity(capacity, allocate)?;
-        Ok(Self { table, form: Form::InLog, is_late: false, arena: None, counts: Default::default() })
+        Ok(Self {
+            table,
+            form: Form::InLog,
+            is_late: false,
+            arena: None,
+            list: IdList::default(),
+            counts: Default::default(),
+        })
     }
 
     pub(crate) fn form(&self) -> Form {
@@ -99,9 +119,33 @@ impl Index {
         self.arena = (form == Form::Arena).then(arena);
     }
 
+    /// Changes an empty index to [`Form::Listed`].
+    pub(crate) fn start_list(&mut self, arena: Arena) {
+        assert!(self.len() == 0 && self.form == Form::InLog, "the list must have every id");
+        self.form = Form::Listed;
+        self.arena = Some(arena);
+    }
+
+    /// Adds to the work that notes would have saved, in notes, and returns whether it is time for [`end_list`](Self::end_list).
+    pub(crate) fn add_list_cost(&self, notes: usize) -> bool {
+        self.list.add_cost(notes) > self.len()
+    }
+
+    /// Changes from [`Form::Listed`] to [`Form::Arena`]. `notes` is as many zeroed lines as the table has.
+    pub(crate) fn end_list(&mut self, cpu: CpuKind, notes: Lines) {
+        let (Form::Listed, Some(arena)) = (self.form, &self.arena) else {
+            unreachable!("the index has no list")
+        };
+        self.table.replace_notes(notes);
+        let list = &std::mem::take(&mut self.list);
+        cpu.run(WriteNotes { ids: ListedIds { list, arena }, table: &mut self.table });
+        self.form = Form::Arena;
+    }
+
     /// Returns to [`Form::InLog`], and hands over the memory that it does not need.
     pub(crate) fn end_notes(&mut self) -> (Lines, Option<Arena>) {
         self.form = Form::InLog;
+        self.list = IdList::default();
         (self.table.replace_notes(Lines::default()), self.arena.take())
     }
 
@@ -112,7 +156,7 @@ impl Index {
 
     /// Memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.table.bytes() + self.arena.as_ref().map_or(0, |arena| arena.bytes())
+        self.table.bytes() + self.list.bytes() + self.arena.as_ref().map_or(0, |arena| arena.bytes())
     }
 
     /// Bytes that [`grow`](Self::grow) would allocate.

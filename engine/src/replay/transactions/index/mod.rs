@@ -4,11 +4,12 @@
 //! largest address, so any number of threads can apply records in any order. Entries are never removed: a tombstone is
 //! stored like any other record, and readers skip it.
 //!
-//! While it loads, the index has one of three [forms](Form), which differ in what an id is compared with:
+//! While it loads, the index has one of four [forms](Form), which differ in what an id is compared with:
 //!
 //! | form | compared with | bytes per id |
 //! |---|---|---|
 //! | `InLog` | the key of the older record, in the log | 10 to 20 |
+//! | `Listed` | a copy of the id, in a list that is searched by address | 28 to 38, plus the id rounded up to 8 |
 //! | `Arena` | a copy of the id | 20 to 40, plus the id rounded up to 8 |
 //! | `ByHash` | 63 bits of a keyed digest, 15 hash bits and the table position | 20 to 40 |
 //!
@@ -22,6 +23,7 @@ mod candidate;
 mod entry;
 mod identity;
 mod index;
+mod list;
 mod side;
 #[cfg(test)]
 mod tests;

@@ -65,7 +65,9 @@ fn candidates(log: &Log, hasher: &IdHasher) -> (Vec<Candidate>, Vec<u8>) {
 }
 
 fn start_notes(index: &mut Index, form: Form) {
-    if form != Form::InLog {
+    if form == Form::Listed {
+        index.start_list(Arena::default());
+    } else if form != Form::InLog {
         index.start_notes(form, lines(index.lines()).expect("memory"), Arena::default);
     }
 }
@@ -80,7 +82,7 @@ fn newest(log: &Log) -> HashMap<&[u8], u64> {
     log.ids.iter().enumerate().map(|(address, id)| (&id[..], address as u64)).collect()
 }
 
-const FORMS: [Form; 3] = [Form::InLog, Form::Arena, Form::ByHash];
+const FORMS: [Form; 4] = [Form::InLog, Form::Listed, Form::Arena, Form::ByHash];
 
 fn get(index: &Index, hasher: &IdHasher, id: &[u8], keys: &impl Keys) -> Option<Newest> {
     index.find(hasher.cpu(), hasher.hash(id), &mut |entry| keys.is(entry.address(), id))
@@ -149,7 +151,7 @@ fn apply_all(
 #[test]
 fn notes_that_begin_during_a_load_find_the_earlier_ids() {
     let (records, ids) = if cfg!(miri) { (40, 9) } else { (20_000, 3_000) };
-    for (form, cpu) in FORMS[1..].iter().flat_map(|form| CpuKind::all().into_iter().map(|cpu| (*form, cpu))) {
+    for (form, cpu) in FORMS[2..].iter().flat_map(|form| CpuKind::all().into_iter().map(|cpu| (*form, cpu))) {
         let hasher = IdHasher::new(form == Form::ByHash, cpu);
         let log = log(records, ids, 3);
         let (candidates, long_ids) = candidates(&log, &hasher);
@@ -174,7 +176,10 @@ fn every_form_keeps_the_newest_record_of_each_id_in_any_order() {
         let (mut candidates, extra) = candidates(&log, &hasher);
         let mut numbers = Numbers(seed as u64 + 100);
         for is_shuffled in [false, true] {
-            if is_shuffled {
+            if is_shuffled && form == Form::Listed {
+                // It takes parts of the log in any order, which the next test covers.
+                continue;
+            } else if is_shuffled {
                 for at in (1..candidates.len()).rev() {
                     candidates.swap(at, numbers.below(at + 1));
                 }
@@ -187,6 +192,40 @@ fn every_form_keeps_the_newest_record_of_each_id_in_any_order() {
             }
         }
     }
+}
+
+#[test]
+fn a_list_that_gets_notes_at_any_point_needs_no_log() {
+    let (records, ids) = if cfg!(miri) { (40, 19) } else { (4_000, 2_000) };
+    let no_log = Log { ids: Vec::new() };
+    for (cpu, listed_parts) in
+        CpuKind::all().into_iter().flat_map(|cpu| [0, 1, 3, 4].map(|parts| (cpu, parts)))
+    {
+        let hasher = IdHasher::new(false, cpu);
+        let log = log(records, ids, 5);
+        let (candidates, long_ids) = candidates(&log, &hasher);
+        let parts = Vec::from_iter(candidates.chunks(records / 4));
+        let mut index = index(Form::Listed, 0);
+        for (step, part) in [2, 0, 3, 1].into_iter().enumerate() {
+            if step == listed_parts {
+                index.end_list(cpu, lines(index.lines()).expect("memory"));
+            }
+            apply_all(&mut index, parts[part], &long_ids, &no_log, &hasher, 0);
+        }
+        assert_is(index, &log, &hasher);
+    }
+}
+
+#[test]
+fn a_list_asks_for_notes_after_updates_but_not_after_distinct_ids() {
+    let hasher = IdHasher::new(false, CpuKind::detect());
+    let log = Log { ids: (0..220).map(|number| format!("id-{}", number % 200).into_bytes()).collect() };
+    let (candidates, long_ids) = candidates(&log, &hasher);
+    let mut index = index(Form::Listed, 1000);
+    apply_all(&mut index, &candidates[..200], &long_ids, &log, &hasher, 0);
+    assert!(!index.add_list_cost(0));
+    apply_all(&mut index, &candidates[200..], &long_ids, &log, &hasher, 0);
+    assert!(index.add_list_cost(0));
 }
 
 #[test]

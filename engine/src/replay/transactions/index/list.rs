@@ -1,0 +1,207 @@
+//! Copies of ids in log order, which are found by their address.
+//!
+//! A note costs every new id a second cache miss. But in a compacted log hardly any id is compared again, because only a chance
+//! match of a tag asks for it. So a load first only appends its candidates to the arena, and searches them for those few. Once the
+//! searches have cost as much as the notes would, each slot gets the note of its copy.
+//!
+//! ```text
+//! entry   │ address, length of the id │ hash │ id, padded to words │
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use super::candidate::Candidate;
+use super::entry::Newest;
+use super::identity::Keys;
+use crate::machine::cpu::{BLOCK, Cpu, Work, cold_path, loops};
+use crate::machine::lines::WORDS;
+use crate::machine::prefetch::prefetch_at;
+use crate::machine::sync::RwLock;
+use crate::replay::index::arena::{self, Arena, LEN_BITS};
+use crate::replay::index::{Probe, Table, Words};
+
+/// The words of an entry before its id.
+const HEADER_WORDS: usize = 2;
+/// The most entries of a [`Run`].
+const RUN_ENTRIES: usize = 16;
+/// The prefetch distance in the arena.
+const AHEAD_WORDS: usize = 2 * RUN_ENTRIES * WORDS;
+/// A search takes about as long as writing this many notes.
+const NOTES_PER_SEARCH: usize = 32;
+
+/// The directory of the entries in an arena.
+#[derive(Debug, Default)]
+pub(super) struct IdList {
+    /// The runs of each call of [`add`](Self::add), by their last address. They do not overlap.
+    parts: RwLock<BTreeMap<u64, Vec<Run>>>,
+    runs: AtomicUsize,
+    /// The work that notes would have saved, as the number of notes that could be written in that time.
+    cost: AtomicUsize,
+}
+
+/// Consecutive entries, which are searched one by one.
+#[derive(Debug)]
+struct Run {
+    first_address: u64,
+    /// The index of the first word.
+    at: usize,
+    len: usize,
+}
+
+struct Entry {
+    address: u64,
+    hash: u64,
+    /// The index of the id's first word.
+    id_at: usize,
+    id_len: usize,
+}
+
+impl Run {
+    #[inline(always)]
+    fn entries(&self, words: &[AtomicU64]) -> impl Iterator<Item = Entry> {
+        let mut at = self.at;
+        (0..self.len).map(move |_| {
+            let first = words[at].load(Ordering::Relaxed);
+            let entry = Entry {
+                address: first >> LEN_BITS,
+                hash: words[at + 1].load(Ordering::Relaxed),
+                id_at: at + HEADER_WORDS,
+                id_len: first as usize % (1 << LEN_BITS),
+            };
+            at += entry_words(entry.id_len);
+            entry
+        })
+    }
+}
+
+#[inline(always)]
+fn entry_words(id_len: usize) -> usize {
+    HEADER_WORDS + id_len.div_ceil(8)
+}
+
+impl IdList {
+    /// Copies candidates that are in log order, before they are applied. `None` if the arena must grow.
+    #[inline(always)]
+    fn add(&self, cpu: impl Cpu, arena: &Arena, candidates: &[Candidate], long_ids: &[u8]) -> Option<()> {
+        debug_assert!(candidates.is_sorted_by_key(|candidate| candidate.newest));
+        let Some(last) = candidates.last() else { return Some(()) };
+        // After the table has grown, the rest of a part is applied again.
+        if self.parts.read().contains_key(&last.newest.address()) {
+            return Some(());
+        }
+        let mut at = arena
+            .allocate(candidates.iter().map(|candidate| entry_words(candidate.id_len as usize)).sum())?;
+        let words = arena.words();
+        let mut runs = Vec::with_capacity(candidates.len().div_ceil(RUN_ENTRIES));
+        for run in candidates.chunks(RUN_ENTRIES) {
+            runs.push(Run { first_address: run[0].newest.address(), at, len: run.len() });
+            for candidate in run {
+                let id_len = candidate.id_len as usize;
+                let [first, hash, head @ ..]: &[_; HEADER_WORDS + WORDS] =
+                    words[at..].first_chunk().expect("it was allocated");
+                prefetch_at(words, at + AHEAD_WORDS);
+                first.store(candidate.newest.address() << LEN_BITS | id_len as u64, Ordering::Relaxed);
+                hash.store(candidate.hash, Ordering::Relaxed);
+                cpu.store_shared(head, &candidate.head);
+                if id_len > BLOCK {
+                    cold_path();
+                    arena::copy_id(words, at + HEADER_WORDS, candidate.blocks(long_ids), id_len);
+                }
+                at += entry_words(id_len);
+            }
+        }
+        self.runs.fetch_add(runs.len(), Ordering::Relaxed);
+        // The lock also publishes the entries to the threads that find their addresses in the table.
+        self.parts.write().insert(last.newest.address(), runs);
+        Some(())
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.runs.load(Ordering::Relaxed) * size_of::<Run>()
+    }
+
+    /// Adds to the work that notes would have saved, and returns the sum.
+    pub(super) fn add_cost(&self, notes: usize) -> usize {
+        self.cost.fetch_add(notes, Ordering::Relaxed) + notes
+    }
+}
+
+/// A list with the arena that has its entries.
+#[derive(Clone, Copy)]
+pub(super) struct ListedIds<'a> {
+    pub(super) list: &'a IdList,
+    pub(super) arena: &'a Arena,
+}
+
+impl Keys for ListedIds<'_> {
+    #[inline(always)]
+    fn from(&self, _: u64) -> &[u8] {
+        &[]
+    }
+
+    #[cold]
+    #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
+    fn is(&self, address: u64, id: &[u8]) -> bool {
+        self.list.add_cost(NOTES_PER_SEARCH);
+        let words = self.arena.words();
+        let entry = self.list.parts.read().range(address..).next().and_then(|(_, runs)| {
+            let run = runs[..runs.partition_point(|run| run.first_address <= address)].last()?;
+            run.entries(words).find(|entry| entry.address == address)
+        });
+        let entry = entry.expect("a candidate is listed before it is applied");
+        let stored = words[entry.id_at..].iter().map(|word| word.load(Ordering::Relaxed).to_ne_bytes());
+        entry.id_len == id.len() && stored.zip(id.chunks(8)).all(|(stored, part)| stored.starts_with(part))
+    }
+}
+
+/// Runs [`IdList::add`].
+pub(super) struct ListIds<'a> {
+    pub(super) ids: ListedIds<'a>,
+    pub(super) candidates: &'a [Candidate],
+    pub(super) long_ids: &'a [u8],
+}
+
+impl Work for ListIds<'_> {
+    type Output = Option<()>;
+    type Loop = loops::ListIds;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Option<()> {
+        self.ids.list.add(cpu, self.ids.arena, self.candidates, self.long_ids)
+    }
+}
+
+/// Gives each slot of a table the note of the listed id at its address.
+pub(super) struct WriteNotes<'a> {
+    pub(super) ids: ListedIds<'a>,
+    pub(super) table: &'a mut Table,
+}
+
+impl Work for WriteNotes<'_> {
+    type Output = ();
+    type Loop = loops::WriteNotes;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) {
+        let shape = self.table.shape();
+        let (mut slots, notes) = self.table.exclusive();
+        let words = self.ids.arena.words();
+        for run in self.ids.list.parts.read().values().flatten() {
+            for entry in run.entries(words) {
+                prefetch_at(words, entry.id_at + AHEAD_WORDS);
+                slots.prefetch(shape.home(entry.hash));
+                prefetch_at(notes, shape.home(entry.hash) * WORDS);
+            }
+            for entry in run.entries(words) {
+                // A superseded entry has no slot.
+                let probe = shape.probe(cpu, &mut slots, entry.hash, |slot| {
+                    Newest(slot.content()).address() == entry.address
+                });
+                if let Probe::Found(slot) = probe {
+                    notes[slot.at].store(arena::note(entry.id_at, entry.id_len), Ordering::Relaxed);
+                }
+            }
+        }
+    }
+}
