@@ -65,11 +65,19 @@ impl Copies {
         u32::try_from(self.bytes.len() + bytes.len()).ok()?;
         let shift = (self.bytes.len() as u32).wrapping_sub(first.key_at);
         self.bytes.extend_from_slice(bytes);
-        self.updates.reserve(updates.len());
-        self.updates.extend(updates.iter().filter_map(|update| {
-            let key_at = update.key_at.wrapping_add(shift);
-            Some(Update { key_at, is_copied: true, effect: effect(update.effect)?, ..*update })
-        }));
+        // Usually all are kept, and changing a copy takes fewer instructions than building each update.
+        let start = self.updates.len();
+        self.updates.extend_from_slice(updates);
+        let mut has_dropped = false;
+        for update in &mut self.updates[start..] {
+            update.key_at = update.key_at.wrapping_add(shift);
+            update.is_copied = true;
+            update.effect = effect(update.effect).unwrap_or(Effect::Held);
+            has_dropped |= update.effect == Effect::Held;
+        }
+        if has_dropped {
+            self.updates.extract_if(start.., |update| update.effect == Effect::Held).for_each(drop);
+        }
         Some(())
     }
 }

@@ -31,6 +31,7 @@ use crate::input::values::parse_duration;
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Style};
 use crate::output::text::{counted, cut, is_hostile, now_ms, utc};
+use crate::parallel::parallel_map;
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("topic", |arg| arg.long("log-topic").default_value(CONSUMER_OFFSETS_TOPIC).hide(true)))]
@@ -177,16 +178,18 @@ fn print(
         );
     }
     let named: BTreeSet<_> = args.groups.iter().cold_collect();
-    let mut groups = Vec::new();
-    for outcome in &loaded.partitions {
+    let threads = NonZero::new(loaded.threads).unwrap_or(NonZero::<usize>::MIN);
+    let by_partition = parallel_map(&loaded.partitions, threads, |outcome| {
         let found = outcome.map().into_iter().flat_map(|map| map.groups());
         let found = found.filter(|group| named.is_empty() || named.contains(&group.id));
         let found = found.filter(|group| {
             group.group_type.is_some() || !group.offsets.is_empty() || !group.pending.is_empty()
         });
-        groups
-            .extend(found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }));
-    }
+        Vec::from_iter(
+            found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }),
+        )
+    })?;
+    let mut groups = Vec::from_iter(by_partition.into_iter().flatten());
     groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
     if named.is_empty()
         && let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition)
