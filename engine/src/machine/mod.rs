@@ -5,6 +5,7 @@
 
 pub(crate) mod cpu;
 pub(crate) mod crc;
+pub(crate) mod descriptors;
 pub(crate) mod fork;
 #[cfg(test)]
 pub(crate) mod kernel_probe;

@@ -12,6 +12,7 @@ use super::writer;
 use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::machine::crc::crc32c;
+use crate::machine::mapping::prefetch_pages;
 use crate::types::Offset;
 
 /// A batch boundary, with what a recovery scan would know on reaching it.
@@ -51,6 +52,8 @@ impl Segment {
     pub(crate) fn matches(&self, point: &ResumePoint) -> Result<bool, Error> {
         let bytes = self.bytes()?;
         let tail = bytes.get(point.last_indexed as usize..point.position as usize);
+        // A page fault would read the whole read-ahead window around these few batches.
+        prefetch_pages(tail.unwrap_or_default());
         Ok(tail.is_some_and(|tail| !tail.is_empty() && crc32c(tail) == point.tail_crc))
     }
 

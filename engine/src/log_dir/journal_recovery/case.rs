@@ -76,7 +76,7 @@ pub(super) struct Findings {
     pub(super) swapped: SwappedSizes,
 }
 
-/// Decides on a directory. `scan` says where crash recovery is going to start. After a crash, `threads` check the logs.
+/// Decides on a directory. `scan` says where crash recovery is going to start. Up to `threads` check the logs.
 pub(super) fn examine(
     dir: &LogDir,
     journal: &StoredJournal,
@@ -89,7 +89,7 @@ pub(super) fn examine(
     if let StoredJournal::Readable(Contents { damage: Some(reason), path, .. }) = journal {
         findings.refuse(path, reason);
     }
-    match Case::of(dir, journal, witness.exists())? {
+    match Case::of(dir, journal, witness.exists(), threads)? {
         Case::NoJournal | Case::ClosedThenOpened => {}
         Case::JournalMissing => findings.refuse(dir.root(), "the store crashed, and its journal is missing"),
         Case::JournalUnreadable { path, reason } => findings.refuse(path, reason),
@@ -102,7 +102,12 @@ pub(super) fn examine(
 }
 
 impl<'a> Case<'a> {
-    fn of(dir: &'a LogDir, journal: &'a StoredJournal, has_witness: bool) -> Result<Self, Error> {
+    fn of(
+        dir: &'a LogDir,
+        journal: &'a StoredJournal,
+        has_witness: bool,
+        threads: usize,
+    ) -> Result<Self, Error> {
         let contents = match journal {
             StoredJournal::Absent if has_witness && !dir.is_clean_shutdown() => {
                 return Ok(Self::JournalMissing);
@@ -114,12 +119,12 @@ impl<'a> Case<'a> {
             StoredJournal::Readable(contents) => contents,
         };
         Ok(match (contents.is_closed, has_witness) {
-            (true, true) => Self::Closed(Logs::find(dir, contents, Match::NameAndTopicId)?),
+            (true, true) => Self::Closed(Logs::find(dir, contents, Match::NameAndTopicId, threads)?),
             (true, false) => Self::ClosedThenOpened,
             // The journal would know of a new topic with the same name.
-            (false, true) => Self::Crashed(Logs::find(dir, contents, Match::Name)?),
+            (false, true) => Self::Crashed(Logs::find(dir, contents, Match::Name, threads)?),
             (false, false) => {
-                let logs = Logs::find(dir, contents, Match::NameAndTopicId)?;
+                let logs = Logs::find(dir, contents, Match::NameAndTopicId, threads)?;
                 if logs.any(Comparison::has_other_batches)? {
                     Self::CrashedThenWritten(logs)
                 } else {
@@ -276,20 +281,27 @@ enum Match {
 }
 
 impl<'a> Logs<'a> {
-    fn find(dir: &'a LogDir, contents: &'a Contents, by: Match) -> Result<Self, Error> {
+    fn find(dir: &'a LogDir, contents: &'a Contents, by: Match, threads: usize) -> Result<Self, Error> {
         let partitions: HashMap<_, _> =
             dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
         let mut listed = Vec::from_iter(contents.logs.values());
         listed.cold_sort_by_key(|expected| &expected.entry.partition);
         let mut logs = Self { markers_may_bypass: contents.markers_may_bypass, ..Self::default() };
+        let mut present = Vec::new();
         for expected in listed {
-            let name = &expected.entry.partition;
-            match partitions.get(name) {
+            match partitions.get(&expected.entry.partition) {
+                Some(partition) => present.push((*partition, expected)),
                 None => logs.missing.push(&expected.entry),
-                Some(partition) if by == Match::NameAndTopicId && is_recreated(dir, partition, expected) => {
-                    logs.has_recreated = true;
-                }
-                Some(partition) => logs.found.push(Comparison::new(dir, partition, expected)?),
+            }
+        }
+        let compared = map_on_threads(&present, threads, |&(partition, expected)| {
+            let is_same = by == Match::Name || !is_recreated(dir, partition, expected);
+            is_same.then(|| Comparison::new(dir, partition, expected))
+        });
+        for log in compared {
+            match log {
+                Some(log) => logs.found.push(log?),
+                None => logs.has_recreated = true,
             }
         }
         Ok(logs)

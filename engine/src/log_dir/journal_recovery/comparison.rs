@@ -400,8 +400,10 @@ impl<'a> Comparison<'a> {
         let Some(active) = self.active().filter(|_| !tail.is_empty()) else { return Ok(None) };
         let bytes = self.bytes(Some(active))?;
         let found = bytes.get(start as usize..).unwrap_or_default();
-        let same = if found.starts_with(tail) {
-            tail.len()
+        let shared = found.len().min(tail.len());
+        prefetch_pages(&found[..shared]);
+        let same = if found[..shared] == tail[..shared] {
+            shared
         } else {
             found.iter().zip(tail).take_while(|(a, b)| a == b).count()
         };

@@ -335,9 +335,9 @@ impl LogDir {
         self.read_optional(&path, LeaderEpochCheckpoint::parse).unwrap_or_default().entries
     }
 
-    /// Lists a partition. A listing can miss a file that a running broker renames, so it is repeated until two agree.
-    pub(crate) fn list(&self, directory: &Path) -> Result<Vec<Entry>, Error> {
-        let list = || self.storage.list(directory).map_err(Error::io("list", directory));
+    /// Lists a partition without lengths. A listing can miss a file that a running broker renames, so it is repeated until two agree.
+    pub(crate) fn list_names(&self, directory: &Path) -> Result<Vec<Entry>, Error> {
+        let list = || list_names(&*self.storage, directory).map_err(Error::io("list", directory));
         let mut entries = list()?;
         for _ in 0..if self.is_held { LISTINGS_MAX } else { 0 } {
             let earlier = std::mem::replace(&mut entries, list()?);

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::log_dir::{LogDir, PartitionDir};
+use super::log_dir::{Lengths, LogDir, PartitionDir};
 use super::segments::{end_of, is_contiguous};
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, MissingRecords};
@@ -88,15 +88,15 @@ impl LogDir {
         &self,
         partition: &PartitionDir,
     ) -> Result<Option<MissingRecords>, Error> {
-        let evidence = Evidence::read(self, partition, &self.list(&partition.path)?);
-        let (log, _) = self.listing(partition)?;
+        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
+        let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
         evidence.check(&log, None, true)
     }
 
     fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
-        let evidence = Evidence::read(self, partition, &self.list(&partition.path)?);
-        let (log, _) = self.listing(partition)?;
+        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
+        let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
         let end = evidence.end_before(&log, log.segments.len())?;
         evidence.check(&log, end, true)
     }

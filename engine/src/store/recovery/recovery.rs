@@ -42,6 +42,7 @@ use crate::log::{Log, Opener};
 use crate::log_dir::{
     self, AcknowledgedEnds, JournalRecovery, LogDir, LogManager, OpenOptions, PartitionDir,
 };
+use crate::machine::descriptors::reserve_descriptors;
 use crate::pool::map_on_threads;
 use crate::store::broker::requests::Requests;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
@@ -57,6 +58,8 @@ use crate::types::{ProducerId, TopicPartition};
 const KAFKA_STATE_PARTITIONS: i32 = 50;
 /// Checking fewer partitions does not pay for a thread.
 const PARTITIONS_PER_CHECKING_THREAD: usize = 8;
+/// The active segment and its two indexes.
+const FILES_PER_PARTITION: usize = 3;
 const POLL: Duration = Duration::from_micros(200);
 
 pub(crate) type Topics = BTreeMap<String, (TopicConfig, Vec<Arc<Log>>)>;
@@ -119,6 +122,12 @@ fn open_with_stored_settings(
     let resumes = settings.has_checkpoints();
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
+    let partitions = unlocked.as_ref().map_or(0, |dir| dir.partitions().len());
+    if partitions >= PARTITIONS_PER_CHECKING_THREAD {
+        // Before any of the store's threads exists.
+        let kept = (FILES_PER_PARTITION * partitions).min(settings.open_files_max.get());
+        reserve_descriptors(kept + FILES_PER_PARTITION * settings.recovery_threads.get());
+    }
     let mut prepared = Prepared::default();
     let mut leftovers = Leftovers::new();
     let mut has_repaired_settings = false;

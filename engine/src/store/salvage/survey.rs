@@ -39,7 +39,7 @@ pub(super) struct Survey<'a> {
 impl Survey<'_> {
     pub(super) fn run(&self) -> Result<LogPlan, Error> {
         let (listing, _) = self.dir.listing(self.partition)?;
-        let files = self.dir.list(&self.partition.path)?;
+        let files = self.dir.list_names(&self.partition.path)?;
         let last_base = listing.segments.last().map(|last| last.base_offset);
         // An older journal says nothing about these segments.
         let entry = self.journal.map(|log| &log.entry).filter(|entry| Some(entry.end.offset) >= last_base);
