@@ -104,6 +104,8 @@ pub mod offsets_log;
 
 pub mod error;
 
+mod throttle;
+
 mod checkpoint;
 
 mod pool;

@@ -38,6 +38,7 @@ pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("resumed the cleaner's estimate", "resumed estimates"),
     ("that short runs have neglected", "neglected logs"),
     ("truncated while its offsets were merged", "truncations during offsets merges"),
+    ("updated the offsets checkpoint", "updates of offsets checkpoints"),
 ];
 /// The same for the rounds of [`serializable`](crate::serializable).
 pub(crate) const OF_CONFLICTS: &[(&str, &str)] = &[

@@ -381,7 +381,7 @@ impl History {
 impl Settings {
     /// Sizes and intervals are small, so that a short history has many rolls, journal switches and compaction passes.
     fn generate(random: &mut Rng) -> Self {
-        let choices: [(_, &[_]); 16] = [
+        let choices: [(_, &[_]); 17] = [
             ("redrive.checkpoint.enable", &["true", "true", "true", "true", "true", "false"]),
             ("log.cleaner.threads", &["1", "1", "1", "2"]),
             ("transaction.state.log.num.partitions", &["1", "1", "2"]),
@@ -396,6 +396,7 @@ impl Settings {
             ("num.recovery.threads.per.data.dir", &["1", "1", "1", "2"]),
             ("num.io.threads", &["1", "2"]),
             ("redrive.checkpoint.min.bytes", &["1", "256", "1000000"]),
+            ("redrive.checkpoint.io.max.bytes.per.second", &[UNSET, UNSET, UNSET, "20000"]),
             ("redrive.journal.file.bytes", &["1024", "4096", "65536"]),
             ("redrive.max.open.files", &["4", "1000", "1000"]),
         ];

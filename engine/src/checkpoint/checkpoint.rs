@@ -1,12 +1,13 @@
 //! The files that redrive derives from a log to shorten a restart.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::format::{Format, HeaderBytes};
 use super::mismatch::Mismatch;
 use crate::error::Error;
-use crate::io::Storage;
 use crate::io::storage::{remove_if_there, temporary_path};
+use crate::io::{Storage, WritableFile};
 
 /// A cache in a partition's directory. Only the versions that this release writes are read; any other is rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +54,7 @@ impl Checkpoint {
         match self {
             Self::Index => Format { magic: b"RDRVCKPT", version: 1 },
             Self::IdOffsets => Format { magic: b"RDRVIDOF", version: 1 },
-            Self::Offsets => Format { magic: b"RDRVOFFS", version: 2 },
+            Self::Offsets => Format { magic: b"RDRVOFFS", version: 3 },
             Self::Table => Format { magic: b"RDRVTABL", version: 3 },
             Self::Recovery => Format { magic: b"", version: 3 },
             Self::CleanerEstimate => Format { magic: b"RDRVCLNR", version: 1 },
@@ -80,15 +81,28 @@ impl Checkpoint {
 
     /// Atomically replaces the file with the concatenated parts. The caller keeps the directory in place.
     pub(crate) fn replace(self, storage: &dyn Storage, path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
-        let temporary = temporary_path(path);
-        let replace = || {
-            remove_if_there(storage, &temporary)?;
-            let file = storage.create_file(&temporary)?;
+        self.replace_with(storage, path, &|file| {
             let mut position = 0;
             for part in parts {
                 file.write_at(position, part)?;
                 position += part.len() as u64;
             }
+            Ok(())
+        })
+    }
+
+    /// Like [`replace`](Self::replace), with the bytes that `write` puts into an empty file.
+    pub(super) fn replace_with(
+        self,
+        storage: &dyn Storage,
+        path: &Path,
+        write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
+    ) -> Result<(), Error> {
+        let temporary = temporary_path(path);
+        let replace = || {
+            remove_if_there(storage, &temporary)?;
+            let file = storage.create_file(&temporary)?;
+            write(&*file)?;
             if self.syncs() != Syncs::Nothing {
                 file.sync_data()?;
             }

@@ -5,6 +5,7 @@
 //! | `store_file` | every file, with its checksum, its tie to the log and the meaning of its damage |
 //! | `checkpoint` | the six checkpoints: their names and versions, and how they are opened, replaced and discarded |
 //! | `updates` | appending to a checkpoint |
+//! | `tree_edit` | changing a tree without reading or writing its other blocks |
 //! | `format`, `blocks`, `tree` | the checksums of a header, of a hash table and of sorted data |
 //! | `mismatch`, `damage` | the reason to reject a checkpoint, at its load or later |
 //!
@@ -17,6 +18,7 @@ mod format;
 mod mismatch;
 mod store_file;
 mod tree;
+mod tree_edit;
 mod updates;
 
 pub(crate) use blocks::{BlockChecksums, BlockLayout, BlockSet, CheckedBlocks, block_bits};
@@ -29,4 +31,5 @@ pub(crate) use tree::{
     BLOCK_BYTES, BYTES_PER_SEEK, BlockSource, Blocks, Content, EncodedTree, Leaf, Reference,
     SMALL_TREE_BYTES, Summary, TreeBlock, TreeWriter,
 };
+pub(crate) use tree_edit::{PlacedTree, Placement};
 pub(crate) use updates::{LINK_BYTES, Updatable, link_to, linked_header};

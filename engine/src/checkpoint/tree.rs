@@ -5,7 +5,7 @@
 //! file or position is rejected.
 //!
 //! ```text
-//! │ header, with the root │ leaves, in order │ inner blocks, the lowest level first │
+//! │ header, with the root │ blocks, each after its children │
 //!
 //! reference   position after the header u64 │ length u32 │ CRC-32C u32 │ height u8, 0 for a leaf │ summary
 //! ```
@@ -56,15 +56,15 @@ pub(crate) trait Summary: Clone + Debug {
 /// The place, checksum and summary of a block.
 #[derive(Clone, Debug)]
 pub(crate) struct Reference<S> {
-    position: u64,
-    len: u32,
-    crc: u32,
-    height: u8,
-    summary: S,
+    pub(super) position: u64,
+    pub(super) len: u32,
+    pub(super) crc: u32,
+    pub(super) height: u8,
+    pub(super) summary: S,
 }
 
 impl<S: Summary> Reference<S> {
-    fn write(&self, out: &mut Vec<u8>) {
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.put_u64(self.position);
         out.put_u32(self.len);
         out.put_u32(self.crc);
@@ -85,8 +85,8 @@ impl<S: Summary> Reference<S> {
 
 /// A block, which keeps its content once any of its holders has read it.
 pub(crate) struct TreeBlock<L: Leaf> {
-    reference: Reference<L::Summary>,
-    content: OnceLock<Content<L>>,
+    pub(super) reference: Reference<L::Summary>,
+    pub(super) content: OnceLock<Content<L>>,
 }
 
 /// The children of the root or of an inner block, in order.
@@ -123,6 +123,19 @@ impl<L: Leaf> TreeBlock<L> {
         &self.reference.summary
     }
 
+    /// The size of the block in a file.
+    pub(crate) fn bytes(&self) -> usize {
+        self.reference.len as usize
+    }
+
+    pub(crate) fn is_leaf(&self) -> bool {
+        self.reference.height == 0
+    }
+
+    pub(crate) fn position(&self) -> u64 {
+        self.reference.position
+    }
+
     /// `None` until the block has been read.
     pub(crate) fn content(&self) -> Option<&Content<L>> {
         self.content.get()
@@ -157,45 +170,33 @@ impl<L: Leaf> TreeBlock<L> {
 }
 
 /// The bytes of a tree's blocks.
-pub(crate) enum BlockSource {
-    File {
-        file: Box<dyn StorageFile>,
-        /// The position after the header.
-        start: u64,
-        /// The bytes from there to the end of the file.
-        len: u64,
-    },
-    Memory(Region),
+pub(crate) struct BlockSource {
+    file: Box<dyn StorageFile>,
+    /// The position after the header.
+    start: u64,
+    /// The bytes from there to the end of the file.
+    len: u64,
 }
 
 impl BlockSource {
     /// The blocks of a file whose header ends at `start`.
     pub(crate) fn of_file(file: Box<dyn StorageFile>, start: u64) -> io::Result<Self> {
         let len = file.size()?.saturating_sub(start);
-        Ok(Self::File { file, start, len })
+        Ok(Self { file, start, len })
     }
 
     pub(crate) fn len(&self) -> u64 {
-        match self {
-            Self::File { len, .. } => *len,
-            Self::Memory(bytes) => bytes.len() as u64,
-        }
+        self.len
     }
 
     /// `None` if the range is not all there.
     pub(super) fn read(&self, position: u64, len: u32) -> io::Result<Option<Region>> {
-        let end = position.saturating_add(len.into());
-        if end > self.len() {
+        if position.saturating_add(len.into()) > self.len {
             return Ok(None);
         }
-        match self {
-            Self::File { file, start, .. } => {
-                let mut bytes = vec![0; len as usize];
-                let is_whole = read_full_at(&**file, start + position, &mut bytes)? == bytes.len();
-                Ok(is_whole.then(|| Region::from(bytes)))
-            }
-            Self::Memory(bytes) => Ok(Some(bytes.slice(position as usize..end as usize))),
-        }
+        let mut bytes = vec![0; len as usize];
+        let is_whole = read_full_at(&*self.file, self.start + position, &mut bytes)? == bytes.len();
+        Ok(is_whole.then(|| Region::from(bytes)))
     }
 }
 

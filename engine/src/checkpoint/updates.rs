@@ -9,18 +9,25 @@
 //! All positions count from the end of the first header. An update is appended and synced before the link is overwritten, so a
 //! crash leaves the old link or the new one. No block is ever overwritten, so a reader of an earlier header is not disturbed.
 
+use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
+use super::checkpoint::Checkpoint;
 use super::tree::BlockSource;
+use crate::error::Error;
 use crate::io::{Region, Storage, WritableFile};
 use crate::machine::crc::crc32c;
+use crate::threshold::Threshold;
+use crate::throttle::Pacer;
 
 /// The position of the first block.
 pub(crate) const LINK_BYTES: u64 = 16;
+/// A new file is written in pieces of about this size, between which it can be throttled or cancelled.
+const WRITE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[300]);
 
 /// The link to a header at `position`. An empty header stands for none.
 pub(crate) fn link_to(position: u64, header: &[u8]) -> Vec<u8> {
@@ -51,6 +58,43 @@ pub(crate) struct Updatable {
 }
 
 impl Updatable {
+    /// Atomically replaces a file by one whose link leads to `header`. The blocks start at [`LINK_BYTES`].
+    ///
+    /// # Errors
+    /// [`Error::Io`] or [`Error::Cancelled`], which leave the old file.
+    pub(crate) fn replace(
+        checkpoint: Checkpoint,
+        storage: &dyn Storage,
+        path: &Path,
+        first_header: &[u8],
+        blocks: &[&[u8]],
+        header: &[u8],
+        pace: Pacer<'_>,
+    ) -> Result<Self, Error> {
+        let header_position = LINK_BYTES + blocks.iter().map(|block| block.len() as u64).sum::<u64>();
+        let is_cancelled = Cell::new(false);
+        let replaced = checkpoint.replace_with(storage, path, &|file| {
+            let mut buffer = [first_header, &link_to(header_position, header)].concat();
+            let mut position = 0;
+            for piece in blocks.iter().flat_map(|block| block.chunks(WRITE_BYTES.get())) {
+                if buffer.len() >= WRITE_BYTES.get() {
+                    if pace(buffer.len() as u64).is_break() {
+                        is_cancelled.set(true);
+                        return Err(ErrorKind::Interrupted.into());
+                    }
+                    file.write_at(position, &buffer)?;
+                    position += buffer.len() as u64;
+                    buffer.clear();
+                }
+                buffer.extend_from_slice(piece);
+            }
+            buffer.extend_from_slice(header);
+            file.write_at(position, &buffer)
+        });
+        replaced.map_err(|error| if is_cancelled.get() { Error::Cancelled } else { error })?;
+        Ok(Self { start: first_header.len() as u64, len: header_position + header.len() as u64 })
+    }
+
     /// Opens the file for an update. `None` if it must be written whole, because someone has deleted or changed it.
     pub(crate) fn open(
         &self,

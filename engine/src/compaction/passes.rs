@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::choice::LogToClean;
-use super::states::{Busy, States, Throttle};
+use super::states::{Busy, States};
 use super::types::{CleanerMetrics, LogCleanerConfig};
 use super::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
 use crate::log::Log;
 use crate::log_dir::LogManager;
 use crate::machine::sync::Mutex;
+use crate::throttle::Throttle;
 use crate::types::TopicPartition;
 
 /// The throttle: receives a byte count, and may block or cancel.

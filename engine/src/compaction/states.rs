@@ -1,9 +1,9 @@
-//! Tracks paused, busy and failed partitions, and throttles I/O (Kafka's LogCleanerManager and Throttler).
+//! Tracks paused, busy and failed partitions (Kafka's LogCleanerManager).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::error::Error;
 use crate::log::Log;
@@ -213,33 +213,4 @@ impl Uncleanable {
 
 fn is_same(failed: &Weak<Log>, log: &Arc<Log>) -> bool {
     std::ptr::eq(failed.as_ptr(), Arc::as_ptr(log))
-}
-
-/// Limits the combined throughput of all threads.
-#[derive(Debug)]
-pub(super) struct Throttle {
-    bytes_per_second: f64,
-    /// The time at which the I/O so far is within the rate.
-    paid_at: Mutex<Option<Instant>>,
-}
-
-/// The burst allowance.
-const WINDOW: Duration = Duration::from_millis(300);
-/// Maximum delay that one call adds.
-const WAIT_SECONDS_MAX: f64 = 3600.0;
-
-impl Throttle {
-    pub(super) fn new(bytes_per_second: f64) -> Self {
-        Self { bytes_per_second, paid_at: Mutex::new(None) }
-    }
-
-    /// Accounts for `bytes` and returns how long to sleep.
-    pub(super) fn wait_after(&self, bytes: u64, now: Instant) -> Duration {
-        let cost = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(WAIT_SECONDS_MAX));
-        let mut paid_at = self.paid_at.lock();
-        let unused = now.checked_sub(WINDOW).unwrap_or(now);
-        let paid = paid_at.map_or(unused, |paid| paid.max(unused)) + cost;
-        *paid_at = Some(paid);
-        paid.saturating_duration_since(now)
-    }
 }

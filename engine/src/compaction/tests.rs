@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use super::choice::Turns;
 use super::passes::{Clean, Throttling};
-use super::states::Throttle;
 use super::{CleaningRange, CleaningReport};
 use super::{LogCleaner, LogCleanerConfig};
 use crate::error::Error;
@@ -17,6 +16,7 @@ use crate::io::memory::MemoryStorage;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{CleanupPolicy, Log, LogConfig};
 use crate::log_dir::{LogManager, OpenOptions};
+use crate::throttle::Throttle;
 use crate::types::{Offset, TopicPartition};
 
 const NOW: i64 = 1_700_000_000_000;

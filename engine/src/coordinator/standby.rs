@@ -16,10 +16,7 @@ use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log::Log;
 use crate::replay::Replay;
-
-/// The shortest and longest sleep of the throttle.
-const SLEEP_MIN: Duration = Duration::from_millis(1);
-const SLEEP_MAX: Duration = Duration::from_millis(10);
+use crate::throttle::{SLEEP_MAX, SLEEP_MIN};
 
 impl TransactionCoordinator {
     /// Keeps an index of a `__transaction_state` log current, as follower and as leader, so that an election reads only
@@ -121,7 +118,7 @@ impl TransactionCoordinator {
     }
 
     fn run_on_all(&self, task: Task) {
-        let throttle = Throttle::new(Some(self));
+        let throttle = StandbyThrottle::new(Some(self));
         for followed in self.states().all_followed() {
             if !followed.is_backing_off(task, self.services.clock.now_ms())
                 && let Err(error) = self.run_throttled(&followed, task, &throttle)
@@ -133,14 +130,14 @@ impl TransactionCoordinator {
 
     /// Runs one task of [`maintain_standby`](Self::maintain_standby), for an owner that schedules them itself.
     pub(crate) fn run_standby_task(&self, followed: &FollowedLog, task: Task) -> Result<Attempt, Error> {
-        self.run_throttled(followed, task, &Throttle::new(None))
+        self.run_throttled(followed, task, &StandbyThrottle::new(None))
     }
 
     fn run_throttled(
         &self,
         followed: &FollowedLog,
         task: Task,
-        throttle: &Throttle<'_>,
+        throttle: &StandbyThrottle<'_>,
     ) -> Result<Attempt, Error> {
         let now_ms = self.services.clock.now_ms();
         let pace = |bytes| throttle.pace(followed, bytes);
@@ -184,14 +181,14 @@ impl TransactionCoordinator {
 }
 
 /// Slows down background reads.
-struct Throttle<'a> {
+struct StandbyThrottle<'a> {
     /// The coordinator whose indexes this thread must keep current during the reads.
     coordinator: Option<&'a TransactionCoordinator>,
     owed: Cell<Duration>,
     caught_up: Cell<Option<Instant>>,
 }
 
-impl<'a> Throttle<'a> {
+impl<'a> StandbyThrottle<'a> {
     fn new(coordinator: Option<&'a TransactionCoordinator>) -> Self {
         Self { coordinator, owed: Cell::default(), caught_up: Cell::new(coordinator.map(|_| Instant::now())) }
     }
@@ -246,7 +243,8 @@ mod tests {
         let (sender, receiver) = mpsc::channel();
         let paced = thread::scope(|scope| {
             // At this rate, the bytes take an hour.
-            scope.spawn(|| sender.send(Throttle::new(None).pace(&followed, 3600)).expect("a receiver"));
+            scope
+                .spawn(|| sender.send(StandbyThrottle::new(None).pace(&followed, 3600)).expect("a receiver"));
             let paced = followed.log.compaction.hurry(|| receiver.recv_timeout(Duration::from_secs(30)));
             followed.cancel.cancel();
             paced

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::checkpoint::{Checkpoints, Pacer};
+use super::checkpoint::Checkpoints;
 use super::open_log::OpenLog;
 use super::scan::{Context, IoUsed, LogRange};
 use super::stats::{PartitionStats, Skipped, SkippedRange};
@@ -21,6 +21,7 @@ use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::log_dir::{Lengths, LogDir, Notice, PartitionDir};
 use crate::machine::sync::Mutex;
 use crate::segment::{Access, Next, SegmentReader};
+use crate::throttle::Pacer;
 use crate::types::{Offset, TopicPartition};
 
 /// Where a partition's segments come from.

@@ -45,8 +45,9 @@ pub(crate) use checkpoint::Anchor;
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{
-    CommittedGroups, EncodedGroups, GroupTree, GroupedMap, OffsetRef, OffsetsCheckpoint, SortedOffsets,
-    StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
+    Change as GroupChange, CommittedGroups, GroupTree, GroupedMap, Mergeable, OffsetRef, OffsetsCheckpoint,
+    PACKED_OFFSET_BYTES, SortedOffsets, StoredOffset, StoredPending, Wanted, awaits_marker,
+    check_offsets_record, replaces_group,
 };
 pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,

@@ -1,5 +1,6 @@
 //! State shared by all parts of a store.
 
+use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -21,6 +22,7 @@ use crate::log::Log;
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, OnceLock, RwLock};
 use crate::scheduler::{Due, Scheduler, WallClock};
+use crate::throttle::Throttle;
 
 /// The longest time from a change of a log until it is followed.
 const TICK_MS_MAX: i64 = 100;
@@ -61,6 +63,9 @@ pub(crate) struct Context {
     /// Whether a reader has found the [recovered commits](super::topic::recovered_commits) complete.
     pub(crate) has_completed_recovered_commits: AtomicBool,
     pub(crate) open_phases: OnceLock<Vec<(&'static str, Duration)>>,
+    /// Shared by the jobs that merge and write committed offsets and id offsets.
+    pub(crate) checkpoint_throttle: Throttle,
+    cores: OnceLock<NonZero<usize>>,
     pub(crate) marker_appends: Mutex<Durations>,
     pub(crate) state_appends: Mutex<Durations>,
 }
@@ -105,6 +110,7 @@ impl Context {
             journal.on_due(move || scheduler.schedule(&Job::SwitchJournal, Due::Now));
         }
         Self {
+            checkpoint_throttle: Throttle::new(settings.standby.io_max_bytes_per_second),
             opened: Instant::now(),
             opened_ms: options.clock.now_ms(),
             options,
@@ -126,6 +132,7 @@ impl Context {
             has_refused: AtomicBool::new(false),
             has_completed_recovered_commits: AtomicBool::new(false),
             open_phases: OnceLock::new(),
+            cores: OnceLock::new(),
             marker_appends: Mutex::default(),
             state_appends: Mutex::default(),
         }
@@ -133,6 +140,11 @@ impl Context {
 
     pub(crate) fn now_ms(&self) -> i64 {
         self.options.clock.now_ms()
+    }
+
+    /// The cores available to the process. They are counted once, because that reads several files of its cgroup.
+    pub(crate) fn cores(&self) -> NonZero<usize> {
+        *self.cores.get_or_init(|| std::thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN))
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {

@@ -140,7 +140,10 @@ impl Work {
             Self::RebuildIds => policy("rebuilding the index of ids", Lane::IdRebuilds, Duty),
             Self::VerifyIds => policy("index maintenance", Lane::IdCheckpoints, Duty),
             Self::CheckpointIds => policy("index checkpoint", Lane::IdCheckpoints, Cache),
-            Self::CheckpointIdOffsets => flush_policy("id offsets", settings),
+            // The job is throttled, so it must not share a lane with the recovery checkpoints.
+            Self::CheckpointIdOffsets => {
+                Policy { lane: Lane::IdOffsets.thread_name(), ..flush_policy("id offsets", settings) }
+            }
             Self::LoadOffsets => policy("offsets", Lane::OffsetLoads, Duty),
             Self::RebuildOffsets => policy("rebuilding committed offsets", Lane::OffsetMaintenance, Cache),
             Self::MergeOffsets => policy("merging committed offsets", Lane::OffsetMaintenance, Cache),

@@ -158,7 +158,7 @@ impl Upkeep {
             Work::CheckpointIds => self.run_standby_task(partition, StandbyTask::Checkpoint, occasion)?,
             Work::LoadOffsets => offsets.load(partition),
             Work::RebuildOffsets => offsets.rebuild(partition)?,
-            Work::MergeOffsets => offsets.merge(partition),
+            Work::MergeOffsets => offsets.merge(catalog, partition),
             Work::CheckpointOffsets => offsets.checkpoint(catalog, partition, occasion)?,
             Work::RebuildTables | Work::MergeTables | Work::CheckPlacement | Work::CheckpointTables => {
                 self.tables.work(work, partition, occasion)?
@@ -259,7 +259,7 @@ impl Upkeep {
         let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else {
             return Ok(None);
         };
-        let is_due_again = followed.checkpoint_id_offsets();
+        let is_due_again = followed.checkpoint_id_offsets(&self.context().checkpoint_throttle);
         // Without the id offsets, only an index checkpoint bounds the next load.
         if followed.is_due(StandbyTask::Checkpoint) {
             partition.schedule(Work::CheckpointIds, Due::Now);

@@ -174,6 +174,23 @@ fn a_restart_finds_every_id_and_open_transaction_without_reading_the_whole_log()
 }
 
 #[test]
+fn a_close_ends_a_throttled_step() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let has_begun = Arc::new(AtomicBool::new(false));
+    let begins = Arc::clone(&has_begun);
+    let options = hooked(&disk, move |_, _| {
+        begins.fetch_or(thread::current().name() == Some("redrive-runs"), Ordering::SeqCst);
+        Ok(())
+    });
+    let store = small_steps(options).set("redrive.checkpoint.io.max.bytes.per.second", 1).open(DIR)?;
+    use_ids(&store, 0..1200)?;
+    eventually(|| has_begun.load(Ordering::SeqCst));
+    store.close()?;
+    assert_eq!(disk.content(Path::new(DIR).join(FILE)), None);
+    Ok(())
+}
+
+#[test]
 fn compaction_does_not_outdate_the_id_offsets() -> Outcome {
     let disk = CrashStorage::new(0);
     let store = small_steps(on(&disk)).open(DIR)?;

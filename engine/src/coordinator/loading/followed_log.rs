@@ -17,6 +17,7 @@ use crate::machine::sync::Mutex;
 use crate::replay::{Cancel, Checkpoints, Observer, Replay, remove_id_offsets};
 use crate::scheduler::Occasion;
 use crate::threshold::Threshold;
+use crate::throttle::Throttle;
 use crate::types::Offset;
 
 /// A leader's index advances in steps of this many offsets, because its shard has the newer state.
@@ -32,7 +33,7 @@ pub struct StandbyConfig {
     pub checkpoints: Checkpoints,
     /// A smaller log gets no checkpoint, and a shorter tail causes no new one before shutdown. Default 1 MiB.
     pub checkpoint_bytes_min: u64,
-    /// The read throughput of background checkpoints and CRC checks, at least 1. Default 256 MiB.
+    /// The throughput of background checkpoints and CRC checks, at least 1. Default 256 MiB.
     pub io_max_bytes_per_second: f64,
 }
 
@@ -400,8 +401,13 @@ impl FollowedLog {
 
     /// Adds some of the indexed records to the id offsets, and returns whether more are due. It can run during a compaction pass,
     /// so only an owner that never deletes the log may call it.
-    pub(crate) fn checkpoint_id_offsets(&self) -> Result<bool, Error> {
-        self.index().map_or(Ok(false), |index| self.id_offsets.write(&self.log, &index))
+    pub(crate) fn checkpoint_id_offsets(&self, throttle: &Throttle) -> Result<bool, Error> {
+        let Some(index) = self.index() else { return Ok(false) };
+        let pace = |bytes| throttle.pace(bytes, &|| self.cancel.is_cancelled());
+        match self.id_offsets.write(&self.log, &index, &pace) {
+            Err(Error::Cancelled) => Ok(false),
+            written => written,
+        }
     }
 
     /// Writes a checkpoint if one is due and the log is not being compacted.

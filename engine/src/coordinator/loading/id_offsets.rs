@@ -6,6 +6,7 @@ use crate::log::Log;
 use crate::machine::sync::Mutex;
 use crate::replay::{Anchor, Checkpoints, IdOffsetsWriter, remove_id_offsets};
 use crate::threshold::Threshold;
+use crate::throttle::Pacer;
 use crate::types::Offset;
 
 /// A step takes two syncs, so it waits for this multiple of `checkpoint_bytes_min`.
@@ -95,11 +96,11 @@ impl IdOffsetsUpkeep {
     }
 
     /// Takes a step if one is due, and returns whether another is.
-    pub(super) fn write(&self, log: &Log, index: &LoadedLog) -> Result<bool, Error> {
+    pub(super) fn write(&self, log: &Log, index: &LoadedLog, pace: Pacer<'_>) -> Result<bool, Error> {
         let mut held = self.writer.lock();
         let Some(step_bytes) = self.step_bytes.filter(|_| self.is_due(log, index)) else { return Ok(false) };
         let earlier_end = held.as_ref().map(IdOffsetsWriter::end_offset);
-        let stepped = self.step(held.take(), log, index);
+        let stepped = self.step(held.take(), log, index, pace);
         let written = stepped.as_ref().ok().and_then(Option::as_ref);
         *self.progress.lock() = match written.and_then(|writer| Some((writer, writer.anchor()?.clone()))) {
             Some((writer, anchor)) => Progress::Written(Written {
@@ -121,6 +122,7 @@ impl IdOffsetsUpkeep {
         writer: Option<IdOffsetsWriter>,
         log: &Log,
         index: &LoadedLog,
+        pace: Pacer<'_>,
     ) -> Result<Option<IdOffsetsWriter>, Error> {
         let writer = match writer.filter(|writer| writer.is_valid(log)) {
             Some(writer) => writer,
@@ -140,7 +142,7 @@ impl IdOffsetsUpkeep {
         if log.durable_offset() < until {
             log.sync()?;
         }
-        writer.step(log, until)
+        writer.step(log, until, pace)
     }
 }
 

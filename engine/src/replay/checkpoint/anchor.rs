@@ -5,12 +5,13 @@
 
 use std::sync::Arc;
 
-use super::coverage::{CoveredSegment, UNPACED};
+use super::coverage::CoveredSegment;
 use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::log::{Log, LogVersion, LogView, SegmentInfo};
 use crate::replay::open_log::PinnedFiles;
 use crate::segment::SegmentFileKind;
+use crate::throttle::{Pacer, UNPACED};
 use crate::types::Offset;
 
 /// The identity of the segment in which a checkpoint ends, up to that end.
@@ -23,12 +24,17 @@ pub(crate) struct Anchor {
 
 impl Anchor {
     /// Reads the part of the segment that `earlier` does not cover. `None` if the log has lost the batch before `end`.
-    pub(crate) fn new(log: &Log, end: Offset, earlier: Option<&Self>) -> Result<Option<Self>, Error> {
+    pub(crate) fn new(
+        log: &Log,
+        end: Offset,
+        earlier: Option<&Self>,
+        pace: Pacer<'_>,
+    ) -> Result<Option<Self>, Error> {
         let view = log.view();
         let Some((files, info)) = segment_up_to(log, &view, end)? else { return Ok(None) };
         let earlier =
             earlier.filter(|earlier| earlier.covered.base_offset == info.base_offset && earlier.is_in(&view));
-        let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, UNPACED)?;
+        let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, pace)?;
         Ok(Some(Self { version: view.version(), covered }))
     }
 

@@ -6,7 +6,7 @@
 //!
 //! The checksums here are CRC-32 (IEEE), which is independent of the CRC-32C values inside the batches.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use bytes::{Buf, BufMut};
 
@@ -16,12 +16,8 @@ use crate::io::storage::read_full_at;
 use crate::io::{Storage, StorageFile};
 use crate::log::SegmentInfo;
 use crate::segment::{Access, Frame, Next, SegmentReader};
+use crate::throttle::Pacer;
 use crate::types::Offset;
-
-/// Called with the bytes processed since the last call. It may sleep, or break to cancel the work.
-pub(crate) type Pacer<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
-
-pub(crate) const UNPACED: Pacer<'static> = &|_| ControlFlow::Continue(());
 
 /// Bytes read at once.
 const READ_BYTES: u64 = 128 << 10;

@@ -6,4 +6,4 @@ mod coverage;
 
 pub(crate) use anchor::Anchor;
 pub use checkpoints::{CheckpointStatus, Checkpoints};
-pub(crate) use coverage::{CoveredSegment, Pacer, UNPACED};
+pub(crate) use coverage::CoveredSegment;

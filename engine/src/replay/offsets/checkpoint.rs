@@ -1,16 +1,16 @@
 //! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset.
 //!
-//! ```text
-//! │ header │ the blocks of the groups' tree │ n × pending offset │
+//! The file grows by [updates](crate::checkpoint::Updatable), and is replaced once most of it is dead.
 //!
-//! header   "RDRVOFFS" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ body
-//! body     log start offset i64 │ end offset i64 │ live bytes u64 │ length of the groups u64
-//!          CRC-32C of the pending offsets u32 │ segment │ the root of the tree
-//! pending  producer id i64 │ group │ topic │ partition i32 │ log offset i64 │ value
+//! ```text
+//! first header   "RDRVOFFS" │ version u32 │ 0 u32 │ 0 u32
+//! linked header  log start offset i64 │ end offset i64 │ live bytes u64 │ size of the tree's blocks u64
+//!                segment │ the root of the tree │ n × pending offset
+//! pending        producer id i64 │ group │ topic │ partition i32 │ log offset i64 │ value
 //! ```
 //!
-//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads the header and the
-//! pending offsets. Each block of the [tree](super::tree) is checked when it is first read.
+//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads only the headers.
+//! Each block of the [tree](super::tree) is checked when it is first read.
 //!
 //! It has values and no addresses, so it needs only an [`Anchor`] in the log.
 //! Compaction may have removed tombstones and markers after its end: the caller must check that no offset is missing there.
@@ -21,86 +21,146 @@ use bytes::{Buf, BufMut};
 
 use super::packed::{put_sized, take_sized};
 use super::stored::{CommittedGroups, StoredOffset, StoredPending};
-use super::tree::{EncodedGroups, GroupTree};
+use super::tree::{Block, GroupTree, TreeSource};
 use crate::checkpoint::{
-    BlockSource, Checkpoint, HeaderBytes, Mismatch, SMALL_TREE_BYTES, TRUNCATED, checked, count, read,
+    BlockSource, Checkpoint, Damage, HeaderBytes, LINK_BYTES, Mismatch, PlacedTree, Placement,
+    SMALL_TREE_BYTES, TRUNCATED, Updatable, count, linked_header,
 };
 use crate::error::Error;
+use crate::io::Region;
 use crate::log::Log;
-use crate::machine::crc::crc32c;
 use crate::replay::checkpoint::{Anchor, CoveredSegment};
+use crate::threshold::Threshold;
+use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
 use crate::transaction_log::decode_utf8;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// The contents of the file. `G` is the form of the groups, in which they are read or written.
-pub(crate) struct OffsetsCheckpoint<G> {
+/// An update may leave a file of up to this multiple of the size of its tree.
+const FILE_FACTOR: Threshold<u64> = Threshold::new(2, &[20]);
+
+/// The contents of the file.
+pub(crate) struct OffsetsCheckpoint {
     pub(crate) log_start_offset: Offset,
     /// The offset after the last batch that was applied.
     pub(crate) end_offset: Offset,
     /// The size of the keys and values of the committed offsets.
     pub(crate) live_bytes: u64,
     pub(crate) anchor: Anchor,
-    pub(crate) groups: G,
+    pub(crate) groups: GroupTree,
+    /// The file that has the written blocks of `groups`. `None` if that is not known.
+    pub(crate) file: Option<Updatable>,
     pub(crate) pending: Vec<StoredPending>,
 }
 
-impl OffsetsCheckpoint<Arc<dyn CommittedGroups>> {
-    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset.
-    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset) -> bool) -> Result<Self, Mismatch> {
+impl OffsetsCheckpoint {
+    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset and the size of its tree.
+    pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset, u64) -> bool) -> Result<Self, Mismatch> {
         let path = Checkpoint::Offsets.path_in(&log.directory());
-        let HeaderBytes { file, body, end } = Checkpoint::Offsets.open(&*log.storage(), &path)?;
-        let body = &mut &body[..];
+        let HeaderBytes { file, end, .. } = Checkpoint::Offsets.open(&*log.storage(), &path)?;
+        let blocks = BlockSource::of_file(file, end)?;
+        let header = linked_header(&blocks)?.ok_or(Mismatch::Corrupt("the newest header is damaged"))?;
+        let body = &mut &header[..];
         let log_start_offset = Offset(body.try_get_i64()?);
         let end_offset = Offset(body.try_get_i64()?);
         let live_bytes = count(body)?;
-        let groups_len = count(body)?;
-        let crc = body.try_get_u32()?;
+        let tree_bytes = count(body)?;
         let covered = CoveredSegment::parse(body)?;
 
         if log_start_offset != log.log_start_offset() {
             return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
         }
-        if is_too_old(end_offset) {
+        if is_too_old(end_offset, tree_bytes) {
             return Err(Mismatch::Unsuitable("a replay is faster than applying the records after it"));
         }
         let anchor = Anchor::check(log, end_offset, covered)?;
 
-        let pending_len = file.size()?.checked_sub(end + groups_len).ok_or(TRUNCATED)?;
-        let pending = parse_pending(checked(&read(&*file, end + groups_len, pending_len)?, crc)?)?;
-        let source = BlockSource::File { file, start: end, len: groups_len };
-        let mut groups = GroupTree::new(body, source, log.topic_partition().to_string()).ok_or(TRUNCATED)?;
-        if groups_len <= SMALL_TREE_BYTES.get() {
-            groups = groups.fully_loaded()?;
+        let root = take_sized(body).and_then(Block::parse_root).ok_or(TRUNCATED)?;
+        let pending = parse_pending(body)?;
+        let file = Some(Updatable { start: end, len: blocks.len() });
+        let source =
+            TreeSource { blocks, partition: log.topic_partition().to_string(), damage: Damage::default() };
+        let mut groups = GroupTree {
+            root,
+            source: Some(Arc::new(source)),
+            written_bytes: tree_bytes as usize,
+            unwritten_bytes: 0,
+        };
+        if tree_bytes <= SMALL_TREE_BYTES.get() {
+            groups = groups.fully_loaded(UNPACED)?;
         }
-        Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups: Arc::new(groups), pending })
+        Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending })
     }
-}
 
-impl OffsetsCheckpoint<EncodedGroups> {
-    /// Replaces a log's checkpoint. The caller keeps the directory in place.
+    /// Updates or replaces a log's checkpoint, and returns the groups and the file as they are then, and the blocks that were written. The caller keeps the
+    /// directory in place.
     ///
     /// The log need not be durable: if a power loss takes its last records, the anchor no longer matches.
-    pub(crate) fn write(&self, log: &Log) -> Result<(), Error> {
-        let groups = &self.groups.blocks[..];
-        let mut pending = Vec::new();
-        self.pending.iter().for_each(|offset| put_pending(&mut pending, offset));
-        let header = self.header(crc32c(&pending));
-
+    ///
+    /// # Errors
+    /// [`Error::Io`]. [`Error::Cancelled`] if `pace` breaks or the groups turn out to be damaged, which leaves the file as it was.
+    pub(crate) fn write(
+        &self,
+        log: &Log,
+        pace: Pacer<'_>,
+    ) -> Result<(GroupTree, Updatable, Placement), Error> {
+        let storage = log.storage();
         let path = Checkpoint::Offsets.path_in(&log.directory());
-        Checkpoint::Offsets.replace(&*log.storage(), &path, &[&header, groups, &pending])
+        if let Some(mut file) = self.file.filter(|file| self.is_worth_updating(file))
+            && let Some(open) = file.open(&*storage, &path).map_err(Error::io("write", &path))?
+        {
+            let (groups, blocks) = placed(self.groups.clone(), Placement::Unwritten, file.len);
+            let blocks = slices(&blocks).concat();
+            pace_or_cancel(pace, blocks.len())?;
+            file.append(&*open, &blocks, &self.header(&groups)).map_err(Error::io("write", &path))?;
+            tracing::debug!(partition = %log.topic_partition(), "updated the offsets checkpoint");
+            return Ok((groups, file, Placement::Unwritten));
+        }
+        let groups = self.groups.clone().fully_loaded(pace).map_err(|_| Error::Cancelled)?;
+        let (groups, blocks) = placed(groups, Placement::All, LINK_BYTES);
+        let first_header = Checkpoint::Offsets.format().with_prefix(&[]);
+        let header = self.header(&groups);
+        let file = Updatable::replace(
+            Checkpoint::Offsets,
+            &*storage,
+            &path,
+            &first_header,
+            &slices(&blocks),
+            &header,
+            pace,
+        )?;
+        Ok((groups, file, Placement::All))
     }
 
-    fn header(&self, crc: u32) -> Vec<u8> {
+    fn is_worth_updating(&self, file: &Updatable) -> bool {
+        // A replacement may take longer than the process lives. With one update first, the tail does not grow from crash to crash.
+        let is_first = self.groups.source.as_ref().is_some_and(|source| source.blocks.len() == file.len);
+        let factor = FILE_FACTOR.get() + u64::from(is_first);
+        // An update takes two syncs and a new file one, so the update must save some writes.
+        self.groups.written_bytes as u64 > SMALL_TREE_BYTES.get()
+            && file.len + self.groups.unwritten_bytes as u64 <= factor * self.groups.bytes() as u64
+    }
+
+    fn header(&self, groups: &GroupTree) -> Vec<u8> {
         let mut body = Vec::new();
         body.put_i64(self.log_start_offset.0);
         body.put_i64(self.end_offset.0);
         body.put_u64(self.live_bytes);
-        body.put_u64(self.groups.blocks.len() as u64);
-        body.put_u32(crc);
+        body.put_u64(groups.bytes() as u64);
         self.anchor.covered.encode(&mut body);
-        body.put_slice(&self.groups.root);
-        Checkpoint::Offsets.format().with_prefix(&body)
+        put_sized(&mut body, &Block::encode(&groups.root));
+        self.pending.iter().for_each(|offset| put_pending(&mut body, offset));
+        body
     }
+}
+
+/// Returns the tree as it is once the blocks are written at `start`.
+fn placed(groups: GroupTree, placement: Placement, start: u64) -> (GroupTree, Vec<Region>) {
+    let PlacedTree { root, blocks, .. } = PlacedTree::new(&groups.root, placement, start);
+    (GroupTree { root, written_bytes: groups.bytes(), unwritten_bytes: 0, ..groups }, blocks)
+}
+
+fn slices(blocks: &[Region]) -> Vec<&[u8]> {
+    blocks.iter().map(|block| &block[..]).collect()
 }
 
 fn put_pending(out: &mut Vec<u8>, pending: &StoredPending) {

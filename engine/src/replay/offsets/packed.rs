@@ -21,12 +21,20 @@ use crate::io::Region;
 use crate::types::{Offset, TopicPartition};
 
 const SHARED_POSITION_BYTES: usize = 5;
-const ENTRY_BYTES: usize = SHARED_POSITION_BYTES + size_of::<i32>() + size_of::<i64>() + HEAD_BYTES;
+pub(crate) const ENTRY_BYTES: usize =
+    SHARED_POSITION_BYTES + size_of::<i32>() + size_of::<i64>() + HEAD_BYTES;
 
 type Entry = [u8; ENTRY_BYTES];
 type Position = [u8; size_of::<u64>()];
 
+#[derive(Clone)]
 pub(crate) struct PackedGroups(Region);
+
+impl AsRef<Region> for PackedGroups {
+    fn as_ref(&self) -> &Region {
+        &self.0
+    }
+}
 
 #[derive(Clone, Copy, Default)]
 struct PackedGroup<'a> {
@@ -58,6 +66,12 @@ impl PackedGroups {
         Some(PackedGroup { id, metadata, entries: entries.as_chunks().0, shared })
     }
 
+    /// The id, metadata and offsets of each group. The metadata may be empty.
+    pub(super) fn groups(&self) -> impl Iterator<Item = (&[u8], &[u8], impl Iterator<Item = OffsetRef<'_>>)> {
+        let groups = self.positions().unwrap_or_default().iter().filter_map(|at| self.group_at(at));
+        groups.map(|group| (group.id, group.metadata, group.offsets()))
+    }
+
     fn group(&self, id: &[u8]) -> Option<PackedGroup<'_>> {
         let positions = self.positions()?;
         let number =
@@ -84,8 +98,7 @@ impl CommittedGroups for PackedGroups {
     }
 
     fn offsets(&self, group: &[u8]) -> SortedOffsets<'_> {
-        let group = self.group(group).unwrap_or_default();
-        Box::new(group.entries.iter().filter_map(move |entry| group.offset(entry)))
+        Box::new(self.group(group).unwrap_or_default().offsets())
     }
 
     fn bytes(&self) -> usize {
@@ -94,6 +107,10 @@ impl CommittedGroups for PackedGroups {
 }
 
 impl<'a> PackedGroup<'a> {
+    fn offsets(self) -> impl Iterator<Item = OffsetRef<'a>> {
+        self.entries.iter().filter_map(move |entry| self.offset(entry))
+    }
+
     fn offset(&self, entry: &Entry) -> Option<OffsetRef<'a>> {
         let mut entry = &entry[..];
         let mut shared = self.shared.get(usize::try_from(entry.get_uint(SHARED_POSITION_BYTES)).ok()?..)?;
@@ -149,12 +166,15 @@ impl PackedWriter {
     }
 
     /// Returns the groups, and starts again without any.
-    pub(super) fn finish(&mut self) -> Vec<u8> {
+    pub(super) fn finish(&mut self) -> PackedGroups {
         self.end_group();
         self.positions.iter().for_each(|position| self.bytes.put_u64(*position));
         self.bytes.put_u64(self.positions.len() as u64);
         self.positions.clear();
-        std::mem::take(&mut self.bytes)
+        // The copy has no spare capacity.
+        let groups = PackedGroups(Region::from(self.bytes.clone()));
+        self.bytes.clear();
+        groups
     }
 
     fn end_group(&mut self) {

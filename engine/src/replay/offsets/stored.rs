@@ -103,6 +103,11 @@ pub(crate) trait CommittedGroups: Send + Sync {
         false
     }
 
+    /// Whether a quick estimate shows that a group has no more than so many offsets. It needs no [`read`](Self::read).
+    fn has_at_most(&self, _group: &[u8], _offsets: usize) -> bool {
+        false
+    }
+
     /// The sorted ids of all groups, and perhaps of some that have nothing left.
     fn ids(&self) -> Vec<&[u8]>;
 

@@ -1,75 +1,21 @@
 //! Committed offsets and groups in a [tree of blocks](crate::checkpoint), on the heap or in a checkpoint.
 //!
 //! Each leaf is a run of [packed groups](super::packed). A large group continues in the next leaves, and only its first has its
-//! metadata. The summary of a block is its first key:
-//!
-//! ```text
-//! key   group │ whether an offset's name follows u8 │ topic │ partition i32
-//! ```
+//! metadata.
 
-use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut};
-
-use super::packed::{PackedGroups, PackedWriter, put_sized, take_sized};
+use super::packed::{ENTRY_BYTES, PackedGroups};
 use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
-use crate::checkpoint::{
-    BLOCK_BYTES, BlockSource, Blocks, Checkpoint, Content, Damage, EncodedTree, Leaf, Summary, TreeBlock,
-    TreeWriter,
-};
+use super::tree_key::{FirstKey, Key, Place};
+use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Leaf, Mismatch, TreeBlock};
+use crate::cold::ColdSort;
 use crate::io::Region;
+use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
 use crate::types::TopicPartition;
 
-/// A place within a group, in the order of the leaves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place<'a> {
-    Metadata,
-    /// A topic and partition.
-    Offset(&'a [u8], i32),
-    End,
-}
-
-type Key<'a> = (&'a [u8], Place<'a>);
-
-#[derive(Clone, Debug)]
-pub(crate) struct FirstKey {
-    group: Box<[u8]>,
-    /// `None` if the block starts with the group.
-    name: Option<(Box<[u8]>, i32)>,
-}
-
-impl FirstKey {
-    fn key(&self) -> Key<'_> {
-        match &self.name {
-            Some((topic, partition)) => (&self.group, Place::Offset(topic, *partition)),
-            None => (&self.group, Place::Metadata),
-        }
-    }
-}
-
-impl Summary for FirstKey {
-    fn write(&self, out: &mut Vec<u8>) {
-        put_sized(out, &self.group);
-        out.put_u8(self.name.is_some().into());
-        if let Some((topic, partition)) = &self.name {
-            put_sized(out, topic);
-            out.put_i32(*partition);
-        }
-    }
-
-    fn read(bytes: &mut &[u8]) -> Option<Self> {
-        let group = take_sized(bytes)?.into();
-        let name = match bytes.try_get_u8().ok()? {
-            0 => None,
-            _ => Some((take_sized(bytes)?.into(), bytes.try_get_i32().ok()?)),
-        };
-        Some(Self { group, name })
-    }
-
-    fn extend(&mut self, _: &Self) {}
-}
+pub(super) type Block = TreeBlock<PackedGroups>;
 
 impl Leaf for PackedGroups {
     type Summary = FirstKey;
@@ -79,105 +25,67 @@ impl Leaf for PackedGroups {
     }
 }
 
-/// A tree as it is written to a checkpoint.
-pub(crate) struct EncodedGroups {
-    pub(super) root: Vec<u8>,
-    pub(super) blocks: Region,
-}
-
-impl EncodedGroups {
-    /// Copies the groups that have metadata or an offset. All of `groups` must have been [read](CommittedGroups::read).
-    pub(crate) fn of(groups: &dyn CommittedGroups) -> Self {
-        let mut leaves = LeafWriter { tree: TreeWriter::at(0), leaf: PackedWriter::default(), first: None };
-        for id in groups.ids() {
-            leaves.push_group(id, &groups.metadata(id).unwrap_or_default(), groups.offsets(id));
-        }
-        leaves.end_leaf();
-        let EncodedTree { root, mut blocks } = leaves.tree.finish();
-        blocks.shrink_to_fit();
-        Self { root, blocks: Region::from(blocks) }
-    }
-}
-
-struct LeafWriter {
-    tree: TreeWriter<FirstKey>,
-    leaf: PackedWriter,
-    /// `None` while the leaf is empty.
-    first: Option<FirstKey>,
-}
-
-impl LeafWriter {
-    fn push_group(&mut self, id: &[u8], metadata: &[u8], offsets: SortedOffsets<'_>) {
-        let mut offsets = offsets.peekable();
-        if metadata.is_empty() && offsets.peek().is_none() {
-            return;
-        }
-        // Lookups of the earlier groups would have to read large metadata too.
-        if self.leaf.len() + metadata.len() >= BLOCK_BYTES.get() {
-            self.end_leaf();
-        }
-        self.first.get_or_insert_with(|| FirstKey { group: id.into(), name: None });
-        self.leaf.begin_group(id, metadata);
-        // Each leaf repeats the id, which does not count, so that a long one cannot leave a leaf for each offset.
-        let leaf_bytes = BLOCK_BYTES.get() + id.len();
-        for offset in offsets {
-            if self.leaf.len() >= leaf_bytes {
-                self.end_leaf();
-                let name = Some((offset.topic.into(), offset.partition));
-                self.first = Some(FirstKey { group: id.into(), name });
-                self.leaf.begin_group(id, &[]);
-            }
-            self.leaf.push(offset);
-        }
-    }
-
-    fn end_leaf(&mut self) {
-        if let Some(first) = self.first.take() {
-            self.tree.push(first, &self.leaf.finish());
-        }
-    }
-}
-
-/// A tree whose blocks are read when they are first wanted.
+/// A tree whose blocks are read when they are first wanted. A clone shares them.
+#[derive(Clone, Default)]
 pub(crate) struct GroupTree {
-    root: Blocks<PackedGroups>,
-    /// `None` if all blocks were read from the start.
-    source: Option<BlockSource>,
-    bytes: usize,
-    /// The name of the partition whose checkpoint is the source.
-    partition: String,
-    damage: Damage,
+    pub(super) root: Blocks<PackedGroups>,
+    /// `None` if all blocks are in memory.
+    pub(super) source: Option<Arc<TreeSource>>,
+    /// The size of the blocks that have a position in a file.
+    pub(super) written_bytes: usize,
+    /// The size of the others.
+    pub(super) unwritten_bytes: usize,
+}
+
+/// The checkpoint from which a tree was loaded.
+pub(super) struct TreeSource {
+    pub(super) blocks: BlockSource,
+    /// The name of its partition.
+    pub(super) partition: String,
+    pub(super) damage: Damage,
 }
 
 impl GroupTree {
-    pub(crate) fn empty() -> Self {
-        Self { root: Vec::new(), source: None, bytes: 0, partition: String::new(), damage: Damage::default() }
-    }
-
-    /// Shares the bytes.
-    pub(crate) fn of(encoded: &EncodedGroups) -> Self {
-        let tree = Self::new(&encoded.root, BlockSource::Memory(encoded.blocks.clone()), String::new());
-        tree.and_then(|tree| tree.fully_loaded().ok()).expect("the tree was just encoded")
-    }
-
-    /// The caller has verified the checksum of `root`.
-    pub(super) fn new(root: &[u8], source: BlockSource, partition: String) -> Option<Self> {
-        let bytes = source.len() as usize;
-        Some(Self {
-            root: TreeBlock::parse_root(root)?,
-            source: Some(source),
-            bytes,
-            partition,
-            ..Self::empty()
-        })
-    }
-
     /// Reads all blocks, and releases their file.
-    pub(super) fn fully_loaded(mut self) -> io::Result<Self> {
-        if let Some(source) = self.source.take() {
-            read_blocks(&self.root, None, &source)?;
-        }
+    pub(crate) fn fully_loaded(mut self, pace: Pacer<'_>) -> Result<Self, Mismatch> {
+        self.read_all(pace)?;
+        self.source = None;
         Ok(self)
+    }
+
+    fn read_all(&self, pace: Pacer<'_>) -> Result<(), Mismatch> {
+        let mut level = Vec::from_iter(&self.root);
+        while self.source.is_some() && !level.is_empty() {
+            // Updates scatter the blocks. In the order of the file, they still get the kernel's read-ahead.
+            level.cold_sort_by_key(|block| block.position());
+            for block in std::mem::take(&mut level) {
+                if block.content().is_none() {
+                    pace_or_cancel(pace, block.bytes())?;
+                }
+                if let Content::Inner(children) = self.read_block(block)? {
+                    level.extend(children);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_keys(&self, blocks: &Blocks<PackedGroups>, keys: &Keys<'_>) -> Result<(), Mismatch> {
+        for block in covering(blocks, Some(keys)) {
+            if let Content::Inner(children) = self.read_block(block)? {
+                self.read_keys(children, keys)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A failure marks every tree with this source as damaged.
+    pub(super) fn read_block<'b>(&self, block: &'b Block) -> Result<&'b Content<PackedGroups>, Mismatch> {
+        let Some(source) = &self.source else { return Ok(content(block)) };
+        block.read(&source.blocks).map_err(|error| {
+            source.damage.record(Checkpoint::Offsets, &source.partition, &error);
+            error.into()
+        })
     }
 
     /// The only leaf that can have a key.
@@ -200,17 +108,34 @@ impl GroupTree {
 
 impl CommittedGroups for GroupTree {
     fn read(&self, wanted: Wanted<'_>) -> bool {
-        if let Some(source) = &self.source
-            && let Err(error) = read_blocks(&self.root, keys_of(wanted).as_ref(), source)
-        {
-            self.damage.record(Checkpoint::Offsets, &self.partition, &error);
-            return false;
+        match keys_of(wanted) {
+            _ if self.source.is_none() => true,
+            Some(keys) => self.read_keys(&self.root, &keys).is_ok(),
+            None => self.read_all(UNPACED).is_ok(),
         }
-        true
     }
 
     fn is_damaged(&self) -> bool {
-        self.damage.is_found()
+        self.source.as_ref().is_some_and(|source| source.damage.is_found())
+    }
+
+    fn has_at_most(&self, group: &[u8], offsets: usize) -> bool {
+        let keys = keys_of(Wanted::Group(group));
+        let mut blocks = &self.root;
+        loop {
+            match covering(blocks, keys.as_ref()) {
+                leaves if leaves.iter().all(|block| block.is_leaf()) => {
+                    // Most of the first leaf usually belongs to other groups.
+                    return leaves.iter().skip(1).map(|leaf| leaf.bytes()).sum::<usize>() / ENTRY_BYTES
+                        <= offsets;
+                }
+                [only] => match self.read_block(only) {
+                    Ok(Content::Inner(children)) => blocks = children,
+                    _ => return false,
+                },
+                _ => return false,
+            }
+        }
     }
 
     fn ids(&self) -> Vec<&[u8]> {
@@ -233,7 +158,7 @@ impl CommittedGroups for GroupTree {
     }
 
     fn bytes(&self) -> usize {
-        self.bytes
+        self.written_bytes + self.unwritten_bytes
     }
 }
 
@@ -253,30 +178,14 @@ fn keys_of(wanted: Wanted<'_>) -> Option<Keys<'_>> {
 }
 
 /// The blocks that can have any of the keys.
-fn covering<'b>(
-    blocks: &'b Blocks<PackedGroups>,
-    keys: Option<&Keys<'_>>,
-) -> &'b [Arc<TreeBlock<PackedGroups>>] {
+fn covering<'b>(blocks: &'b Blocks<PackedGroups>, keys: Option<&Keys<'_>>) -> &'b [Arc<Block>] {
     let Some(keys) = keys else { return blocks };
     let starting_up_to = |key: Key<'_>| blocks.partition_point(|block| block.summary().key() <= key);
     &blocks[starting_up_to(*keys.start()).saturating_sub(1)..starting_up_to(*keys.end())]
 }
 
-fn content(block: &TreeBlock<PackedGroups>) -> &Content<PackedGroups> {
+pub(super) fn content(block: &Block) -> &Content<PackedGroups> {
     block.content().expect("groups must be read before they are used")
-}
-
-fn read_blocks(
-    blocks: &Blocks<PackedGroups>,
-    keys: Option<&Keys<'_>>,
-    source: &BlockSource,
-) -> io::Result<()> {
-    for block in covering(blocks, keys) {
-        if let Content::Inner(children) = block.read(source)? {
-            read_blocks(children, keys, source)?;
-        }
-    }
-    Ok(())
 }
 
 fn collect_leaves<'b>(

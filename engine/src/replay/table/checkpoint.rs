@@ -37,10 +37,11 @@ use crate::hash::Seed;
 use crate::io::{Region, Storage, StorageFile};
 use crate::log::{LogView, SegmentInfo};
 use crate::producer_state::Isolation;
-use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment, UNPACED};
+use crate::replay::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::replay::index::StoredTable;
 use crate::replay::scan::Budget;
 use crate::threshold::Threshold;
+use crate::throttle::UNPACED;
 use crate::types::Offset;
 
 /// A load checks contents of up to this size at once, because one request reads all of them.

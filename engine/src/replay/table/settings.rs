@@ -42,9 +42,16 @@ pub struct TableSettings {
 
 impl Default for TableSettings {
     fn default() -> Self {
+        Self::with_threads(thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN))
+    }
+}
+
+impl TableSettings {
+    /// The defaults, without the cost of counting the cores.
+    pub(crate) fn with_threads(threads: NonZero<usize>) -> Self {
         Self {
             isolation: Isolation::ReadCommitted,
-            threads: thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN),
+            threads,
             io: IoChoice::Auto,
             cpu: CpuPath::Auto,
             memory_budget: None,

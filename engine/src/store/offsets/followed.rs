@@ -12,12 +12,14 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::cooldown::Cooldown;
 use super::groups::Groups;
-use crate::checkpoint::{BYTES_PER_SEEK, Mismatch};
+use crate::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
-use crate::replay::{Anchor, GroupTree, GroupedMap, OffsetsCheckpoint, Wanted, load_offsets};
+use crate::replay::{
+    Anchor, CommittedGroups, GroupTree, GroupedMap, OffsetsCheckpoint, Wanted, load_offsets,
+};
 use crate::segment::Frame;
 use crate::store::context::Context;
 use crate::store::error::StoreError;
@@ -27,6 +29,8 @@ use crate::types::Offset;
 
 /// Applying one record takes about as long as replaying this much of the log.
 const REPLAYED_BYTES_PER_RECORD: u64 = 3 << 10;
+/// Building a byte of the state takes about as long as replaying this much of a log that only updates a few keys.
+const REPLAYED_BYTES_PER_STATE_BYTE: u64 = 16;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
 const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
 
@@ -61,10 +65,14 @@ pub(super) struct Applied {
     pub(super) changed_ms: i64,
     /// False if replay refuses the log, so that a load is no faster than following.
     can_replay: bool,
-    /// The segment in which the checkpoint file ends, if this state has read or written one of the current version.
+    /// The segment in which the checkpoint file ends, if this state has read or written one.
     pub(super) anchor: Option<Anchor>,
+    /// That file, unless it may have been replaced since.
+    pub(super) file: Option<Updatable>,
     /// The size of the batches that were applied after that checkpoint.
     pub(super) tail_bytes: u64,
+    /// The number of those batches, without markers.
+    pub(super) tail_batches: u64,
 }
 
 /// Why a partition cannot be read.
@@ -164,7 +172,7 @@ impl Applied {
         let view = settled_view(partition.log());
         let log_start_offset = view.offsets().log_start_offset;
         Self {
-            groups: Groups::new(Arc::new(GroupTree::empty()), 0, Vec::new()),
+            groups: Groups::new(Arc::new(GroupTree::default()), 0, Vec::new()),
             log_start_offset,
             next: log_start_offset,
             version: view.version(),
@@ -173,7 +181,9 @@ impl Applied {
             changed_ms: partition.0.context.now_ms(),
             can_replay: true,
             anchor: None,
+            file: None,
             tail_bytes: 0,
+            tail_batches: 0,
         }
     }
 
@@ -202,18 +212,19 @@ impl Applied {
         }
         let empty = Self::empty(partition);
         let log = partition.log();
-        let checkpoint = OffsetsCheckpoint::read(log, &|end| is_replay_faster(log, end))?;
+        let checkpoint = OffsetsCheckpoint::read(log, &|end, bytes| is_replay_faster(log, end, bytes))?;
         // Each batch of the tail may need another block, and many of those are read faster in order.
-        let seeks_max = FEW_BATCHES.max(checkpoint.groups.bytes() as u64 / BYTES_PER_SEEK);
+        let seeks_max = FEW_BATCHES.max(checkpoint.file.map_or(0, |file| file.len) / BYTES_PER_SEEK);
         if has_more_batches(&log.view(), checkpoint.end_offset, seeks_max)?
             && !checkpoint.groups.read(Wanted::All)
         {
             return Err(DAMAGED);
         }
         let mut applied = Self {
-            groups: Groups::new(checkpoint.groups, checkpoint.live_bytes, checkpoint.pending),
+            groups: Groups::new(Arc::new(checkpoint.groups), checkpoint.live_bytes, checkpoint.pending),
             next: checkpoint.end_offset,
             anchor: Some(checkpoint.anchor),
+            file: checkpoint.file,
             ..empty
         };
         match applied.apply(log.view(), false) {
@@ -273,7 +284,10 @@ impl Applied {
         if self.next >= offsets.high_watermark {
             return Ok(true);
         }
-        if self.can_replay && self.next < self.inherited_end && is_replay_faster(log, self.next) {
+        if self.can_replay
+            && self.next < self.inherited_end
+            && is_replay_faster(log, self.next, self.groups.committed.below.bytes() as u64)
+        {
             return Ok(false);
         }
         self.changed_ms = partition.0.context.now_ms();
@@ -298,6 +312,7 @@ impl Applied {
             self.next = at.next();
             if at == record.batch.base_offset() {
                 self.tail_bytes += record.batch.size() as u64;
+                self.tail_batches += u64::from(!record.batch.is_control());
             }
         }
         Ok(self.next >= high_watermark || self.next >= readable_end(records.log())?)
@@ -310,9 +325,10 @@ fn settled_view(log: &Log) -> LogView {
 }
 
 /// Whether replaying the whole log takes less time than applying the records from `next` on.
-fn is_replay_faster(log: &Log, next: Offset) -> bool {
+fn is_replay_faster(log: &Log, next: Offset, state_bytes: u64) -> bool {
     let records = u64::try_from(log.high_watermark().0.saturating_sub(next.0)).unwrap_or(0);
-    records > SHORT_TAIL_RECORDS.get() && records > log.size() / REPLAYED_BYTES_PER_RECORD
+    records > SHORT_TAIL_RECORDS.get()
+        && records > (log.size() + REPLAYED_BYTES_PER_STATE_BYTE * state_bytes) / REPLAYED_BYTES_PER_RECORD
 }
 
 /// Whether the log has more than `count` batches from an offset on, without its markers.

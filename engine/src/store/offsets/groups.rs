@@ -12,13 +12,19 @@ use crate::cold::ColdCollect;
 use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
 use crate::replay::{
-    CommittedGroups, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
+    CommittedGroups, Mergeable, OffsetRef, StoredOffset, StoredPending, Wanted, awaits_marker,
+    check_offsets_record, replaces_group,
 };
+use crate::threshold::Threshold;
 use crate::transaction_log::decode_utf8;
 use crate::types::{ProducerId, TopicPartition};
 
 /// The size of an offset's key without its two names.
 const KEY_BYTES: usize = 10;
+/// A lookup of a committed offset takes about as long as passing this many of its group.
+const SCANNED_PER_LOOKUP: usize = 16;
+/// A transaction with fewer offsets of a group looks each one up.
+const SCANNING_ENTRIES_MIN: Threshold<usize> = Threshold::new(4, &[1]);
 
 /// The result of an offset fetch for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,11 +94,7 @@ impl GroupListing {
 }
 
 impl Groups {
-    pub(super) fn new(
-        committed: Arc<dyn CommittedGroups>,
-        live_bytes: u64,
-        pending: Vec<StoredPending>,
-    ) -> Self {
+    pub(super) fn new(committed: Arc<dyn Mergeable>, live_bytes: u64, pending: Vec<StoredPending>) -> Self {
         let by_topic = if live_bytes == 0 { TopicGroups::of_nothing() } else { TopicGroups::default() };
         let mut groups = Self {
             by_topic: Arc::new(by_topic),
@@ -102,7 +104,9 @@ impl Groups {
             pending_bytes: 0,
             transactions: HashMap::new(),
         };
-        pending.into_iter().for_each(|pending| groups.hold(pending));
+        for StoredPending { producer_id, group, name, offset } in pending {
+            groups.hold(producer_id, &group, name, offset);
+        }
         groups
     }
 
@@ -227,12 +231,7 @@ impl Groups {
                     .map(|value| StoredOffset { log_offset: record.offset, value: value.to_vec() })
                 {
                     Some(offset) if awaits_marker(&record.batch) => {
-                        self.hold(StoredPending {
-                            producer_id: producer,
-                            group: group.into_owned(),
-                            name,
-                            offset,
-                        });
+                        self.hold(producer, &group, name, offset);
                     }
                     Some(offset) => self.commit(&group, name, offset),
                     None => self.remove(&group, name),
@@ -247,30 +246,51 @@ impl Groups {
         Ok(())
     }
 
-    /// Keeps the offset with the later record. That matters only when a transaction commits.
     fn commit(&mut self, group: &str, name: TopicPartition, offset: StoredOffset) {
         if !self.read(Wanted::Offset(group.as_bytes(), &name)) {
             return;
         }
         let old = self.committed.get(group.as_bytes(), &name);
-        if old.is_some_and(|old| old.log_offset > offset.log_offset) {
-            return;
+        if count_commit(&self.by_topic, &mut self.live_bytes, group, &name, old, &offset) {
+            self.committed.set_offset(group.as_bytes(), name, Some(offset));
         }
-        if old.is_none() {
-            self.by_topic.add(name.topic.as_bytes(), group.as_bytes());
-        }
-        let old_bytes = old.map_or(0, |old| record_bytes(group, &name, old.value_len()));
-        self.live_bytes =
-            self.live_bytes.saturating_sub(old_bytes) + record_bytes(group, &name, offset.value.len());
-        self.committed.set_offset(group.as_bytes(), name, Some(offset));
     }
 
-    fn hold(&mut self, StoredPending { producer_id, group, name, offset }: StoredPending) {
-        self.transactions.entry(producer_id).or_default().insert(group.clone());
-        let entries = self.pending.entry(group).or_default().entry(producer_id).or_default();
-        self.pending_bytes += pending_bytes(&name, &offset);
-        self.pending_bytes -= entries.get(&name).map_or(0, |old| pending_bytes(&name, old));
-        entries.insert(name, offset);
+    /// Has the effect of [`commit`](Self::commit) for each entry. Unless their group is much larger, one pass over it replaces the lookups.
+    fn commit_all(&mut self, group: &str, mut entries: Entries) {
+        let id = group.as_bytes();
+        let scanned_max = entries.len().saturating_mul(SCANNED_PER_LOOKUP);
+        if entries.len() < SCANNING_ENTRIES_MIN.get() || !self.committed.has_at_most(id, scanned_max) {
+            return entries.into_iter().for_each(|(name, offset)| self.commit(group, name, offset));
+        }
+        if !self.read(Wanted::Group(id)) {
+            return;
+        }
+        let mut olds = self.committed.offsets(id).peekable();
+        entries.retain(|name, offset| {
+            let key = (name.topic.as_bytes(), name.partition);
+            while olds.next_if(|old| (old.topic, old.partition) < key).is_some() {}
+            let old = olds.next_if(|old| (old.topic, old.partition) == key);
+            count_commit(&self.by_topic, &mut self.live_bytes, group, name, old, offset)
+        });
+        drop(olds);
+        self.committed.set_offsets(id, entries);
+    }
+
+    fn hold(&mut self, producer: ProducerId, group: &str, name: TopicPartition, offset: StoredOffset) {
+        let producers = match self.pending.get_mut(group) {
+            Some(producers) => producers,
+            None => self.pending.entry(group.to_owned()).or_default(),
+        };
+        let entries = producers.entry(producer).or_default();
+        if entries.is_empty() {
+            self.transactions.entry(producer).or_default().insert(group.to_owned());
+        }
+        let added_bytes = pending_bytes(&name, &offset);
+        let key_bytes = added_bytes - offset.value.len() as u64;
+        self.pending_bytes += added_bytes;
+        self.pending_bytes -=
+            entries.insert(name, offset).map_or(0, |old| key_bytes + old.value.len() as u64);
     }
 
     fn remove(&mut self, group: &str, name: TopicPartition) {
@@ -300,14 +320,31 @@ impl Groups {
             if producers.is_empty() {
                 self.pending.remove(&group);
             }
-            for (name, offset) in entries {
-                self.pending_bytes -= pending_bytes(&name, &offset);
-                if is_committed {
-                    self.commit(&group, name, offset);
-                }
+            self.pending_bytes -=
+                entries.iter().map(|(name, offset)| pending_bytes(name, offset)).sum::<u64>();
+            if is_committed {
+                self.commit_all(&group, entries);
             }
         }
     }
+}
+
+/// Accounts for a new offset, and returns true, unless the old one has a later record. That happens only when a transaction commits.
+fn count_commit(
+    by_topic: &TopicGroups,
+    live_bytes: &mut u64,
+    group: &str,
+    name: &TopicPartition,
+    old: Option<OffsetRef<'_>>,
+    new: &StoredOffset,
+) -> bool {
+    match old {
+        Some(old) if old.log_offset > new.log_offset => return false,
+        Some(old) => *live_bytes = live_bytes.saturating_sub(record_bytes(group, name, old.value_len())),
+        None => by_topic.add(name.topic.as_bytes(), group.as_bytes()),
+    }
+    *live_bytes += record_bytes(group, name, new.value.len());
+    true
 }
 
 fn find(committed: &Layer, group: &str, has_pending: bool) -> Option<Option<ClassicGroup>> {

@@ -4,8 +4,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::iter;
 use std::sync::Arc;
 
+use crate::checkpoint::{BLOCK_BYTES, Mismatch};
 use crate::cold::ColdSort;
-use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, StoredOffset, Wanted};
+use crate::replay::{
+    CommittedGroups, GroupChange, GroupTree, Mergeable, OffsetRef, PACKED_OFFSET_BYTES, SortedOffsets,
+    StoredOffset, Wanted,
+};
+use crate::throttle::Pacer;
 use crate::types::TopicPartition;
 
 /// About the memory of a changed group and of a changed offset, without their strings.
@@ -16,10 +21,12 @@ pub(super) const OFFSET_BYTES: usize = 150;
 /// changes of its own group.
 #[derive(Clone)]
 pub(super) struct Layer {
-    pub(super) below: Arc<dyn CommittedGroups>,
+    pub(super) below: Arc<dyn Mergeable>,
     groups: Arc<HashMap<Arc<[u8]>, Arc<ChangedGroup>>>,
     /// About the memory of `groups`.
     changed_bytes: usize,
+    /// The number of offsets in `groups`.
+    changed_offsets: usize,
 }
 
 #[derive(Clone, Default)]
@@ -31,8 +38,8 @@ struct ChangedGroup {
 }
 
 impl Layer {
-    pub(super) fn above(below: Arc<dyn CommittedGroups>) -> Self {
-        Self { below, groups: Arc::default(), changed_bytes: 0 }
+    pub(super) fn above(below: Arc<dyn Mergeable>) -> Self {
+        Self { below, groups: Arc::default(), changed_bytes: 0, changed_offsets: 0 }
     }
 
     pub(super) fn changed_bytes(&self) -> usize {
@@ -40,7 +47,7 @@ impl Layer {
     }
 
     /// Moves the changes below, and returns the state there. The caller can replace it with an equal one.
-    pub(super) fn freeze(&mut self) -> Arc<dyn CommittedGroups> {
+    pub(super) fn freeze(&mut self) -> Arc<dyn Mergeable> {
         *self = Self::above(Arc::new(self.clone()));
         Arc::clone(&self.below)
     }
@@ -52,6 +59,20 @@ impl Layer {
         self.changed_bytes += bytes(&offset);
         let old = self.change(group, |changed| changed.offsets.insert(name, offset));
         self.changed_bytes -= old.as_ref().map_or(0, bytes);
+        self.changed_offsets += usize::from(old.is_none());
+    }
+
+    pub(super) fn set_offsets(&mut self, group: &[u8], offsets: BTreeMap<TopicPartition, StoredOffset>) {
+        if self.groups.contains_key(group) {
+            return offsets.into_iter().for_each(|(name, offset)| self.set_offset(group, name, Some(offset)));
+        }
+        self.changed_offsets += offsets.len();
+        for (name, offset) in &offsets {
+            self.changed_bytes += OFFSET_BYTES + name.topic.len() + offset.value.len();
+        }
+        // A map is built from sorted keys without a search for each.
+        let offsets = offsets.into_iter().map(|(name, offset)| (name, Some(offset))).collect();
+        self.change(group, |changed| changed.offsets = offsets);
     }
 
     pub(super) fn set_metadata(&mut self, group: &[u8], value: Option<&[u8]>) {
@@ -77,6 +98,11 @@ impl CommittedGroups for Layer {
 
     fn is_damaged(&self) -> bool {
         self.below.is_damaged()
+    }
+
+    fn has_at_most(&self, group: &[u8], offsets: usize) -> bool {
+        let changed = self.groups.get(group).map_or(0, |changed| changed.offsets.len());
+        changed <= offsets && self.below.has_at_most(group, offsets - changed)
     }
 
     fn ids(&self) -> Vec<&[u8]> {
@@ -122,5 +148,28 @@ impl CommittedGroups for Layer {
 
     fn bytes(&self) -> usize {
         self.below.bytes() + self.changed_bytes
+    }
+}
+
+impl Mergeable for Layer {
+    fn merged(&self, pace: Pacer<'_>) -> Result<GroupTree, Mismatch> {
+        let mut groups = Vec::from_iter(&*self.groups);
+        groups.cold_sort_by_key(|(id, _)| *id);
+        let mut changes = Vec::with_capacity(groups.len() + self.changed_offsets);
+        for (id, changed) in groups {
+            if let Some(value) = &changed.metadata {
+                changes.push(GroupChange::Metadata(id, value.as_deref()));
+            }
+            for (name, offset) in &changed.offsets {
+                changes.push(GroupChange::Offset(id, name, offset.as_ref()));
+            }
+        }
+        self.below.merged(pace)?.with_changes(&changes, pace)
+    }
+
+    fn unwritten_bytes(&self) -> usize {
+        // Each changed group is assumed to be in another leaf.
+        let replaced = self.below.unwritten_bytes() + self.groups.len() * BLOCK_BYTES.get();
+        replaced.min(self.below.bytes()).max(self.changed_offsets * PACKED_OFFSET_BYTES)
     }
 }

@@ -1,25 +1,29 @@
 //! Merges a partition's changes into the state below them, and writes the result as its checkpoint.
 //!
 //! 1. Under the partition's lock, the changes are frozen, and later ones go to a new layer.
-//! 2. Without the lock, the frozen state is packed.
-//! 3. Under the lock, the packed state replaces the frozen one, unless a load has.
+//! 2. Without the lock, they are merged into a copy of the blocks that they change.
+//! 3. Under the lock, the merged state replaces the frozen one, unless a load has.
 //! 4. The checkpoint is written, if one is due.
 //!
-//! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time.
+//! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time. In the background,
+//! steps 2 and 4 are throttled, and end when the store stops or the topic is deleted.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::MappedMutexGuard;
+use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::followed::{Applied, Followed};
+use crate::checkpoint::{BLOCK_BYTES, Placement};
 use crate::error::Error;
 use crate::log::LogChange;
-use crate::replay::{Anchor, CommittedGroups, EncodedGroups, GroupTree, OffsetsCheckpoint, Wanted};
+use crate::replay::{Anchor, GroupTree, Mergeable, OffsetsCheckpoint};
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::topic::catalog::TopicState;
 use crate::threshold::Threshold;
+use crate::throttle::{Pacer, UNPACED};
 
 /// Changes are merged once they take this much memory, and this fraction of that of the state below them. Soon after
 /// a merge, they may take as much as that state.
@@ -29,8 +33,8 @@ const CHANGED_FRACTION: u64 = 4;
 const CHECKPOINT_STEP: u64 = 4;
 /// A load prefers a replay to a checkpoint whose tail is more than about this fraction of the log.
 const USABLE_TAIL_FRACTION: u64 = 16;
-/// A state of this size is checkpointed however short its log is.
-const SMALL_STATE_BYTES: Threshold<u64> = Threshold::new(2 << 20, &[0]);
+/// An update of this size is written however short its log is.
+const SMALL_UPDATE_BYTES: Threshold<u64> = Threshold::new(2 << 20, &[0]);
 /// A log without a new record for this long is idle.
 const IDLE_MS: Threshold<u64> = Threshold::new(10_000, &[0, 200]);
 /// The pause after the log had lost the batch that a checkpoint would end with.
@@ -78,61 +82,83 @@ impl Followed {
             return Payoff { saved_bytes: log.size(), cost_bytes: 0, discount: None };
         }
         let saved_bytes = applied.tail_bytes;
-        let state_bytes = applied.groups.committed.below.bytes() as u64;
+        let update_bytes = applied.groups.committed.unwritten_bytes() as u64;
         let usable_tail_bytes = log.size() / USABLE_TAIL_FRACTION;
-        if state_bytes <= SMALL_STATE_BYTES.get().max(usable_tail_bytes) {
-            // These checkpoints write at most half as much as the log.
-            return Payoff { saved_bytes, cost_bytes: 2 * state_bytes, discount: None };
-        }
-        // At that rate, the checkpoint of a larger state would be too old for most loads. So it waits until the log is idle.
+        // Replacements of the file can write as much again as the updates.
+        let cost_bytes = if saved_bytes >= applied.tail_batches * BLOCK_BYTES.get() as u64 {
+            // Commits of this size replace much of each block that they change, so waiting would save few writes.
+            update_bytes
+        } else if update_bytes <= SMALL_UPDATE_BYTES.get().max(usable_tail_bytes) {
+            2 * update_bytes
+        } else {
+            // At that rate, a larger update would be too old for most loads. So it waits until the log is idle.
+            u64::MAX
+        };
         let is_idle = self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS.get();
         let from = if is_idle {
             Due::Now
         } else {
             Due::WallClock(applied.changed_ms.saturating_add_unsigned(IDLE_MS.get()))
         };
-        Payoff {
-            saved_bytes,
-            cost_bytes: u64::MAX,
-            discount: Some(Discount { cost_bytes: usable_tail_bytes, from }),
-        }
+        Payoff { saved_bytes, cost_bytes, discount: Some(Discount { cost_bytes: usable_tail_bytes, from }) }
     }
 
     /// Merges the changes if that is due now, and otherwise returns when it will be.
-    pub(super) fn merge(&self) -> Option<Due> {
-        let mut applied = self.warm()?;
+    pub(super) fn merge(&self, topic: &TopicState) -> Option<Due> {
+        let applied = self.warm()?;
         match self.merge_due(&applied)? {
             Due::Now => {}
             later => return Some(later),
         }
-        let by_topic = applied.groups.restart_topic_index();
-        let (_, packed) = self.pack(applied)?;
-        if let Some(by_topic) = by_topic {
-            by_topic.complete(&*packed);
-        }
+        let pace = &self.pacer(topic);
+        let tree = self.merge_changes(applied, pace)?;
+        self.rebuild_topic_index(&tree, pace);
         None
     }
 
-    /// Steps 1 to 3. `None` if the state came from a checkpoint that turns out to be damaged.
-    fn pack(
+    /// The pacer of the background jobs.
+    fn pacer(&self, topic: &TopicState) -> impl Fn(u64) -> ControlFlow<()> {
+        let throttle = &self.context().checkpoint_throttle;
+        let is_cancelled = || {
+            self.context().check().is_err()
+                || topic.is_deletion_waiting.load(Ordering::Acquire)
+                || self.partition.is_deleted()
+        };
+        move |bytes| throttle.pace(bytes, &is_cancelled)
+    }
+
+    /// Steps 1 to 3. `None` if the merge was cancelled, or the state came from a checkpoint that turns out to be damaged.
+    fn merge_changes(
         &self,
         mut applied: MappedMutexGuard<'_, Applied>,
-    ) -> Option<(EncodedGroups, Arc<dyn CommittedGroups>)> {
+        pace: Pacer<'_>,
+    ) -> Option<Arc<GroupTree>> {
         let frozen = applied.groups.committed.freeze();
         drop(applied);
         tracing::debug!(partition = %self.partition.topic_partition(), "merging committed offsets");
-        if !frozen.read(Wanted::All) {
-            // The follow job sees the damage, and schedules a replay.
-            self.partition.follow_soon();
-            return None;
+        let tree = self.merging.after(|| frozen.merged(pace)).ok().map(Arc::new);
+        if let Some(tree) = &tree
+            && let Some(mut applied) = self.lock_if_above(&*frozen)
+        {
+            applied.groups.committed.below = tree.clone();
         }
-        let groups = self.merging.after(|| EncodedGroups::of(&*frozen));
-        let packed: Arc<dyn CommittedGroups> = Arc::new(GroupTree::of(&groups));
-        self.change_above(&frozen, |applied| applied.groups.committed.below = Arc::clone(&packed));
-        // The changes that came during the merge were compared with the frozen state, which is larger.
+        // The follow job sees any damage, and schedules a replay. And the changes that came during the merge were compared with
+        // the frozen state, which is larger.
         self.partition.follow_soon();
         // The old state is freed here, outside the lock.
-        Some((groups, packed))
+        tree
+    }
+
+    /// Reads the whole tree. Then builds the index by topic again if that is due, and `tree` is still below the changes.
+    fn rebuild_topic_index(&self, tree: &GroupTree, pace: Pacer<'_>) {
+        if tree.clone().fully_loaded(pace).is_err() {
+            return self.partition.follow_soon();
+        }
+        let Some(mut applied) = self.lock_if_above(tree) else { return };
+        let Some(by_topic) = applied.groups.restart_topic_index() else { return };
+        let committed = applied.groups.committed.clone();
+        drop(applied);
+        by_topic.complete(&committed);
     }
 
     /// Merges the changes and writes a checkpoint if that is due now, and otherwise returns when it will be.
@@ -144,30 +170,46 @@ impl Followed {
         let applied = if may_load { self.current().ok() } else { self.warm() };
         let Some(applied) = applied else { return Ok(None) };
         match self.checkpoint_due(&applied, occasion) {
-            // No later job would replace a damaged checkpoint. The second attempt starts with a replay.
-            Some(Due::Now) if may_load && !applied.groups.read(Wanted::All) => {
-                drop(applied);
-                self.checkpoint(topic, occasion)
+            Some(Due::Now) => {}
+            later => return Ok(later),
+        }
+        let pacer = self.pacer(topic);
+        let pace = if occasion == Occasion::Closing { UNPACED } else { &pacer };
+        match self.write_checkpoint(topic, applied, occasion, pace) {
+            // Only damage ends an unpaced write, and no later job would replace the file. The second attempt starts with a replay.
+            Err(Error::Cancelled) if may_load => self.checkpoint(topic, occasion),
+            Err(Error::Cancelled) => {
+                self.partition.follow_soon();
+                Ok(None)
             }
-            Some(Due::Now) => self.write_checkpoint(topic, applied).map(|()| None),
-            later => Ok(later),
+            written => written.map(|()| None),
         }
     }
 
+    /// Fails with [`Error::Cancelled`] if `pace` breaks, or the old checkpoint turns out to be damaged.
     fn write_checkpoint(
         &self,
         topic: &TopicState,
         applied: MappedMutexGuard<'_, Applied>,
+        occasion: Occasion,
+        pace: Pacer<'_>,
     ) -> Result<(), Error> {
-        let Applied { log_start_offset, next: end_offset, tail_bytes, .. } = *applied;
+        let Applied { log_start_offset, next: end_offset, file, tail_bytes, tail_batches, .. } = *applied;
         let version = applied.version.clone();
         let live_bytes = applied.groups.live_bytes();
         let pending = applied.groups.all_pending();
         let earlier = applied.anchor.clone();
-        let Some((groups, packed)) = self.pack(applied) else { return Ok(()) };
+        let merged = self.merge_changes(applied, pace).ok_or(Error::Cancelled)?;
+        // The cost was an estimate, which is too low for scattered changes of a large group.
+        if self
+            .lock_if_above(&*merged)
+            .is_some_and(|applied| self.checkpoint_due(&applied, occasion) != Some(Due::Now))
+        {
+            return Ok(());
+        }
 
         let log = self.partition.log();
-        let anchor = Anchor::new(log, end_offset, earlier.as_ref())?;
+        let anchor = Anchor::new(log, end_offset, earlier.as_ref(), pace)?;
         // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
         if log.change_since(&version, end_offset) == LogChange::MustReload {
             tracing::debug!(partition = %log.topic_partition(), "the log was truncated while its offsets were merged");
@@ -177,27 +219,41 @@ impl Followed {
             self.checkpointing.start(UNANCHORED_PAUSE);
             return Ok(());
         };
+        let groups = GroupTree::clone(&merged);
         let checkpoint =
-            OffsetsCheckpoint { log_start_offset, end_offset, live_bytes, anchor, groups, pending };
+            OffsetsCheckpoint { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending };
         // Until this is released, no deletion can move the directory.
         let files = topic.table_files.lock();
-        if topic.partitions_len.load(Ordering::Acquire) > 0 {
-            checkpoint.write(log)?;
+        if topic.partitions_len.load(Ordering::Acquire) == 0 {
+            return Ok(());
         }
+        let written = checkpoint.write(log, pace);
         drop(files);
-        self.change_above(&packed, |applied| {
+        // A failed write may have replaced the file too, and a concurrent load may have opened the old one.
+        if !matches!(written, Err(Error::Cancelled))
+            && let Some(applied) = &mut *self.state.lock()
+        {
+            applied.file = None;
+        }
+        let (tree, file, placement) = written?;
+        let tree = Arc::new(tree);
+        if let Some(mut applied) = self.lock_if_above(&*merged) {
+            applied.groups.committed.below = tree.clone();
+            applied.file = Some(file);
             applied.anchor = Some(checkpoint.anchor);
             applied.tail_bytes -= tail_bytes;
-        });
+            applied.tail_batches -= tail_batches;
+        }
+        // Frequent updates leave no work for the merge job. A replacement has visited every block already, so it can afford another pass.
+        if occasion == Occasion::Running && placement == Placement::All {
+            self.rebuild_topic_index(&tree, pace);
+        }
         Ok(())
     }
 
-    /// Changes the state if it still consists of changes above `below`.
-    fn change_above(&self, below: &Arc<dyn CommittedGroups>, change: impl FnOnce(&mut Applied)) {
-        if let Some(applied) = &mut *self.state.lock()
-            && Arc::ptr_eq(&applied.groups.committed.below, below)
-        {
-            change(applied);
-        }
+    /// Locks the state if it still consists of changes above `below`.
+    fn lock_if_above(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, Applied>> {
+        let applied = MutexGuard::try_map(self.state.lock(), Option::as_mut).ok()?;
+        std::ptr::addr_eq(Arc::as_ptr(&applied.groups.committed.below), below).then_some(applied)
     }
 }

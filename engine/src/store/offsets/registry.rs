@@ -98,8 +98,8 @@ impl Offsets {
         Ok(None)
     }
 
-    pub(crate) fn merge(&self, partition: &Partition) -> Option<Due> {
-        self.followed(partition).merge()
+    pub(crate) fn merge(&self, catalog: &Catalog, partition: &Partition) -> Option<Due> {
+        self.followed(partition).merge(&*catalog.topic(CONSUMER_OFFSETS_TOPIC)?)
     }
 
     pub(crate) fn checkpoint(

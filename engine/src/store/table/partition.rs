@@ -108,13 +108,12 @@ pub(super) fn settings(partition: &Partition, count: usize, options: &TableOptio
     let has_checkpoints = options.has_checkpoints && partition.0.context.settings.has_checkpoints();
     let checkpoint =
         TableCheckpoint { storage: log.storage(), path: Checkpoint::Table.path_in(&log.directory()) };
-    let defaults = TableSettings::default();
+    let threads = NonZero::new(options.threads).unwrap_or_else(|| partition.0.context.cores());
     TableSettings {
-        threads: NonZero::new(options.threads).unwrap_or(defaults.threads),
         memory_budget: options.memory_bytes_max,
         cache_bytes: options.cache_bytes / count,
         checkpoint: has_checkpoints.then_some(checkpoint),
-        ..defaults
+        ..TableSettings::with_threads(threads)
     }
 }
 

@@ -68,6 +68,8 @@ pub(crate) struct TopicState {
     pub(crate) partitions_len: AtomicUsize,
     /// Held while a checkpoint of a table or of offsets is written, and while the topic is removed. Taken before `directory`.
     pub(crate) table_files: Mutex<()>,
+    /// Set while a deletion waits for `table_files`, whose holder may be throttled and must then give up.
+    pub(crate) is_deletion_waiting: AtomicBool,
     /// The commits that set positions in this topic.
     pub(crate) position_commits: Arc<CommitGate>,
     /// Whether a write to `__consumer_offsets` has chosen its partition by the count. Set under `directory`.
@@ -317,6 +319,7 @@ impl Catalog {
                 partitions: RwLock::default(),
                 partitions_len: AtomicUsize::new(0),
                 table_files: Mutex::default(),
+                is_deletion_waiting: AtomicBool::new(false),
                 position_commits: Arc::default(),
                 is_count_fixed: AtomicBool::new(false),
             })
@@ -383,7 +386,12 @@ impl Catalog {
             return Err(StoreError::invalid_name(name, "the coordinator's topic cannot be deleted"));
         }
         let topic = self.topic(name);
-        let _table_files = topic.as_ref().map(|topic| topic.table_files.lock());
+        let _table_files = topic.as_ref().map(|topic| {
+            topic.is_deletion_waiting.store(true, Ordering::Release);
+            let files = topic.table_files.lock();
+            topic.is_deletion_waiting.store(false, Ordering::Release);
+            files
+        });
         let mut directory = self.directory()?;
         match self.context.check() {
             Ok(()) | Err(StoreError::DiskFull(_)) => {}

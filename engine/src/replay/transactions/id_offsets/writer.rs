@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use super::format::{ENTRY_BYTES, Entries, Entry, HashKey, Header, OFFSET_LIMIT, Opened, Run};
 use super::lookup::state_of;
 use crate::batch::{Decompressor, Limits};
-use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, LINK_BYTES, Mismatch, Updatable, link_to};
+use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, LINK_BYTES, Mismatch, Updatable};
 use crate::error::Error;
 use crate::log::{Log, LogVersion, LogView};
 use crate::replay::checkpoint::Anchor;
@@ -17,10 +17,13 @@ use crate::replay::transactions::checkpoint::is_final;
 use crate::replay::transactions::query::{canonical, id_of};
 use crate::segment::Frame;
 use crate::threshold::Threshold;
+use crate::throttle::{Pacer, pace_or_cancel};
 use crate::types::Offset;
 
 /// A step ends after this many bytes of the log, which bounds its time and memory.
 const STEP_BYTES_MAX: Threshold<u64> = Threshold::new(128 << 20, &[1, 2000]);
+/// The log is read in pieces of this size, between which a step can be throttled or cancelled.
+const PACE_BYTES: u64 = 128 << 10;
 /// A run is merged with the later ones once those have this many times its entries.
 const MERGE_FACTOR: Threshold<u64> = Threshold::new(7, &[1, 2]);
 /// A file is not replaced for fewer dead bytes.
@@ -90,28 +93,34 @@ impl IdOffsetsWriter {
     /// Covers some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
     ///
     /// Returns `None` if the log has changed concurrently, or it or the file is damaged. The caller then starts with another writer.
-    pub(crate) fn step(mut self, log: &Log, until: Offset) -> Result<Option<Self>, Error> {
+    pub(crate) fn step(mut self, log: &Log, until: Offset, pace: Pacer<'_>) -> Result<Option<Self>, Error> {
         let from = self.header.end_offset;
-        let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT))?;
+        let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT), pace)?;
         let Some(entries) = entries else { return Ok(None) };
         if entries.is_empty() {
             // It may have passed empty batches, but the end must stay that of the anchor.
             self.header.end_offset = from;
             return Ok(Some(self));
         }
-        let anchor = Anchor::new(log, self.header.end_offset, self.anchor())?;
+        let anchor = Anchor::new(log, self.header.end_offset, self.anchor(), pace)?;
         // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
         let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
         self.header.anchor = anchor.covered;
-        Ok(self.write(log, entries)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
+        Ok(self.write(log, entries, pace)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
     }
 
     /// Reads whole batches from the end on, and advances the header past them. `None` if one is damaged or of an old format.
-    fn read_entries(&mut self, view: &LogView, until: Offset) -> Result<Option<Vec<Entry>>, Error> {
+    fn read_entries(
+        &mut self,
+        view: &LogView,
+        until: Offset,
+        pace: Pacer<'_>,
+    ) -> Result<Option<Vec<Entry>>, Error> {
         let from = self.header.end_offset;
         let mut decompressor = Decompressor::default();
         let mut entries = Vec::new();
         let mut bytes = 0;
+        let mut paced_bytes = 0;
         let mut is_intact = true;
         let mut is_done = false;
         for segment in &view.pinned_segments()[view.segment_number(from)..] {
@@ -122,6 +131,10 @@ impl IdOffsetsWriter {
                     is_intact =
                         self.add_batch(&found.frame, &mut decompressor, &view.limits, &mut entries).is_some();
                     bytes += found.size;
+                }
+                if bytes - paced_bytes >= PACE_BYTES {
+                    pace_or_cancel(pace, (bytes - paced_bytes) as usize)?;
+                    paced_bytes = bytes;
                 }
                 Ok(if is_done || !is_intact { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
             })?;
@@ -162,12 +175,17 @@ impl IdOffsetsWriter {
     }
 
     /// Stores the header with a run of `entries`, into which it merges the runs that are due. `None` if the file is gone or damaged.
-    fn write(&mut self, log: &Log, mut entries: Vec<Entry>) -> Result<Option<Updatable>, Error> {
+    fn write(
+        &mut self,
+        log: &Log,
+        mut entries: Vec<Entry>,
+        pace: Pacer<'_>,
+    ) -> Result<Option<Updatable>, Error> {
         keep_newest(&mut entries);
         let storage = log.storage();
         let path = Checkpoint::IdOffsets.path_in(&log.directory());
         let failed = |error| Error::io("write", &path)(error);
-        let Some((mut file, _)) = self.stored else { return self.replace(log, &entries).map(Some) };
+        let Some((mut file, _)) = self.stored else { return self.replace(log, &entries, pace).map(Some) };
         let Some(open) = file.open(&*storage, &path).map_err(failed)? else { return Ok(None) };
 
         let stored_entries: u64 = self.header.runs.iter().map(|run| run.entries).sum();
@@ -179,8 +197,11 @@ impl IdOffsetsWriter {
             let source = storage.open(&path).and_then(|read| BlockSource::of_file(read, file.start));
             let source = source.map_err(failed)?;
             if let Err(reason) =
-                merged.iter().try_for_each(|run| collect(run.blocks()?, &source, &mut entries))
+                merged.iter().try_for_each(|run| collect(run.blocks()?, &source, &mut entries, pace))
             {
+                if matches!(reason, Mismatch::Log(Error::Cancelled)) {
+                    return Err(Error::Cancelled);
+                }
                 tracing::warn!(partition = %log.topic_partition(), %reason, "discarding the id offsets");
                 return remove_id_offsets(log).map(|()| None);
             }
@@ -188,25 +209,31 @@ impl IdOffsetsWriter {
             tracing::debug!(partition = %log.topic_partition(), kept, "merged runs of the id offsets");
         }
         if kept == 0 {
-            return self.replace(log, &entries).map(Some);
+            return self.replace(log, &entries, pace).map(Some);
         }
         let (run, blocks) = Run::encode(&entries, file.len);
         self.header.runs.push(run);
+        pace_or_cancel(pace, blocks.len())?;
         file.append(&*open, &blocks, &self.header.encode()).map_err(failed)?;
         Ok(Some(file))
     }
 
     /// Writes a new file with one run.
-    fn replace(&mut self, log: &Log, entries: &[Entry]) -> Result<Updatable, Error> {
+    fn replace(&mut self, log: &Log, entries: &[Entry], pace: Pacer<'_>) -> Result<Updatable, Error> {
         let (run, blocks) = Run::encode(entries, LINK_BYTES);
         self.header.runs = vec![run];
         let first_header = self.key.encode_first_header();
         let header = self.header.encode();
-        let header_position = LINK_BYTES + blocks.len() as u64;
-        let parts = [&first_header[..], &link_to(header_position, &header), &blocks, &header];
         let path = Checkpoint::IdOffsets.path_in(&log.directory());
-        Checkpoint::IdOffsets.replace(&*log.storage(), &path, &parts)?;
-        Ok(Updatable { start: first_header.len() as u64, len: header_position + header.len() as u64 })
+        Updatable::replace(
+            Checkpoint::IdOffsets,
+            &*log.storage(),
+            &path,
+            &first_header,
+            &[&blocks],
+            &header,
+            pace,
+        )
     }
 }
 
@@ -239,14 +266,20 @@ fn keep_newest(entries: &mut Vec<Entry>) {
 }
 
 /// Appends the entries below some blocks, and frees each block once it is read.
-fn collect(blocks: Blocks<Entries>, source: &BlockSource, entries: &mut Vec<Entry>) -> Result<(), Mismatch> {
+fn collect(
+    blocks: Blocks<Entries>,
+    source: &BlockSource,
+    entries: &mut Vec<Entry>,
+    pace: Pacer<'_>,
+) -> Result<(), Mismatch> {
     for block in blocks {
+        pace_or_cancel(pace, block.bytes())?;
         match block.read(source)? {
             Content::Leaf(leaf) => entries.extend(leaf.iter()),
             Content::Inner(children) => {
                 let children = children.clone();
                 drop(block);
-                collect(children, source, entries)?;
+                collect(children, source, entries, pace)?;
             }
         }
     }

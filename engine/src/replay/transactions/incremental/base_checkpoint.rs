@@ -7,11 +7,12 @@ use crate::checkpoint::{Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::{LogListing, SegmentInfo};
-use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment, Pacer};
+use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
 use crate::replay::scan::Start;
 use crate::replay::stats::PartitionStats;
 use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
 use crate::replay::transactions::query::{Cursor, EntryRef, Layer, canonical};
+use crate::throttle::Pacer;
 
 /// Records that the writer reads between two calls of its pace.
 const RECORDS_PER_STEP: usize = 1024;

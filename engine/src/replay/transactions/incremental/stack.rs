@@ -15,7 +15,7 @@ use crate::checkpoint::{Checkpoint, Mismatch};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::replay::checkpoint::{CheckpointStatus, Pacer};
+use crate::replay::checkpoint::CheckpointStatus;
 use crate::replay::scan::{
     Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
 };
@@ -27,6 +27,7 @@ use crate::replay::transactions::query::{
     Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
 };
 use crate::threshold::Threshold;
+use crate::throttle::Pacer;
 use crate::transaction_log::TransactionState;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.

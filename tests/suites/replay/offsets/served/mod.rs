@@ -1,5 +1,7 @@
 //! The offsets that a store serves from a replayed map, a checkpoint and the changes above them.
 
+mod updates;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,6 +41,8 @@ struct Observed {
     has_read_first_segment: AtomicBool,
     fails_checkpoints: AtomicBool,
     checkpoint_bytes_read: AtomicUsize,
+    /// Each update takes two.
+    update_syncs: AtomicUsize,
 }
 
 impl Observed {
@@ -50,6 +54,7 @@ impl Observed {
         match method {
             "open" if path == Path::new(CHECKPOINT) => _ = self.loads.fetch_add(1, SeqCst),
             "rename" if is_temporary => _ = self.checkpoints.fetch_add(1, SeqCst),
+            "sync_data" if path == Path::new(CHECKPOINT) => _ = self.update_syncs.fetch_add(1, SeqCst),
             "write_at" if is_temporary && self.fails_checkpoints.load(SeqCst) => {
                 return Err(io::ErrorKind::StorageFull.into());
             }
@@ -86,6 +91,14 @@ struct Replica {
 
 impl Replica {
     fn open(disk: &CrashStorage, checkpoint_bytes_min: i64) -> Outcome<Self> {
+        Self::open_throttled(disk, checkpoint_bytes_min, 1 << 30)
+    }
+
+    fn open_throttled(
+        disk: &CrashStorage,
+        checkpoint_bytes_min: i64,
+        bytes_per_second: i64,
+    ) -> Outcome<Self> {
         let observed = Arc::new(Observed::default());
         let store = Store::options()
             .storage(with_hooks(Arc::new(disk.clone()), Observer(Arc::clone(&observed))))
@@ -98,6 +111,7 @@ impl Replica {
             .set("log.cleaner.threads", 0)
             .set("log.cleaner.dedupe.buffer.size", 1 << 16)
             .set("redrive.checkpoint.min.bytes", checkpoint_bytes_min)
+            .set("redrive.checkpoint.io.max.bytes.per.second", bytes_per_second)
             .open(DIR)?;
         let topic = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(1))?;
         Ok(Self { partition: topic.partition(0)?, topic, store, observed })
@@ -330,7 +344,7 @@ fn a_leader_keeps_its_state_through_a_burst_of_commits() -> Outcome {
 
 #[test]
 fn the_fixture_is_used_and_its_open_transaction_commits() -> Outcome {
-    let name = "offsets-checkpoint-v2.bin";
+    let name = "offsets-checkpoint-v3.bin";
     let disk = written(NEVER)?;
     assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
     put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
@@ -342,13 +356,15 @@ fn the_fixture_is_used_and_its_open_transaction_commits() -> Outcome {
 }
 
 #[test]
-fn version_1_is_replaced_without_an_append() -> Outcome {
-    let disk = written(NEVER)?;
-    put_checkpoint(&disk, &fs::read(fixtures().join("offsets-checkpoint-v1.bin"))?)?;
-    let replica = Replica::open(&disk, ALWAYS)?;
-    replica.check(&history(), "version 1")?;
-    replica.store.close()?;
-    assert_eq!(disk.content(CHECKPOINT).ok_or("no checkpoint")?[8..12], [0, 0, 0, 2]);
+fn earlier_versions_are_replaced_without_an_append() -> Outcome {
+    for name in ["offsets-checkpoint-v1.bin", "offsets-checkpoint-v2.bin"] {
+        let disk = written(NEVER)?;
+        put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
+        let replica = Replica::open(&disk, ALWAYS)?;
+        replica.check(&history(), name)?;
+        replica.store.close()?;
+        assert_eq!(disk.content(CHECKPOINT).ok_or("no checkpoint")?[8..12], [0, 0, 0, 3]);
+    }
     Ok(())
 }
 
@@ -385,7 +401,7 @@ fn a_load_and_a_fetch_each_read_a_few_pages_of_a_large_checkpoint() -> Outcome {
     for (group, partition, expected) in [("group-500", 3, 500), ("large", 7771, 777)] {
         let fetched = block_on(served.fetch(group, Some(&[TopicPartition::new("orders", partition)]), true))?;
         assert!(matches!(&fetched[0].1, FetchedOffset::Committed(commit) if commit.offset == expected));
-        assert!((1..10_000).contains(&bytes_read()));
+        assert!((1..15_000).contains(&bytes_read()));
     }
     assert_eq!(block_on(served.fetch("large", None, true))?.len(), 10_000);
     assert!(!replica.observed.has_read_first_segment.load(SeqCst));
@@ -396,7 +412,8 @@ fn a_load_and_a_fetch_each_read_a_few_pages_of_a_large_checkpoint() -> Outcome {
 fn damage_that_a_request_finds_in_any_block_gives_a_replay_and_the_right_answer() -> Outcome {
     let (disk, history) = written_in_blocks(50)?;
     let intact = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
-    for (position, number) in (1000..intact.len()).step_by(scaled(4001, 499)).zip(0..) {
+    // The headers are at both ends.
+    for (position, number) in (100..intact.len() - 1000).step_by(scaled(4001, 499)).zip(0..) {
         let mut damaged = intact.clone();
         damaged[position] ^= 1;
         put_checkpoint(&disk, &damaged)?;
@@ -420,20 +437,25 @@ fn damage_that_a_request_finds_in_any_block_gives_a_replay_and_the_right_answer(
 
 #[test]
 fn damage_that_a_new_record_or_a_close_finds_is_replaced_by_an_intact_checkpoint() -> Outcome {
-    // Only the first of these groups is in the damaged blocks.
-    for group in ["group-2", "last"] {
+    // Both groups are in the damaged blocks. A commit reads its block at once, but new metadata only in the merge.
+    let metadata = history()[1].0.records[0].value.clone();
+    let changes = [
+        commits(0, -1, "group-2", &[(0, 99)]),
+        single(0, b"\0\x02\0\x07group-1".to_vec(), metadata, Step::Group("group-1".into(), "classic")),
+    ];
+    for change in changes {
         let (disk, mut history) = written_in_blocks(50)?;
         let mut damaged = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
         damaged[1000..9000].fill(0);
         put_checkpoint(&disk, &damaged)?;
         let replica = Replica::open(&disk, ALWAYS)?;
         replica.wait_until_warm();
-        history.push(commits(end_of(&history), -1, group, &[(0, 99)]));
+        history.push(after(&history, change));
         replica.replicate(&history[history.len() - 1..])?;
         replica.store.close()?;
         assert_eq!(replica.observed.checkpoints.load(SeqCst), 1);
         let replica = Replica::open(&disk, NEVER)?;
-        replica.check(&history, group)?;
+        replica.check(&history, "after the damage")?;
         let size = disk.content(CHECKPOINT).ok_or("no checkpoint")?.len();
         assert_eq!(replica.observed.checkpoint_bytes_read.load(SeqCst), size, "all of it was used");
     }

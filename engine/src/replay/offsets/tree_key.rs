@@ -1,0 +1,67 @@
+//! The order of a [tree](super::tree) of groups. The summary of a block is its first key:
+//!
+//! ```text
+//! key   group │ whether an offset's name follows u8 │ topic │ partition i32
+//! ```
+
+use bytes::{Buf, BufMut};
+
+use super::packed::{put_sized, take_sized};
+use crate::checkpoint::Summary;
+
+/// A place within a group, in the order of the leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Place<'a> {
+    Metadata,
+    /// A topic and partition.
+    Offset(&'a [u8], i32),
+    End,
+}
+
+pub(super) type Key<'a> = (&'a [u8], Place<'a>);
+
+#[derive(Clone, Debug)]
+pub(crate) struct FirstKey {
+    group: Box<[u8]>,
+    /// `None` if the block starts with the group's metadata.
+    name: Option<(Box<[u8]>, i32)>,
+}
+
+impl FirstKey {
+    pub(super) fn new((group, place): Key<'_>) -> Self {
+        let name = match place {
+            Place::Offset(topic, partition) => Some((topic.into(), partition)),
+            Place::Metadata | Place::End => None,
+        };
+        Self { group: group.into(), name }
+    }
+
+    pub(super) fn key(&self) -> Key<'_> {
+        match &self.name {
+            Some((topic, partition)) => (&self.group, Place::Offset(topic, *partition)),
+            None => (&self.group, Place::Metadata),
+        }
+    }
+}
+
+impl Summary for FirstKey {
+    fn write(&self, out: &mut Vec<u8>) {
+        put_sized(out, &self.group);
+        out.put_u8(self.name.is_some().into());
+        if let Some((topic, partition)) = &self.name {
+            put_sized(out, topic);
+            out.put_i32(*partition);
+        }
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let group = take_sized(bytes)?.into();
+        let name = match bytes.try_get_u8().ok()? {
+            0 => None,
+            _ => Some((take_sized(bytes)?.into(), bytes.try_get_i32().ok()?)),
+        };
+        Some(Self { group, name })
+    }
+
+    fn extend(&mut self, _: &Self) {}
+}

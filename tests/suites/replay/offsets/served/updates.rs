@@ -1,0 +1,128 @@
+//! Updates of the offsets checkpoint.
+
+use super::*;
+
+fn checkpoint_len(disk: &CrashStorage) -> usize {
+    disk.content(CHECKPOINT).map_or(0, |bytes| bytes.len())
+}
+
+/// Replicates a transaction that commits `count` offsets of a group.
+fn commit(replica: &Replica, history: &mut Vec<Written>, group: &str, count: i32) -> Outcome {
+    let end = end_of(history);
+    history.push(commits(end, 5, group, &Vec::from_iter((0..count).map(|partition| (partition, end)))));
+    history.push(marker(end_of(history), 5, true));
+    replica.replicate(&history[history.len() - 2..])
+}
+
+/// A store leaves that to the log's next sync of its directory.
+fn sync_checkpoint_name(disk: &CrashStorage) -> io::Result<()> {
+    disk.sync_directory(Path::new(CHECKPOINT).parent().expect("a partition"))
+}
+
+fn lose_power(disk: &CrashStorage, replica: Replica, seed: u64) {
+    disk.set_fault(disk.operations(), CrashFault::Stop);
+    drop(replica.store.close());
+    disk.power_loss(seed);
+    disk.clear_fault();
+}
+
+#[test]
+fn a_small_change_reads_and_appends_a_few_blocks() -> Outcome {
+    let (disk, mut history) = written_in_blocks(600)?;
+    let before = checkpoint_len(&disk);
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.wait_until_warm();
+    commit(&replica, &mut history, "group-300", 10)?;
+    replica.store.close()?;
+    assert_eq!(replica.observed.checkpoints.load(SeqCst), 0);
+    assert!((1000..16_000).contains(&(checkpoint_len(&disk) - before)));
+    assert!(replica.observed.checkpoint_bytes_read.load(SeqCst) < 20_000);
+    assert!(!is_replayed(&disk, &history, "after an update")?);
+    Ok(())
+}
+
+#[test]
+fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> Outcome {
+    let (disk, mut history) = written_in_blocks(80)?;
+    let live_bytes = checkpoint_len(&disk);
+    let replica = Replica::open(&disk, ALWAYS)?;
+    let writes =
+        || [&replica.observed.update_syncs, &replica.observed.checkpoints].map(|count| count.load(SeqCst));
+    replica.wait_until_warm();
+    for round in 1..=7 {
+        commit(&replica, &mut history, "large", 400)?;
+        let started = Instant::now();
+        while writes()[0] / 2 + writes()[1] < round {
+            assert!(started.elapsed() < Duration::from_secs(60), "no checkpoint in round {round}");
+            thread::sleep(Duration::from_millis(1));
+        }
+        assert!(checkpoint_len(&disk) < 2 * live_bytes + 2000);
+    }
+    // Each update has a third of the size of the tree.
+    assert_eq!(writes(), [10, 2]);
+    replica.partition.log().sync()?;
+    sync_checkpoint_name(&disk)?;
+    lose_power(&disk, replica, 0);
+    assert!(!is_replayed(&disk, &history, "after a power loss")?);
+    Ok(())
+}
+
+#[test]
+fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
+    let mut interrupted = 0;
+    for operation in 0.. {
+        let (disk, mut history) = written_in_blocks(50)?;
+        sync_checkpoint_name(&disk)?;
+        let replica = Replica::open(&disk, ALWAYS)?;
+        replica.wait_until_warm();
+        commit(&replica, &mut history, "group-7", 10)?;
+        replica.partition.log().sync()?;
+        disk.set_fault(disk.operations() + operation, CrashFault::Stop);
+        drop(replica.store.close());
+        let syncs = replica.observed.update_syncs.load(SeqCst);
+        lose_power(&disk, replica, operation as u64);
+        assert!(!is_replayed(&disk, &history, &format!("operation {operation}"))?, "{operation}, {syncs}");
+        interrupted += usize::from(syncs == 1);
+        if syncs == 2 {
+            break;
+        }
+        assert!(operation < 200, "the close makes no update");
+    }
+    assert!(interrupted > 0);
+    Ok(())
+}
+
+#[test]
+fn a_close_or_a_deletion_ends_a_throttled_merge() -> Outcome {
+    for deletes in [false, true] {
+        let (disk, mut history) = written_in_blocks(80)?;
+        // At this rate, one block takes an hour.
+        let replica = Replica::open_throttled(&disk, ALWAYS, 1)?;
+        replica.wait_until_warm();
+        commit(&replica, &mut history, "large", 400)?;
+        // Without the throttle, the update would follow within a tick of 100 ms.
+        thread::sleep(Duration::from_millis(400));
+        commit(&replica, &mut history, "large", 200)?;
+        replica.check(&history, "during the merge")?;
+        assert_eq!(replica.observed.update_syncs.load(SeqCst), 0);
+        if deletes {
+            replica.store.delete_topic(CONSUMER_OFFSETS_TOPIC)?;
+            replica.store.close()?;
+        } else {
+            replica.store.close()?;
+            assert_eq!(replica.observed.update_syncs.load(SeqCst), 2);
+            assert!(!is_replayed(&disk, &history, "after the close")?);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_transaction_of_a_whole_group_does_not_replace_a_later_plain_commit() -> Outcome {
+    let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
+    replica.wait_until_warm();
+    let all = Vec::from_iter((0..8).map(|partition| (partition, 50)));
+    let tail = vec![commits(8, 5, "g", &all), commits(16, -1, "g", &[(3, 60)]), marker(17, 5, true)];
+    replica.append(&tail)?;
+    replica.check(&[history(), tail].concat(), "after the marker")
+}
