@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::candidates::IdCandidates;
-use super::index::{ApplyContext, Candidate, Form, Index, Side};
+use super::index::{ApplyContext, CandidateList, Form, Index, Side};
 use super::memory;
 use super::sizes::BatchSizes;
 use crate::cold::ColdSort;
@@ -88,7 +88,7 @@ impl MapBuilder for IndexBuilder {
         scanned: Scanned<'_>,
     ) -> Result<(), Error> {
         let has_side_entries = found.flush_side_entries(&self.side);
-        self.prepare_for_list(partition, &mut found.list.slots[..found.list.len], has_side_entries)?;
+        self.prepare_for_list(partition, &mut found.list, has_side_entries)?;
         let PartitionContext { context, charge, mappings, .. } = partition;
         let list = found.list.candidates();
         let long_ids = &found.list.long_ids[..];
@@ -151,15 +151,15 @@ impl IndexBuilder {
     fn prepare_for_list(
         &self,
         partition: &PartitionContext<'_>,
-        candidates: &mut [Candidate],
+        list: &mut CandidateList,
         has_side_entries: bool,
     ) -> Result<(), Error> {
         let is_listed = || self.index.read().form() == Form::Listed;
         if !is_listed() {
             return Ok(());
         }
-        // Only updates disturb the order, when they are merged with an earlier candidate.
-        let is_sorted = candidates.is_sorted_by_key(|candidate| candidate.newest);
+        let candidates = &mut list.slots[..list.len];
+        let is_sorted = !list.may_have_merged || candidates.is_sorted_by_key(|candidate| candidate.newest);
         // The updates of side entries take no search. Without a cost, the list would grow with the records instead of the ids.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
         let needs_notes = self.index.read().add_list_cost(cost);

@@ -74,6 +74,7 @@ impl RecentIds {
         let count = records.singles.len();
         // A slot of the cache has 16 bits for the index of a candidate.
         let merges = self.is_merging() && before + count <= usize::from(u16::MAX);
+        list.may_have_merged |= merges;
         if merges && before <= 1 {
             self.cache.fill(u32::MAX);
         }
@@ -121,7 +122,7 @@ impl RecentIds {
             self.sampled = 0;
             self.merged = 0;
         }
-        let CandidateList { slots, len, long_ids } = list;
+        let CandidateList { slots, len, long_ids, .. } = list;
         cpu.call(
             loops::HashIds,
             #[inline(always)]

@@ -40,6 +40,8 @@ pub(crate) struct CandidateList {
     pub(crate) slots: Vec<Candidate>,
     pub(crate) len: usize,
     pub(crate) long_ids: Vec<u8>,
+    /// Whether a record may have been merged with an earlier candidate. Nothing else disturbs the log order.
+    pub(crate) may_have_merged: bool,
 }
 
 impl CandidateList {
@@ -59,6 +61,7 @@ impl CandidateList {
 
     pub(crate) fn clear(&mut self) {
         self.truncate((0, 0));
+        self.may_have_merged = false;
     }
 
     /// Makes space for more candidates.
