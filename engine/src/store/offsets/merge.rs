@@ -31,6 +31,8 @@ const CHANGED_BYTES_MIN: u64 = 1 << 20;
 const CHANGED_FRACTION: u64 = 4;
 /// A checkpoint takes a sync, so a running store waits for this multiple of the minimum.
 const CHECKPOINT_STEP: u64 = 4;
+/// A state of this size waits only for the minimum. Most records of its tail change another offset, which makes them slower to apply.
+const LARGE_STATE_BYTES: Threshold<usize> = Threshold::new(32 << 20, &[300]);
 /// A load prefers a replay to a checkpoint whose tail is more than about this fraction of the log.
 const USABLE_TAIL_FRACTION: u64 = 16;
 /// An update of this size is written however short its log is.
@@ -70,7 +72,9 @@ impl Followed {
         if occasion == Occasion::Closing {
             return self.payoff(applied).due(occasion, bytes_min);
         }
-        match self.payoff(applied).due(occasion, bytes_min.saturating_mul(CHECKPOINT_STEP))? {
+        let is_large = applied.groups.committed.below.bytes() >= LARGE_STATE_BYTES.get();
+        let step = if is_large { 1 } else { CHECKPOINT_STEP };
+        match self.payoff(applied).due(occasion, bytes_min.saturating_mul(step))? {
             Due::Now => Some(self.checkpointing.end()),
             later => Some(later),
         }
