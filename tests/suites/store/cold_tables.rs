@@ -128,6 +128,30 @@ fn a_cold_checkpoint_after_a_few_updates_reads_only_their_older_keys_from_the_lo
     Ok(())
 }
 
+#[test]
+#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+fn a_cold_open_reads_only_a_few_pages_around_a_recovery_checkpoint() -> Outcome {
+    require_eviction();
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(&directory)?;
+    let stock = store.topic("stock", TopicConfig::partitions(1))?;
+    for key in 0..600_u64 {
+        stock.append(0, key.to_be_bytes(), value(key))?;
+        if key == 300 {
+            assert!(stock.partition(0)?.log().checkpoint_recovery(1)?);
+        }
+    }
+    store.close()?;
+    drop((stock, store));
+    evict(directory.path())?;
+    let before = read_bytes()?;
+    // Only this thread's reads are counted.
+    let _store = Store::options().set("num.recovery.threads.per.data.dir", 1).open(&directory)?;
+    let read = read_bytes()? - before;
+    assert!((1..25 * PAGE).contains(&read), "{read} bytes");
+    Ok(())
+}
+
 /// Counts the bytes that are read from the topic's offset indexes.
 struct IndexReads(Arc<AtomicUsize>);
 
