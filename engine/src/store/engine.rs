@@ -241,6 +241,8 @@ impl Engine {
         let context = self.context();
         self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
         context.check()?;
+        // A write of facts, such as a log start offset, can make the journal fail without poisoning any log.
+        context.journal.as_ref().map_or(Ok(()), |journal| context.stop_on(journal.check()))?;
         if let Some((_, reason)) = self.requests.coordinator.states().refused().pop_first() {
             return Err(StoreError::Unavailable(reason));
         }

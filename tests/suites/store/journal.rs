@@ -4,7 +4,7 @@ use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::inspect::verify::Verify;
@@ -437,6 +437,31 @@ fn verify_reports_a_journal_that_cannot_be_read() -> Outcome {
     let report = Verify::open(storage, [DIR])?.run(&AtomicBool::new(false), &mut |_| {})?;
     let kinds: Vec<_> = report.all_findings().map(|finding| finding.kind.name()).collect();
     assert!(kinds.contains(&"unreadable"), "{kinds:?}");
+    Ok(())
+}
+
+#[test]
+fn check_fails_after_the_journal_could_not_store_a_log_start_offset() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let broken = Arc::new(AtomicBool::new(false));
+    let is_broken = Arc::clone(&broken);
+    let storage = hooked(Arc::new(disk.clone()), move |call, path: &Path| {
+        let writes_journal = call == "write_at" && path.strip_prefix(DIR).is_ok_and(is_journal);
+        if writes_journal && is_broken.load(Ordering::SeqCst) {
+            return Err(io::Error::other("a bad sector"));
+        }
+        Ok(())
+    });
+    let (store, orders) = with_orders(quiet(&disk).storage(storage))?;
+    commit_numbers(&store, &orders, 0..4)?;
+    // The first deletion flushes the log, so that the second writes only its log start offset.
+    orders.delete_records(0, 2)?;
+    store.check()?;
+
+    broken.store(true, Ordering::SeqCst);
+    assert!(orders.delete_records(0, 4).is_err());
+    broken.store(false, Ordering::SeqCst);
+    assert!(store.check().is_err_and(|error| error.to_string().contains("a bad sector")));
     Ok(())
 }
 
