@@ -7,7 +7,8 @@
 //! ```
 //!
 //! All positions count from the end of the first header. An update is appended and synced before the link is overwritten, so a
-//! crash leaves the old link or the new one. No block is ever overwritten, so a reader of an earlier header is not disturbed.
+//! crash leaves the old link or the new one. A short write can tear the link, which then fails its CRC like any other damage.
+//! No block is ever overwritten, so a reader of an earlier header is not disturbed.
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -108,7 +109,7 @@ impl Updatable {
         Ok((file.size()? == self.start + self.len).then_some(file))
     }
 
-    /// Durably appends blocks and their header. After an error, the file has the old header or the new one.
+    /// Durably appends blocks and their header. After an error, the file has the old header, the new one or a torn link.
     pub(crate) fn append(&mut self, file: &dyn WritableFile, blocks: &[u8], header: &[u8]) -> io::Result<()> {
         let header_position = self.len + blocks.len() as u64;
         let appended = file

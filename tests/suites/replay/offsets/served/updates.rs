@@ -1,6 +1,13 @@
 //! Updates of the offsets checkpoint.
 
+use std::ops::Range;
+
+use redrive::testing::Operation;
+
 use super::*;
+
+/// The bytes of the link to the newest header.
+const LINK: Range<usize> = 20..36;
 
 fn checkpoint_len(disk: &CrashStorage) -> usize {
     disk.content(CHECKPOINT).map_or(0, |bytes| bytes.len())
@@ -67,6 +74,12 @@ fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> 
     Ok(())
 }
 
+/// Whether a crash has interrupted the write of the link. The simulated disk may keep any prefix of that write.
+fn is_link_write(operation: Option<&Operation>) -> bool {
+    let link = (LINK.start as u64, LINK.len() as u64);
+    matches!(operation, Some(Operation::Write { path, position, len }) if path == Path::new(CHECKPOINT) && (*position, *len) == link)
+}
+
 #[test]
 fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
     let mut interrupted = 0;
@@ -77,11 +90,14 @@ fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
         replica.wait_until_warm();
         commit(&replica, &mut history, "group-7", 10)?;
         replica.partition.log().sync()?;
-        disk.set_fault(disk.operations() + operation, CrashFault::Stop);
+        let stopped_at = disk.operations() + operation;
+        disk.set_fault(stopped_at, CrashFault::Stop);
         drop(replica.store.close());
         let syncs = replica.observed.update_syncs.load(SeqCst);
+        let may_tear_link = is_link_write(disk.trace().get(stopped_at));
         lose_power(&disk, replica, operation as u64);
-        assert!(!is_replayed(&disk, &history, &format!("operation {operation}"))?, "{operation}, {syncs}");
+        let has_replayed = is_replayed(&disk, &history, &format!("operation {operation}"))?;
+        assert!(may_tear_link || !has_replayed, "operation {operation}, after {syncs} syncs");
         interrupted += usize::from(syncs == 1);
         if syncs == 2 {
             break;
@@ -89,6 +105,26 @@ fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
         assert!(operation < 200, "the close makes no update");
     }
     assert!(interrupted > 0);
+    Ok(())
+}
+
+#[test]
+fn a_torn_link_gives_a_replay_and_the_right_offsets() -> Outcome {
+    let (disk, mut history) = written_in_blocks(50)?;
+    let old = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
+    let replica = Replica::open(&disk, ALWAYS)?;
+    replica.wait_until_warm();
+    commit(&replica, &mut history, "group-7", 10)?;
+    replica.store.close()?;
+    let new = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
+    assert_ne!(old[LINK], new[LINK]);
+    for end in LINK.start..=LINK.end {
+        let mut torn = new.clone();
+        torn[end..LINK.end].copy_from_slice(&old[end..LINK.end]);
+        put_checkpoint(&disk, &torn)?;
+        let is_whole = torn[LINK] == old[LINK] || torn[LINK] == new[LINK];
+        assert_eq!(is_replayed(&disk, &history, &format!("torn at {end}"))?, !is_whole, "torn at {end}");
+    }
     Ok(())
 }
 
