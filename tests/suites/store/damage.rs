@@ -221,6 +221,28 @@ fn a_recovery_point_or_high_watermark_after_the_log_end_is_no_loss() -> Outcome 
     Ok(())
 }
 
+#[test]
+fn a_checkpoint_entry_of_a_deleted_topic_is_not_applied_to_one_created_just_before_a_crash() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    store.topic("events", TopicConfig::partitions(1).compacted())?;
+    crash(&storage, &store, None);
+    let image = capture(&storage);
+    for name in [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS] {
+        let mut older = image.clone();
+        older.insert(name.into(), b"0\n1\nevents 0 5\n".to_vec());
+        let storage = restore(&older);
+        let store = options(&storage).open(DIR).map_err(|error| format!("{name}: {error}"))?;
+        let checkpoint = text(content(&storage, name).as_deref());
+        assert!(!checkpoint.contains("events 0 5"), "{name}: {checkpoint}");
+        let events = store.get_topic("events").ok_or("a topic")?;
+        assert_eq!(events.partition(0)?.offsets().log_end_offset.0, 0, "{name}");
+        events.append(0, "key", "first")?;
+        assert_eq!(values(&events, 0), ["first"], "{name}");
+    }
+    Ok(())
+}
+
 /// A crashed store whose topic `events` has the values 0 to 9, and an index entry for every third.
 fn ten_appends(has_checkpoint: bool) -> Outcome<Image> {
     let storage = CrashStorage::new(0);

@@ -34,7 +34,7 @@ use crate::log_dir::files::layout::{
     PARTITIONS_ADDED, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{CheckpointError, OffsetCheckpoint, PartitionMetadata, Uuid};
-use crate::log_dir::view::{Lengths, LogDir, PartitionDir, refuse_symlink};
+use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, refuse_symlink};
 use crate::pool::map_on_threads;
 use crate::segment::index::TransactionIndex;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
@@ -106,10 +106,12 @@ impl Repairs {
         let mut repairs = Self::default();
         let found = map_on_threads(&partitions, threads, |listed| search.partition(*listed));
         let mut known = Vec::new();
-        for (found, (partition, _)) in found.into_iter().zip(partitions) {
+        for (found, (partition, listed)) in found.into_iter().zip(partitions) {
             let (list, expected) = found?;
             repairs.list.extend(list);
-            known.extend(expected.map(|expected| (partition, expected)));
+            if expected.is_some() || listed.is_none() && search.id_in_settings(partition).is_some() {
+                known.push((partition, expected));
+            }
         }
         for name in CHECKPOINTS {
             let Some(repair) = search.checkpoint(name, &known)? else { continue };
@@ -230,15 +232,20 @@ impl Search<'_> {
         Ok(expected.entry.is_open_ended || !log.has_more()?)
     }
 
-    /// A new topic is durable in the settings file at once, but in the journal only with the next frame. Neither id is checked
-    /// until then, so that of the settings replaces only a file that has none.
+    /// The topic id of a partition that the journal does not list, if the store created it just before a crash. A new topic is
+    /// durable in the settings file at once, but in the journal only with the next frame.
+    fn id_in_settings(&self, partition: &PartitionDir) -> Option<Uuid> {
+        let settings = self.settings.as_ref().filter(|_| !self.is_closed)?;
+        stored_topic_id(settings, &partition.topic_partition)
+    }
+
+    /// Neither id is checked until the journal has it, so that of the settings replaces only a file that has none.
     fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Result<Option<Repair>, Error> {
-        let Some(settings) = self.settings.as_ref().filter(|_| !self.is_closed) else { return Ok(None) };
+        let Some(topic_id) = self.id_in_settings(partition) else { return Ok(None) };
         let path = partition.path.join(PARTITION_METADATA);
         let Err(fault) = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?) else {
             return Ok(None);
         };
-        let Some(topic_id) = stored_topic_id(settings, &partition.topic_partition) else { return Ok(None) };
         let action = Action::Write(PartitionMetadata { version: 0, topic_id }.encode());
         Ok(Some(Repair { path, fault: FileFault::Malformed(fault.to_string()), action }))
     }
@@ -389,8 +396,8 @@ impl Search<'_> {
         Some(Repair { path: settings_path(self.dir), fault, action: Action::Write(restored) })
     }
 
-    /// Checks one of the four checkpoints of the log directory.
-    fn checkpoint(&self, name: &str, logs: &[(&PartitionDir, &Expected)]) -> Result<Option<Repair>, Error> {
+    /// Checks one of the four checkpoints of the log directory. A log without a record is newer than the journal's last frame.
+    fn checkpoint(&self, name: &str, logs: &[Listed<'_>]) -> Result<Option<Repair>, Error> {
         let path = self.dir.root().join(name);
         let parsed = read_offsets(self.storage, &path)?;
         let mut fault = parsed.as_ref().err().map(|fault| FileFault::Malformed(fault.to_string()));
@@ -398,7 +405,10 @@ impl Search<'_> {
         for (partition, expected) in logs {
             let log = &partition.topic_partition;
             let found = entries.get(log).copied();
-            let right = self.right_entry(name, found, partition, expected)?;
+            let right = match expected {
+                Some(expected) => self.right_entry(name, found, partition, expected)?,
+                None => self.right_entry_of_new_log(name, found, partition)?,
+            };
             if found == right {
                 continue;
             }
@@ -454,6 +464,27 @@ impl Search<'_> {
             }
             _ => Ok(found),
         }
+    }
+
+    /// Such a log has no acknowledged record, so an entry that its segments do not reach shows no loss. An older file has one
+    /// if a deleted topic had the same name.
+    fn right_entry_of_new_log(
+        &self,
+        name: &str,
+        found: Option<Offset>,
+        partition: &PartitionDir,
+    ) -> Result<Option<Offset>, Error> {
+        if found <= Some(Offset(0)) {
+            return Ok(found);
+        }
+        // A compaction pass is in the journal before it is in the checkpoint.
+        if name == CLEANER_OFFSETS {
+            return Ok(None);
+        }
+        let (log, ..) = self.dir.list_segments(partition, Lengths::OfLogs)?;
+        let Some(last) = log.segments.last() else { return Ok(None) };
+        let end = end_of(self.storage, last)?.offset;
+        Ok(found.filter(|found| *found <= end))
     }
 
     fn entry_fault(
