@@ -114,6 +114,13 @@ impl<'a> BatchCursor<'a> {
         &self.bytes[self.position as usize..]
     }
 
+    /// Advances over whole batches that the caller has parsed.
+    #[inline]
+    pub(crate) fn skip(&mut self, bytes: usize) {
+        assert!(bytes <= self.rest().len(), "the batches end after the bytes");
+        self.position += bytes as u64;
+    }
+
     /// Returns the next batch, or `None` at the end. The cursor does not advance after an error.
     #[inline(always)]
     pub(crate) fn next(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {

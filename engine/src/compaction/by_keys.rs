@@ -18,8 +18,8 @@ use crate::error::Error;
 use crate::log::{LogConfig, LogView};
 use crate::machine::prefetch::prefetch_ahead;
 use crate::producer_state::AbortedTransaction;
-use crate::segment::Frame;
 use crate::segment::segment::Segment;
+use crate::segment::{Consumed, Frame};
 use crate::types::Offset;
 
 /// Determines liveness from the keys of the dirty range.
@@ -237,7 +237,8 @@ impl Liveness for ByKeys<'_> {
             number += singles.records;
             report.records_before += singles.records as u64;
             report.records_after += (left + singles.left) as u64;
-            Ok(ControlFlow::Continue(singles.bytes))
+            // `next_offset` may be too low after batches of known size, but the first pass has checked those and the next one.
+            Ok(ControlFlow::Continue(Consumed { bytes: singles.bytes, end_offset: Some(sweep.next_offset) }))
         })?;
         sweep.end(pace)
     }

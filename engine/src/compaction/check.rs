@@ -16,8 +16,8 @@ use crate::batch::{BatchFrame, Record, Records, single_header_on};
 use crate::error::Error;
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_ahead;
-use crate::segment::Frame;
 use crate::segment::segment::Segment;
+use crate::segment::{Consumed, Frame};
 use crate::types::Offset;
 
 /// The inputs of the check.
@@ -50,7 +50,7 @@ impl Check<'_> {
             };
             let role = batch.role(transactions)?;
             if batch.is_control() {
-                return Ok(ControlFlow::Continue(0));
+                return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
             let is_old = batch.last_offset() < self.range.first_dirty_offset;
             reader.each(&batch, |record| {
@@ -67,7 +67,7 @@ impl Check<'_> {
             loop {
                 let run = Singles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
                 match self.map.cpu().run(run) {
-                    0 => return Ok(ControlFlow::Continue(consumed)),
+                    0 => return Ok(ControlFlow::Continue(Consumed::unchecked(consumed))),
                     bytes => consumed += pace.spend(bytes as u64).map(|()| bytes)?,
                 }
             }

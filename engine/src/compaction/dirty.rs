@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::log::LogView;
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
+use crate::segment::Consumed;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
@@ -110,12 +111,12 @@ pub(super) fn find_keys(
                 dirty.known_end = dirty.marks.len();
             }
             if is_full {
-                return Ok(ControlFlow::Continue(0));
+                return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
             let cpu = map.cpu();
             let run = cpu.run(Run { bytes: after, map, dirty: &mut dirty });
             pace.spend(run as u64)?;
-            Ok(ControlFlow::Continue(run))
+            Ok(ControlFlow::Continue(Consumed { bytes: run, end_offset: Some(dirty.end_offset) }))
         })?;
         if !is_full {
             // Skip any offset gap at the end of the segment.

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::hash::mix;
 use crate::machine::crc::crc32c;
 use crate::machine::prefetch::prefetch_ahead;
+use crate::segment::Consumed;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
@@ -41,7 +42,7 @@ impl Sum {
                     pace.spend(size as u64)?;
                     consumed += size;
                 }
-                Ok(ControlFlow::Continue(consumed))
+                Ok(ControlFlow::Continue(Consumed::unchecked(consumed)))
             })?;
         }
         Ok(sum)

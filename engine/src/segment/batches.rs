@@ -17,6 +17,24 @@ const SMALL_BATCH_BYTES: u64 = 4096;
 /// Prefetch distance for small batches.
 const PREFETCH_BYTES: usize = 1536;
 
+/// The whole batches that a fast path has consumed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Consumed {
+    pub(crate) bytes: usize,
+    /// The offset after them, if the fast path has seen that each starts after the previous batch. The walk then need not
+    /// read their headers again.
+    pub(crate) end_offset: Option<Offset>,
+}
+
+impl Consumed {
+    pub(crate) const NOTHING: Self = Self::unchecked(0);
+
+    /// Batches whose offsets the walk still has to check.
+    pub(crate) const fn unchecked(bytes: usize) -> Self {
+        Self { bytes, end_offset: None }
+    }
+}
+
 impl Segment {
     /// Calls `see` for each batch, starting at the first that ends at or after `from`, until it breaks or the
     /// segment ends. Lengths and offsets are checked, but not CRCs.
@@ -30,15 +48,15 @@ impl Segment {
         from: Offset,
         mut see: impl FnMut(&FrameAt<'_>) -> Result<ControlFlow<()>, Error>,
     ) -> Result<(), Error> {
-        self.visit_runs_from(from, |found, _| Ok(see(found)?.map_continue(|()| 0)))
+        self.visit_runs_from(from, |found, _| Ok(see(found)?.map_continue(|()| Consumed::NOTHING)))
     }
 
     /// Like [`visit_from`](Self::visit_from), for callers with a fast path. `see` also gets the bytes after its
-    /// batch, and returns how many it consumed, which must be whole batches.
+    /// batch, and returns those that it has consumed.
     pub(crate) fn visit_runs_from(
         &self,
         from: Offset,
-        mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
+        mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), Consumed>, Error>,
     ) -> Result<(), Error> {
         let start = self.index_entry(from)?;
         let bytes = self.bytes()?;
@@ -48,9 +66,9 @@ impl Segment {
         while let Some(found) = walk.next()? {
             prefetch(&found);
             let ControlFlow::Continue(consumed) = see(&found, walk.rest())? else { break };
-            // The rule also holds for the batches that the caller has taken.
-            let end = walk.position() + consumed as u64;
-            while walk.position() < end && walk.next()?.is_some() {}
+            if consumed.bytes > 0 {
+                walk.skip_run(consumed.bytes, consumed.end_offset)?;
+            }
         }
         Ok(())
     }

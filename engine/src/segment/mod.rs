@@ -41,6 +41,7 @@ mod walk;
 pub(crate) mod writer;
 
 pub use crate::batch::cursor::{Frame, FrameAt};
+pub(crate) use batches::Consumed;
 pub(crate) use end::SegmentEnd;
 #[doc(inline)]
 pub use index::IndexError;

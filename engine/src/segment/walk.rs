@@ -59,6 +59,24 @@ impl<'a> SegmentWalk<'a> {
         Ok(Some(found))
     }
 
+    /// Advances over `bytes` of whole batches. If the caller has seen their offsets rise up to `end_offset`, only the last batch
+    /// can still break the rule.
+    pub(super) fn skip_run(&mut self, bytes: usize, end_offset: Option<Offset>) -> Result<(), Error> {
+        let end = self.position() + bytes as u64;
+        if let Some(end_offset) = end_offset {
+            let last_offset = Offset(end_offset.0 - 1);
+            let after = &self.rest()[bytes..];
+            if last_offset <= self.order.last && check_before_next_batch(last_offset, after).is_ok() {
+                self.cursor.skip(bytes);
+                self.order.next = end_offset;
+                return Ok(());
+            }
+        }
+        // This also finds the batch that is to blame.
+        while self.position() < end && self.next()?.is_some() {}
+        Ok(())
+    }
+
     /// Stops before the first batch that ends at or after `target`, and returns that batch.
     pub(super) fn skip_to(&mut self, target: Offset) -> Result<Option<FrameAt<'a>>, Error> {
         let mut previous = None;

@@ -291,6 +291,27 @@ fn a_corrupt_base_offset_fails_the_pass() {
     }
 }
 
+/// The fast path takes the batches after the first as one run.
+#[test]
+fn any_flip_in_a_base_offset_of_a_run_fails_the_pass_at_its_batch() {
+    let dir = on_disk();
+    write_two_segments(&dir);
+    let log = dir.open(&compacted());
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    for batch in 1..4 {
+        for bit in 0..64 {
+            let position = batch * BATCH + bit / 8;
+            flip_while_open(&dir, position, 1 << (bit % 8));
+            let failed = clean_all(&log).expect_err("a corrupt batch").to_string();
+            assert!(
+                failed.contains(&format!("byte {}:", batch * BATCH)),
+                "batch {batch}, bit {bit}: {failed}"
+            );
+            flip_while_open(&dir, position, 1 << (bit % 8));
+        }
+    }
+}
+
 // ---- concurrent operations ----
 
 #[test]
