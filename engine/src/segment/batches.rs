@@ -22,7 +22,7 @@ const PREFETCH_BYTES: usize = 1536;
 pub(crate) struct Consumed {
     pub(crate) bytes: usize,
     /// The offset after them, if the fast path has seen that each starts after the previous batch. The walk then need not
-    /// read their headers again.
+    /// read their headers again. If an earlier walk has checked them and the next batch, a lower bound is enough.
     pub(crate) end_offset: Option<Offset>,
 }
 

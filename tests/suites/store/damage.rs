@@ -228,7 +228,12 @@ fn a_checkpoint_entry_of_a_deleted_topic_is_not_applied_to_one_created_just_befo
     store.topic("events", TopicConfig::partitions(1).compacted())?;
     crash(&storage, &store, None);
     let image = capture(&storage);
-    for name in [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS] {
+    // A topic that was adopted from an old broker has no id.
+    let settings = text(Some(&image[Path::new(SETTINGS)]));
+    let id = settings.lines().skip_while(|line| *line != "[events]").find(|line| line.starts_with("id="));
+    let without_id = replaced(&image, SETTINGS, &format!("{}\n", id.ok_or("an id")?), "");
+    let names = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS];
+    for (image, name) in [&image, &without_id].into_iter().flat_map(|image| names.map(|name| (image, name))) {
         let mut older = image.clone();
         older.insert(name.into(), b"0\n1\nevents 0 5\n".to_vec());
         let storage = restore(&older);

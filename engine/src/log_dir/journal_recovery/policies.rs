@@ -80,10 +80,15 @@ fn topic_id(properties: &BTreeMap<String, String>) -> Option<Uuid> {
 
 /// The id of a partition's topic, if the settings file has that partition.
 pub(super) fn stored_topic_id(text: &str, partition: &TopicPartition) -> Option<Uuid> {
+    topic_id(&stored_topic(text, partition)?)
+}
+
+/// The properties of a partition's topic, if the settings file has that partition.
+pub(super) fn stored_topic(text: &str, partition: &TopicPartition) -> Option<BTreeMap<String, String>> {
     let (_, lines) = sections(text).find(|(topic, _)| *topic == partition.topic)?;
     let properties = properties(lines);
     let count: i32 = properties.get("partitions")?.parse().ok()?;
-    topic_id(&properties).filter(|_| partition.partition < count)
+    (partition.partition < count).then_some(properties)
 }
 
 fn properties(section: &str) -> BTreeMap<String, String> {

@@ -10,6 +10,9 @@
 //! | the expiration times in `redrive-store.conf` | restored | left |
 //! | `.txnindex` | removed with its offset index, so that any recovery rebuilds both | left to the log's recovery |
 //!
+//! A partition that was created just before a crash is only in the settings file. Its entries in the four checkpoints are dropped if
+//! its segments do not reach them.
+//!
 //! The facts count only while the witness file exists. Even then a program may have changed single partitions of a closed
 //! store, so the files of a partition are replaced only if it has the segments that the journal knows.
 
@@ -19,7 +22,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::comparison::Comparison;
-use super::policies::{SETTINGS_HEADER, describe_expirations, stored_topic_id, with_expirations};
+use super::policies::{
+    SETTINGS_HEADER, describe_expirations, stored_topic, stored_topic_id, with_expirations,
+};
 use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::checkpoint::StoreFile;
@@ -109,7 +114,7 @@ impl Repairs {
         for (found, (partition, listed)) in found.into_iter().zip(partitions) {
             let (list, expected) = found?;
             repairs.list.extend(list);
-            if expected.is_some() || listed.is_none() && search.id_in_settings(partition).is_some() {
+            if expected.is_some() || listed.is_none() && search.is_just_created(partition) {
                 known.push((partition, expected));
             }
         }
@@ -232,16 +237,21 @@ impl Search<'_> {
         Ok(expected.entry.is_open_ended || !log.has_more()?)
     }
 
-    /// The topic id of a partition that the journal does not list, if the store created it just before a crash. A new topic is
-    /// durable in the settings file at once, but in the journal only with the next frame.
-    fn id_in_settings(&self, partition: &PartitionDir) -> Option<Uuid> {
-        let settings = self.settings.as_ref().filter(|_| !self.is_closed)?;
-        stored_topic_id(settings, &partition.topic_partition)
+    /// The settings file of a crashed store. A new partition is durable there at once, but in the journal only with the next frame.
+    fn settings_after_crash(&self) -> Option<&str> {
+        self.settings.as_deref().filter(|_| !self.is_closed)
+    }
+
+    /// Whether the store has created a partition that the journal does not list.
+    fn is_just_created(&self, partition: &PartitionDir) -> bool {
+        self.settings_after_crash()
+            .is_some_and(|text| stored_topic(text, &partition.topic_partition).is_some())
     }
 
     /// Neither id is checked until the journal has it, so that of the settings replaces only a file that has none.
     fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Result<Option<Repair>, Error> {
-        let Some(topic_id) = self.id_in_settings(partition) else { return Ok(None) };
+        let Some(settings) = self.settings_after_crash() else { return Ok(None) };
+        let Some(topic_id) = stored_topic_id(settings, &partition.topic_partition) else { return Ok(None) };
         let path = partition.path.join(PARTITION_METADATA);
         let Err(fault) = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?) else {
             return Ok(None);
@@ -396,7 +406,7 @@ impl Search<'_> {
         Some(Repair { path: settings_path(self.dir), fault, action: Action::Write(restored) })
     }
 
-    /// Checks one of the four checkpoints of the log directory. A log without a record is newer than the journal's last frame.
+    /// Checks one of the four checkpoints of the log directory. A log that the journal does not list was just created.
     fn checkpoint(&self, name: &str, logs: &[Listed<'_>]) -> Result<Option<Repair>, Error> {
         let path = self.dir.root().join(name);
         let parsed = read_offsets(self.storage, &path)?;
@@ -407,7 +417,7 @@ impl Search<'_> {
             let found = entries.get(log).copied();
             let right = match expected {
                 Some(expected) => self.right_entry(name, found, partition, expected)?,
-                None => self.right_entry_of_new_log(name, found, partition)?,
+                None => self.right_entry_of_new_log(found, partition)?,
             };
             if found == right {
                 continue;
@@ -466,20 +476,15 @@ impl Search<'_> {
         }
     }
 
-    /// Such a log has no acknowledged record, so an entry that its segments do not reach shows no loss. An older file has one
-    /// if a deleted topic had the same name.
+    /// A log that is newer than the journal's last frame has no acknowledged record, so an entry that its segments do not reach
+    /// shows no loss. An older file has one if a deleted topic had the same name.
     fn right_entry_of_new_log(
         &self,
-        name: &str,
         found: Option<Offset>,
         partition: &PartitionDir,
     ) -> Result<Option<Offset>, Error> {
         if found <= Some(Offset(0)) {
             return Ok(found);
-        }
-        // A compaction pass is in the journal before it is in the checkpoint.
-        if name == CLEANER_OFFSETS {
-            return Ok(None);
         }
         let (log, ..) = self.dir.list_segments(partition, Lengths::OfLogs)?;
         let Some(last) = log.segments.last() else { return Ok(None) };
