@@ -4,8 +4,8 @@ mod updates;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -43,6 +43,10 @@ struct Observed {
     checkpoint_bytes_read: AtomicUsize,
     /// Each update takes two.
     update_syncs: AtomicUsize,
+    /// The writes and syncs of updates.
+    update_steps: AtomicUsize,
+    /// A disk, and the number of the step at which its process stops.
+    crash: OnceLock<(CrashStorage, usize)>,
 }
 
 impl Observed {
@@ -51,6 +55,12 @@ impl Observed {
             .name()
             .is_some_and(|name| name == "redrive-offsets" || name.starts_with("redrive-load-"));
         let is_temporary = path == Path::new(CHECKPOINT).with_extension("tmp");
+        if matches!(method, "write_at" | "sync_data") && path == Path::new(CHECKPOINT) {
+            let step = self.update_steps.fetch_add(1, SeqCst);
+            if let Some((disk, _)) = self.crash.get().filter(|(_, crash_step)| *crash_step == step) {
+                disk.set_fault(disk.operations(), CrashFault::Stop);
+            }
+        }
         match method {
             "open" if path == Path::new(CHECKPOINT) => _ = self.loads.fetch_add(1, SeqCst),
             "rename" if is_temporary => _ = self.checkpoints.fetch_add(1, SeqCst),

@@ -2,8 +2,6 @@
 
 use std::ops::Range;
 
-use redrive::testing::Operation;
-
 use super::*;
 
 /// The bytes of the link to the newest header.
@@ -74,37 +72,28 @@ fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> 
     Ok(())
 }
 
-/// Whether a crash has interrupted the write of the link. The simulated disk may keep any prefix of that write.
-fn is_link_write(operation: Option<&Operation>) -> bool {
-    let link = (LINK.start as u64, LINK.len() as u64);
-    matches!(operation, Some(Operation::Write { path, position, len }) if path == Path::new(CHECKPOINT) && (*position, *len) == link)
-}
-
 #[test]
 fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
-    let mut interrupted = 0;
-    for operation in 0.. {
-        let (disk, mut history) = written_in_blocks(50)?;
-        sync_checkpoint_name(&disk)?;
-        let replica = Replica::open(&disk, ALWAYS)?;
-        replica.wait_until_warm();
-        commit(&replica, &mut history, "group-7", 10)?;
-        replica.partition.log().sync()?;
-        let stopped_at = disk.operations() + operation;
-        disk.set_fault(stopped_at, CrashFault::Stop);
-        drop(replica.store.close());
-        let syncs = replica.observed.update_syncs.load(SeqCst);
-        let may_tear_link = is_link_write(disk.trace().get(stopped_at));
-        lose_power(&disk, replica, operation as u64);
-        let has_replayed = is_replayed(&disk, &history, &format!("operation {operation}"))?;
-        assert!(may_tear_link || !has_replayed, "operation {operation}, after {syncs} syncs");
-        interrupted += usize::from(syncs == 1);
-        if syncs == 2 {
-            break;
+    const STEPS: [&str; 5] = ["blocks", "header", "first sync", "link", "second sync"];
+    // With this minimum, only the close writes the update.
+    const CHECKPOINT_BYTES_MIN: i64 = 300;
+    for (step, name) in STEPS.into_iter().enumerate() {
+        for seed in 0..scaled(2, 20) {
+            let (disk, mut history) = written_in_blocks(50)?;
+            sync_checkpoint_name(&disk)?;
+            let replica = Replica::open(&disk, CHECKPOINT_BYTES_MIN)?;
+            replica.observed.crash.get_or_init(|| (disk.clone(), step));
+            replica.wait_until_warm();
+            commit(&replica, &mut history, "group-7", 10)?;
+            replica.partition.log().sync()?;
+            drop(replica.store.close());
+            assert_eq!(replica.observed.update_steps.load(SeqCst), step + 1, "{name}");
+            lose_power(&disk, replica, seed);
+            let has_replayed = is_replayed(&disk, &history, &format!("{name}, seed {seed}"))?;
+            // The simulated disk may keep any prefix of the interrupted write, which can tear the link.
+            assert!(name == "link" || !has_replayed, "{name}, seed {seed}");
         }
-        assert!(operation < 200, "the close makes no update");
     }
-    assert!(interrupted > 0);
     Ok(())
 }
 
