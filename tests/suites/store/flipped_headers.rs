@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::NewRecord;
-use redrive::io::MemoryStorage;
 use redrive::log::{FetchLimits, Log, LogConfig, LogState, ReadUpTo};
 use redrive::replay::{TableSettings, TableSnapshot};
 use redrive::store::{Record, Store, StoreError, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
+use redrive::testing::MemoryStorage;
 use redrive::types::TopicPartition;
 use redrive::{Isolation, Offset};
 use redrive_tests::scale::scaled;
