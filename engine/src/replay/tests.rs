@@ -107,6 +107,64 @@ fn the_newest_record_of_an_id_counts() {
     }
 }
 
+/// Loads on two threads. Each partition has the given number of prepared ids, named `PARTITION-OFFSET`, and an ongoing one.
+/// Also returns the paths of the segments.
+fn load_prepared(storage: &MemoryStorage, counts: &[i64]) -> (Loaded, Vec<String>) {
+    let mut paths = Vec::new();
+    for (partition, &count) in (0..).zip(counts) {
+        let prepared = |offset| batch(offset, &[(&format!("{partition}-{offset}"), Some(PrepareCommit))]);
+        let mut batches = Vec::from_iter((0..count).map(prepared));
+        batches.push(batch(count, &[("ongoing", Some(Ongoing))]));
+        paths.push(segment(storage, partition, 0, &batches));
+    }
+    let replay = Replay::open(Arc::new(storage.clone()), [ROOT]).expect("a log directory");
+    (replay.threads(NonZero::new(2).unwrap()).run().expect("a load"), paths)
+}
+
+fn ids_or_changed(entries: impl Iterator<Item = Result<TransactionEntry, Error>>) -> Vec<String> {
+    Vec::from_iter(entries.map(|entry| match entry {
+        Ok(entry) => entry.id().into_owned(),
+        Err(Error::Changed { .. }) => "changed".to_owned(),
+        Err(error) => panic!("{error}"),
+    }))
+}
+
+#[test]
+fn pending_completions_beyond_the_read_ahead_are_listed_once() {
+    let (loaded, _) = load_prepared(&MemoryStorage::new(), &[2, 0, 40, 1]);
+    let ids = ids_or_changed(loaded.pending_completion());
+    assert_eq!(ids[..2], ["0-0", "0-1"]);
+    assert_eq!(ids[2..42], Vec::from_iter((0..40).map(|offset| format!("2-{offset}"))));
+    assert_eq!(ids[42..], ["3-0"]);
+}
+
+#[test]
+fn only_pending_completions_within_the_limit_are_read_ahead() {
+    let storage = MemoryStorage::new();
+    let large = segment(&storage, 3, 0, &[batch(0, &[(&"x".repeat(2000), Some(PrepareAbort))])]);
+    let (loaded, paths) = load_prepared(&storage, &[2, 3, 1]);
+    let entries = loaded.pending_completion();
+    paths.iter().chain([&large]).for_each(|path| storage.write(path, Vec::new()));
+    assert_eq!(ids_or_changed(entries), ["0-0", "0-1", "changed", "2-0", "changed"]);
+}
+
+#[test]
+fn a_few_pending_completions_are_not_read_ahead() {
+    let storage = MemoryStorage::new();
+    let (loaded, paths) = load_prepared(&storage, &[2, 1]);
+    let entries = loaded.pending_completion();
+    paths.iter().for_each(|path| storage.write(path, Vec::new()));
+    assert_eq!(ids_or_changed(entries), ["changed", "changed"]);
+}
+
+#[test]
+fn an_error_in_the_read_ahead_of_pending_completions_ends_only_its_partition() {
+    let storage = MemoryStorage::new();
+    let (loaded, paths) = load_prepared(&storage, &[2, 2, 1]);
+    storage.write(&paths[1], Vec::new());
+    assert_eq!(ids_or_changed(loaded.pending_completion()), ["0-0", "0-1", "changed", "2-0"]);
+}
+
 #[test]
 fn one_refused_partition_leaves_the_others_and_makes_absence_unknown() {
     let storage = MemoryStorage::new();

@@ -7,7 +7,7 @@
 //! and compares ids through `keys_in_log`. `sizes` keeps what a count of the live bytes needs.
 //!
 //! `kind` turns the scanned index into a `partition_map`, which answers through `query`. `incremental` continues a load
-//! from a `checkpoint` or from an earlier load.
+//! from a `checkpoint` or from an earlier load. `pending` reads the pending completions of all maps.
 
 mod builder;
 mod candidates;
@@ -25,6 +25,7 @@ pub(super) mod kind;
 mod layout;
 mod memory;
 pub(super) mod partition_map;
+mod pending;
 pub(super) mod query;
 mod recent;
 pub(super) mod replayed_partition;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::incremental::base_checkpoint;
 use super::partition_map::PartitionMap;
+use super::pending;
 use super::query::{LogAccess, TransactionEntry};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
@@ -262,9 +263,11 @@ impl Loaded {
 
     /// Entries in PrepareCommit and PrepareAbort of all loaded partitions, in no order across partitions.
     ///
-    /// Ends a partition after an error, as [`PartitionMap::iter`] does.
+    /// Ends a partition after an error, as [`PartitionMap::iter`] does. If there are many entries, the call reads up to
+    /// about 32 MiB of them ahead, on at most as many [`threads`](Self::threads) as the load had.
     pub fn pending_completion(&self) -> impl Iterator<Item = Result<TransactionEntry, Error>> + '_ {
-        self.maps().flat_map(PartitionMap::pending_completion)
+        let loaded = self.partitions.iter().filter_map(|outcome| outcome.result.as_ref().ok());
+        pending::read(loaded.collect(), self.threads).flatten()
     }
 
     /// Partitions that were refused.

@@ -1,0 +1,56 @@
+//! Reads the pending completions of many partitions at once.
+//!
+//! Each partition costs a scan of its table and reads of its log, which wait for the disk after a load by direct I/O. On one
+//! thread, that part of the load window would not shrink with more cores.
+
+use super::partition_map::{Entries, PartitionMap};
+use super::query::TransactionEntry;
+use crate::error::Error;
+use crate::pool::map_on_threads;
+use crate::replay::stats::PartitionStats;
+use crate::transaction_log::TransactionState;
+
+/// Fewer entries do not pay for a thread.
+const ENTRIES_PER_THREAD: usize = if cfg!(test) { 2 } else { 256 };
+/// The memory for the entries that are read ahead. Each partition has an equal share.
+const AHEAD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 32 << 20 };
+/// A generous size of a typical entry. It keeps a partition from being read ahead only to exceed its share.
+const ENTRY_BYTES: usize = 512;
+
+/// The pending completions of each partition in turn.
+pub(super) fn read(
+    partitions: Vec<&(PartitionMap, PartitionStats)>,
+    threads: usize,
+) -> impl Iterator<Item = Entries> {
+    // The counts are 0 if a load from checkpoints has deferred them. Such a load has no large table to scan.
+    let count = |stats: &PartitionStats| stats.by_state.pending_completion() as usize;
+    let total: usize = partitions.iter().map(|(_, stats)| count(stats)).sum();
+    let threads = threads.min(partitions.len()).min(total / ENTRIES_PER_THREAD);
+    let ahead = if threads > 1 {
+        let share = AHEAD_BYTES / partitions.len();
+        map_on_threads(&partitions, threads, |(map, stats)| {
+            if count(stats) <= share / ENTRY_BYTES { read_within(map, share) } else { None }
+        })
+    } else {
+        Vec::new()
+    };
+    let mut ahead = ahead.into_iter();
+    partitions.into_iter().map(move |(map, _)| -> Entries {
+        match ahead.next().flatten() {
+            Some(entries) => Box::new(entries.into_iter()),
+            None => map.entries(TransactionState::is_pending_completion),
+        }
+    })
+}
+
+/// All pending completions of a map, unless they take more than `bytes`. The reader is then dropped too, because it holds a
+/// file descriptor.
+fn read_within(map: &PartitionMap, mut bytes: usize) -> Option<Vec<Result<TransactionEntry, Error>>> {
+    let mut entries = Vec::new();
+    for entry in map.pending_completion() {
+        let record_bytes = entry.as_ref().map_or(0, |entry| entry.stored_bytes() as usize);
+        bytes = bytes.checked_sub(size_of_val(&entry) + record_bytes)?;
+        entries.push(entry);
+    }
+    Some(entries)
+}
