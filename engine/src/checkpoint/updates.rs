@@ -124,3 +124,24 @@ impl Updatable {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::crash::{CrashFault, CrashStorage};
+
+    #[test]
+    fn an_update_that_fills_the_disk_releases_its_space() -> io::Result<()> {
+        let disk = CrashStorage::new(0);
+        let file = disk.create_file(Path::new("/checkpoint"))?;
+        file.write_at(0, &[7; 40])?;
+        let mut updatable = Updatable { start: 4, len: 36 };
+        // The blocks fit, and their header does not.
+        disk.set_fault(disk.operations() + 1, CrashFault::DiskFull);
+        let error = updatable.append(&*file, &[1; 100], &[2; 10]).expect_err("a full disk");
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+        assert_eq!(disk.content("/checkpoint"), Some(vec![7; 40]));
+        assert_eq!(updatable.len, 36);
+        Ok(())
+    }
+}
