@@ -248,6 +248,24 @@ fn a_checkpoint_entry_of_a_deleted_topic_is_not_applied_to_one_created_just_befo
     Ok(())
 }
 
+#[test]
+fn a_log_that_the_journal_does_not_list_keeps_only_a_cleaner_offset_that_its_segments_reach() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    store.topic("events", TopicConfig::partitions(1).compacted())?;
+    crash(&storage, &store, None);
+    let mut image = capture(&storage);
+    image.insert(SEALED.into(), ten_appends(false)?[Path::new(SEALED)].clone());
+    for (entry, is_kept) in [("events 0 10", true), ("events 0 11", false)] {
+        image.insert(CLEANER_OFFSETS.into(), format!("0\n1\n{entry}\n").into_bytes());
+        let storage = restore(&image);
+        let _store = options(&storage).open(DIR)?;
+        let checkpoint = text(content(&storage, CLEANER_OFFSETS).as_deref());
+        assert_eq!(checkpoint.contains(entry), is_kept, "{entry}: {checkpoint}");
+    }
+    Ok(())
+}
+
 /// A crashed store whose topic `events` has the values 0 to 9, and an index entry for every third.
 fn ten_appends(has_checkpoint: bool) -> Outcome<Image> {
     let storage = CrashStorage::new(0);
