@@ -9,7 +9,8 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scratch_dir;
 
 use super::support::{
-    DAY_MS, DIR, Outcome, START_MS, STATE, clock, commit, eventually, in_memory, on, values, with_orders,
+    DAY_MS, DIR, Outcome, START_MS, STATE, clock, commit, eventually, in_memory, on, values,
+    with_clock_jumps, with_orders,
 };
 
 const _: fn() = || {
@@ -78,7 +79,7 @@ fn records_round_trip_across_batches_and_codecs() -> Outcome {
 #[test]
 fn a_newer_producer_fences_and_an_idle_one_survives_expiration() -> Outcome {
     let clock = clock();
-    let (store, orders) = with_orders(in_memory().clock(clock.clone()))?;
+    let (store, orders) = with_orders(with_clock_jumps(in_memory(), &clock))?;
     let expire = || {
         eventually(|| {
             clock.advance(8 * DAY_MS);

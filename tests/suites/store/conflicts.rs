@@ -12,7 +12,7 @@ use redrive::{Offset, Result, StoreError, TableOptions, TopicConfig, Transaction
 use super::hooked::hooked;
 use super::shop::{JournalSyncs, Shop, assert_conflict};
 use super::support::{
-    DAY_MS, DIR, Outcome, START_MS, STATE, clock, eventually, in_memory, init, text, values,
+    DAY_MS, DIR, Outcome, START_MS, STATE, clock, eventually, in_memory, init, text, values, with_clock_jumps,
 };
 
 type Change = fn(&Shop) -> Outcome;
@@ -169,7 +169,7 @@ fn other_keys_aborts_compaction_and_a_new_index_cause_no_conflict() -> Outcome {
 #[test]
 fn retention_conflicts_and_the_removal_of_a_tombstone_does_not() -> Outcome {
     let clock = clock();
-    let shop = Shop::with(in_memory().clock(clock.clone()))?;
+    let shop = Shop::with(with_clock_jumps(in_memory(), &clock))?;
     delete(&shop, 0, "x")?;
     let (mut of_deleted, mut of_expired) = (shop.begin()?, shop.begin()?);
     assert_eq!([shop.get(&mut of_deleted, "x")?, shop.get(&mut of_expired, "y")?], ["", "20"]);
@@ -386,7 +386,7 @@ fn an_expected_offset_beyond_the_end_is_refused_without_strict_offsets() -> Outc
 #[test]
 fn an_expected_offset_conflicts_once_compaction_has_removed_the_later_records() -> Outcome {
     let clock = clock();
-    let shop = Shop::with(in_memory().clock(clock.clone()))?;
+    let shop = Shop::with(with_clock_jumps(in_memory(), &clock))?;
     shop.set(&[("b", "1")])?;
     delete(&shop, 0, "b")?;
     for _ in 0..2 {

@@ -8,7 +8,8 @@ use redrive::transaction_log::TransactionState;
 use redrive::{Clock, CoordinatorError, Durability, Offset, ReadUpTo, StoreError, TopicConfig, block_on};
 
 use super::support::{
-    DAY_MS, DIR, Outcome, START_MS, clock, commit, eventually, in_memory, init, values, with_orders,
+    DAY_MS, DIR, Outcome, START_MS, clock, commit, eventually, in_memory, init, values, with_clock_jumps,
+    with_orders,
 };
 
 fn noise(len: usize, mut state: u64) -> Vec<u8> {
@@ -22,7 +23,7 @@ fn noise(len: usize, mut state: u64) -> Vec<u8> {
 #[test]
 fn a_replaced_producer_stays_fenced_after_its_id_expires() -> Outcome {
     let clock = clock();
-    let (store, orders) = with_orders(in_memory().clock(clock.clone()))?;
+    let (store, orders) = with_orders(with_clock_jumps(in_memory(), &clock))?;
     let (old, new, before_client) = (store.producer("p")?, store.producer("p")?, store.producer("q")?);
     init(&store.broker(), b"q")?;
     eventually(|| {

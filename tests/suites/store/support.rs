@@ -23,6 +23,12 @@ pub(super) fn clock() -> Arc<ManualClock> {
     Arc::new(ManualClock::new(START_MS))
 }
 
+/// For a test that advances its clock by days between transactions. A marker in flight would otherwise time out, and its backoff
+/// would never end on a clock that then stands still.
+pub(super) fn with_clock_jumps(options: StoreOptions, clock: &Arc<ManualClock>) -> StoreOptions {
+    options.clock(clock.clone()).set("request.timeout.ms", i32::MAX)
+}
+
 /// Few threads, and background tasks that run as often as they can.
 pub(super) fn eager() -> StoreOptions {
     Store::options()

@@ -17,6 +17,7 @@ use super::hooked::hooked;
 use super::image::{capture, crash, restore, without_journal};
 use super::support::{
     DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eager, eventually, in_memory, init, on,
+    with_clock_jumps,
 };
 use super::tables::{contents, get, many, one_partition, show, with_stock, write};
 
@@ -181,7 +182,7 @@ fn a_key_that_was_deleted_after_it_moved_stays_deleted_when_tombstones_expire() 
     for keeps_table in [true, false] {
         let clock = clock();
         let storage = CrashStorage::new(0);
-        let options = on(&storage).clock(clock.clone());
+        let options = with_clock_jumps(on(&storage), &clock);
         let (store, stock) = with_stock(options.clone(), one_partition().compacted())?;
         write(&store, &stock, 0, "abc=old")?;
         store.topic("stock", TopicConfig::partitions(2))?;

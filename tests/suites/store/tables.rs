@@ -16,6 +16,7 @@ use super::hooked::hooked;
 use super::image::{capture, crash, restore};
 use super::support::{
     DAY_MS, DIR, Outcome, START_MS, assert_verifies, batch, clock, eventually, in_memory, init, on, text,
+    with_clock_jumps,
 };
 
 const CHECKPOINT: &str = "/data/store/stock-0/redrive-table-checkpoint";
@@ -192,7 +193,7 @@ fn a_snapshot_keeps_its_contents_through_commits_compaction_deletion_and_closing
 fn keys_disappear_with_the_records_that_retention_and_delete_records_remove() -> Outcome {
     let clock = clock();
     let (store, stock) =
-        with_stock(in_memory().clock(clock.clone()), one_partition().set("retention.ms", DAY_MS))?;
+        with_stock(with_clock_jumps(in_memory(), &clock), one_partition().set("retention.ms", DAY_MS))?;
     let table = stock.table()?;
     write(&store, &stock, 0, "a=1 b=2 c=3 a=4")?;
     assert_eq!(contents(&table)?, "b=2 c=3 a=4");

@@ -10,7 +10,8 @@ use redrive::testing::CrashStorage;
 
 use super::image::crash;
 use super::support::{
-    DAY_MS, DIR, Outcome, STATE, batch, clock, commit, eventually, in_memory, init, on, values, with_orders,
+    DAY_MS, DIR, Outcome, STATE, batch, clock, commit, eventually, in_memory, init, on, values,
+    with_clock_jumps, with_orders,
 };
 
 fn segments(topic: &Topic) -> usize {
@@ -117,7 +118,7 @@ fn aborted_records_stay_hidden_between_segments_without_aborts() -> Outcome {
 #[test]
 fn a_reader_learns_which_offsets_retention_removed() -> Outcome {
     let clock = clock();
-    let store = in_memory().clock(clock.clone()).open(DIR)?;
+    let store = with_clock_jumps(in_memory(), &clock).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("retention.ms", DAY_MS))?;
     let producer = store.producer("p")?;
     (0..2).try_for_each(|_| commit(&producer, &orders, "old"))?;
