@@ -225,6 +225,8 @@ public final class StoreDriver {
     private KafkaProducer<byte[], byte[]> producer(String codec, boolean idempotent, String transactionalId) {
         var settings = new HashMap<String, Object>(Map.of("bootstrap.servers", bootstrap, "client.id", "store",
             "compression.type", codec, "enable.idempotence", idempotent, "linger.ms", 1, "retry.backoff.ms", 5));
+        // If a batch must be retried, the broker logs the next one in flight as invalid, which counts as a complaint.
+        settings.put("max.in.flight.requests.per.connection", 1);
         if (transactionalId != null) {
             settings.put("transactional.id", transactionalId);
             settings.put("transaction.timeout.ms", 600_000);
