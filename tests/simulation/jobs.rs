@@ -18,6 +18,8 @@ const WORK_TIME: Duration = Duration::from_secs(20);
 const QUIET_TIME: Duration = Duration::from_secs(8);
 /// Deadlines may still pass in the quiet time, but a job that polls runs more often than this.
 const QUIET_RUNS_MAX: u64 = 20;
+/// How often the quiet time may begin again, so that a compaction that never ends is still found.
+const QUIET_REPEATS_MAX: u32 = 2;
 /// These jobs have work in each of their intervals while there are many producers or ids, which some histories pretend.
 const PERIODIC: [&str; 2] = ["ExpireProducers", "ExpireIds"];
 
@@ -47,16 +49,7 @@ pub(crate) fn take_runs() -> BTreeMap<String, u64> {
 /// Leaves a store alone for a long time. It must have met no fault, and then does all that is due and nothing more.
 pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
     thread::sleep(WORK_TIME);
-    take_runs();
-    thread::sleep(QUIET_TIME);
-    let mut busy = take_runs();
-    busy.retain(|job, runs| {
-        *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
-    });
-    // NFS cannot remove a directory while a reader has one of its files open, and no event tells when that ends.
-    if world.settings.file_system == FileSystem::Nfs {
-        busy.remove("RemoveTopics");
-    }
+    let busy = polling_jobs(world, QUIET_REPEATS_MAX);
     Invariant::Progress.require(busy.is_empty(), || format!("an idle store keeps running {busy:?}"))?;
 
     // An open transaction can keep the cleaner waiting, and a deadline can give it new work at any moment.
@@ -74,4 +67,24 @@ pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
     Invariant::Progress.require(unverified == 0, || format!("{unverified} indexes are still unverified"))?;
     world.count_event("long idle times", 1);
     Ok(())
+}
+
+/// Waits for the quiet time, and returns the jobs that ran too often in it.
+fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
+    take_runs();
+    thread::sleep(QUIET_TIME);
+    let mut busy = take_runs();
+    let has_compacted = busy.keys().any(|job| job.starts_with("Partition(Compact,"));
+    busy.retain(|job, runs| {
+        *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
+    });
+    // NFS cannot remove a directory while a reader has one of its files open, and no event tells when that ends.
+    if world.settings.file_system == FileSystem::Nfs {
+        busy.remove("RemoveTopics");
+    }
+    // A compaction of many passes can outlast the work time, and each pass leaves segments to remove.
+    if !busy.is_empty() && has_compacted && repeats > 0 {
+        return polling_jobs(world, repeats - 1);
+    }
+    busy
 }
