@@ -128,6 +128,14 @@ pub mod log_dir;
 
 pub mod compaction;
 
+mod pieces;
+
+mod key_index;
+
+mod scan;
+
+mod table;
+
 pub mod replay;
 
 pub mod coordinator;

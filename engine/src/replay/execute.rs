@@ -10,7 +10,6 @@ use tracing::span::EnteredSpan;
 use super::log_kind::{LogKind, Summary};
 use super::observer::{Observer, Progress};
 use super::plan::Plan;
-use super::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
 use super::scheduler::{Published, Scheduler};
 use super::transactions::replayed_partition::Identity;
 use super::transactions::sizes::BatchSizes;
@@ -18,6 +17,7 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::pool::{for_each_on_threads, run_on_pool};
+use crate::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
 
 /// A second look at an outcome, with the mapped log of its scan if that is still the loaded one.
 type Revisit<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::job::Job;
-use super::scan::{Context, Finished, MapBuilder};
-use super::stats::PartitionStats;
 use crate::error::Error;
 use crate::log::LogListing;
+use crate::scan::stats::PartitionStats;
+use crate::scan::{Context, Finished, MapBuilder};
 use crate::types::TopicPartition;
 
 /// A kind of log, with the settings that only it has.

@@ -17,32 +17,30 @@
 //! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`], and
 //! [`TableSnapshot::load`] a partition of any keyed topic.
 
-// `transactions`, `offsets` and `table` each serve one kind of log. They share the other modules.
-mod checkpoint;
 mod compat;
 mod execute;
-mod index;
 mod job;
 mod log_kind;
 mod observer;
 mod offsets;
-mod open_log;
-mod pieces;
 mod plan;
 mod replay;
 mod report;
-mod scan;
 mod scheduler;
 mod settings;
-mod stats;
-mod table;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
-pub(crate) use checkpoint::Anchor;
-pub use checkpoint::{CheckpointStatus, Checkpoints};
+pub use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
+pub use crate::scan::stats::{
+    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
+};
+pub use crate::scan::{Cancel, IoChoice, IoUsed};
+pub use crate::table::{
+    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
+};
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{
     Change as GroupChange, CommittedGroups, GroupTree, GroupedMap, Mergeable, OffsetRef, OffsetsCheckpoint,
@@ -54,15 +52,7 @@ pub use offsets::{
     PendingOffset,
 };
 pub use replay::{Replay, load_offsets, replay};
-pub use scan::{Cancel, IoChoice, IoUsed};
 pub use settings::Order;
-pub use stats::{
-    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
-};
-pub(crate) use table::{Merge, Placement, Rebuilt, RecentRecords};
-pub use table::{
-    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
-};
 pub(crate) use transactions::id_offsets::{IdOffsetsWriter, remove_id_offsets};
 pub use transactions::partition_map::PartitionMap;
 pub(crate) use transactions::query::canonical;

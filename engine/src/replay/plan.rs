@@ -5,8 +5,6 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::job::{Job, Origin};
-use super::open_log::OpenLog;
-use super::scan::{Cancel, IoChoice, IoUsed, io_mode};
 use super::settings::{Order, Settings};
 use crate::cold::ColdSort;
 use crate::error::Error;
@@ -15,6 +13,8 @@ use crate::log::{LogListing, SegmentInfo};
 use crate::log_dir::{Cluster, LogDir, PartitionDir};
 use crate::machine::cpu::CpuKind;
 use crate::pool::map_on_threads;
+use crate::scan::open_log::OpenLog;
+use crate::scan::{Cancel, IoChoice, IoUsed, io_mode};
 use crate::types::TopicPartition;
 
 /// Everything that is decided before the scan.

@@ -4,16 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::checkpoint::Checkpoints;
 use super::execute::{Callbacks, execute};
 use super::log_kind::LogKind;
 use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
-use super::open_log::OpenLog;
 use super::plan::Plan;
 use super::report::Report;
-use super::scan::{Cancel, IoChoice};
-use super::settings::{CHUNK_BYTES_MIN, Order, Settings};
+use super::settings::{Order, Settings};
 use super::transactions::kind::{TransactionLog, count_live_bytes};
 use super::transactions::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::batch::Limits;
@@ -22,6 +19,10 @@ use crate::io::{FileSystem, Storage};
 use crate::log::{Log, LogChange, LogVersion};
 use crate::log_dir::LogDir;
 use crate::machine::cpu::{CpuKind, CpuPath};
+use crate::scan::CHUNK_BYTES_MIN;
+use crate::scan::checkpoint::Checkpoints;
+use crate::scan::open_log::OpenLog;
+use crate::scan::{Cancel, IoChoice};
 use crate::types::Offset;
 
 /// A builder for a load: its log directories, partitions and settings.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::execute::Executed;
 use super::offsets::{LoadedOffsets, OffsetsPartition};
 use super::plan::Plan;
-use super::scan::IoUsed;
 use super::transactions::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::error::Error;
 use crate::io::Cache;
 use crate::log_dir::{LogDir, Notice};
 use crate::machine::cpu::CpuKind;
+use crate::scan::IoUsed;
 
 /// The result of a load of any kind. [`Loaded`] documents the fields.
 pub(super) struct Report<O> {

@@ -8,15 +8,15 @@ use crossbeam::channel::Sender;
 
 use super::job::Job;
 use super::log_kind::LogKind;
-use super::scan::{
-    Context, Direct, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition,
-};
-use super::stats::PartitionStats;
 use crate::error::Error;
 use crate::log::{LogListing, retry_if_changed};
 use crate::log_dir::PartitionDir;
 use crate::machine::sync::Mutex;
 use crate::pool::map_on_threads;
+use crate::scan::stats::PartitionStats;
+use crate::scan::{
+    Context, Direct, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition,
+};
 
 /// Unmapping less than this does not pay for a thread.
 const RELEASED_BYTES_MIN: usize = 16 << 20;

@@ -7,21 +7,17 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use super::checkpoint::Checkpoints;
-use super::open_log::OpenLog;
-use super::scan::IoChoice;
 use super::transactions::replayed_partition::{Identity, ReplayedPartition};
-use crate::batch::{HEADER_LEN, Limits};
+use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log_dir::LogDir;
 use crate::machine::cpu::CpuPath;
+use crate::scan::CHUNK_BYTES;
+use crate::scan::IoChoice;
+use crate::scan::checkpoint::Checkpoints;
+use crate::scan::open_log::OpenLog;
 use crate::types::Offset;
-
-/// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
-pub(super) const CHUNK_BYTES: usize = 1 << 20;
-/// The minimum chunk size: a batch header.
-pub(super) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
 
 /// The order in which partitions are loaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

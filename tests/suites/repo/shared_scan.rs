@@ -1,33 +1,43 @@
-//! The scan serves every kind of log, so it must not depend on any.
+//! Rules for the modules that a replay shares with tables and the store.
 
-use super::tidy::{files, root};
+use std::path::PathBuf;
 
-/// The modules of `replay` that the scan may name.
-const SHARED: [&str; 4] = ["pieces", "scan", "stats", "threads"];
-/// The modules that parse the records of one kind of log.
+use super::tidy::{code, files, root};
+
+/// The modules that parse the records of one kind of log. They are lower layers, so the layering test allows them.
 const RECORD_FORMATS: [&str; 3] = ["transaction_log", "offsets_log", "state_record"];
 
-fn depends_on_a_kind(line: &str) -> bool {
-    let in_replay = ["replay::", "super::super::"].into_iter().flat_map(|path| line.split(path).skip(1));
-    let mut others = in_replay.filter(|rest| !SHARED.iter().any(|module| rest.starts_with(module)));
-    others.next().is_some() || RECORD_FORMATS.iter().any(|module| line.contains(module))
+/// The engine's source files at or below these paths.
+fn sources_in(paths: &[&str]) -> Vec<(PathBuf, String)> {
+    let source = root().join("engine/src");
+    let mut sources = files(&[".rs"]);
+    sources.retain(|(file, _)| paths.iter().any(|path| file.starts_with(source.join(path))));
+    assert!(sources.len() >= paths.len(), "{} files found in {paths:?}", sources.len());
+    sources
 }
 
 #[test]
 fn the_scan_uses_no_module_of_one_kind_of_log() {
-    let scan = root().join("engine/src/replay/scan");
-    let sources: Vec<_> = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(&scan)).collect();
-    assert!(sources.len() > 10, "{} files", sources.len());
-    for (path, text) in sources {
-        // In `mod.rs`, the parent is `replay`.
-        let text = if path.ends_with("mod.rs") { text.replace("super::", "replay::") } else { text };
-        for (number, line) in
-            text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//"))
-        {
-            assert!(!depends_on_a_kind(line), "{}:{}: {line}", path.display(), number + 1);
+    for (path, text) in sources_in(&["scan"]) {
+        for (number, line) in code(&text) {
+            let format = RECORD_FORMATS.iter().find(|module| line.contains(**module));
+            assert_eq!(format, None, "{}:{number}: {line}", path.display());
         }
     }
-    assert!(depends_on_a_kind("use crate::replay::index::Index;"));
-    assert!(depends_on_a_kind("use super::super::offsets::OffsetMap;"));
-    assert!(depends_on_a_kind("crate::transaction_log::Key::parse(key)"));
+}
+
+/// A filter such as `RUST_LOG=redrive::replay` selects everything that a load logs.
+#[test]
+fn the_shared_modules_log_under_the_target_of_replay() {
+    let mut calls = 0;
+    for (path, text) in sources_in(&["scan", "key_index", "table", "pieces.rs"]) {
+        for name in ["_span!(", "trace!(", "debug!(", "info!(", "warn!(", "error!("] {
+            for arguments in text.split(name).skip(1) {
+                let has_target = arguments.trim_start().starts_with("target: \"redrive::replay::");
+                assert!(has_target, "{}: a call of {name}) has no such target", path.display());
+                calls += 1;
+            }
+        }
+    }
+    assert!(calls > 10, "{calls} calls found");
 }

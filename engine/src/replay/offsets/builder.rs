@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
 use crate::producer_state::ProducerHash;
-use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned};
+use crate::scan::{Context, MapBuilder, PartitionContext, Scanned};
 
 const TABLES_PER_THREAD: usize = 4;
 const TABLES_MAX: usize = 64;

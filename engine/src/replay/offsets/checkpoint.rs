@@ -29,7 +29,7 @@ use crate::checkpoint::{
 use crate::error::Error;
 use crate::io::Region;
 use crate::log::Log;
-use crate::replay::checkpoint::{Anchor, CoveredSegment};
+use crate::scan::checkpoint::{Anchor, CoveredSegment};
 use crate::threshold::Threshold;
 use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
 use crate::transaction_log::decode_utf8;

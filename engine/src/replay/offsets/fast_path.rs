@@ -43,7 +43,7 @@ use crate::batch::{
 use crate::hash::{IdHasher, finish_quick};
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
-use crate::replay::scan::{FastRead, Scan};
+use crate::scan::{FastRead, Scan};
 use crate::types::Offset;
 
 /// How far ahead the log is prefetched.

@@ -14,8 +14,8 @@ use crate::machine::cpu::CpuPath;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::job::Job;
 use crate::replay::log_kind::{LogKind, Summary};
-use crate::replay::scan::{Context, Finished, IoUsed};
-use crate::replay::stats::PartitionStats;
+use crate::scan::stats::PartitionStats;
+use crate::scan::{Context, Finished, IoUsed};
 use crate::types::TopicPartition;
 
 /// The result of loading one partition of `__consumer_offsets`.

@@ -24,8 +24,8 @@ use crate::offsets_log::tables::group_record;
 use crate::offsets_log::{
     ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
 };
-use crate::replay::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
-use crate::replay::stats::UnknownKind;
+use crate::scan::stats::UnknownKind;
+use crate::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
 use crate::transaction_log::decode_utf8;
 use crate::types::Offset;
 

@@ -8,10 +8,10 @@ use super::memory;
 use super::sizes::BatchSizes;
 use crate::cold::ColdSort;
 use crate::error::Error;
+use crate::key_index::{Access, Growing};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::replay::index::{Access, Growing};
-use crate::replay::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
+use crate::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;

@@ -8,11 +8,11 @@ use super::index::{CandidateList, Mark, Newest, Side, SideRecord};
 use super::sizes::BatchSizes;
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
-use crate::replay::index::Extent;
-use crate::replay::scan::{
+use crate::key_index::Extent;
+use crate::scan::stats::UnknownKind;
+use crate::scan::{
     BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanError, SegmentContext, Window,
 };
-use crate::replay::stats::UnknownKind;
 use crate::state_record::{self, StateValue};
 use crate::transaction_log::{Key, decode_utf8};
 use crate::types::Offset;

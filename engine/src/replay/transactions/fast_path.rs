@@ -61,7 +61,7 @@ use crate::batch::single_header_on;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::fault_ahead;
-use crate::replay::scan::Window;
+use crate::scan::Window;
 
 /// Bytes of a segment, and where their records go.
 pub(crate) struct Input<'a> {

@@ -4,7 +4,7 @@ use super::fast_path::Scratch;
 use super::layout::{Ahead, LEAD, LENGTH_AT, bytes};
 use crate::batch::{BatchFrame, LOG_OVERHEAD};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
-use crate::replay::scan::Window;
+use crate::scan::Window;
 
 /// The loops that [`Scratch::frame`] runs.
 const FRAME_LOOPS: usize = 2;

@@ -2,7 +2,7 @@
 
 use super::index::{BatchHead, Keys};
 use crate::batch::{HEADER_LEN, read_varint, read_varlong};
-use crate::replay::scan::Mappings;
+use crate::scan::Mappings;
 use crate::transaction_log::{Key, decode_utf8};
 
 impl Keys for Mappings<'_> {
@@ -45,10 +45,10 @@ mod tests {
     use crate::batch::{BatchBuilder, NewRecord};
     use crate::hash::IdHasher;
     use crate::io::memory::MemoryStorage;
+    use crate::key_index::Extent;
     use crate::log::{Addresses, LogListing, RecoveryState, SegmentInfo};
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
-    use crate::replay::index::Extent;
     use crate::replay::transactions::index::{ApplyContext, CandidateList, Index, Mark, Newest, Side};
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};

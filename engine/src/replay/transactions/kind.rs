@@ -12,8 +12,8 @@ use crate::error::Error;
 use crate::log::LogListing;
 use crate::replay::job::{Job, Origin};
 use crate::replay::log_kind::{LogKind, Summary};
-use crate::replay::scan::{Cancel, Context, Finished, Mappings};
-use crate::replay::stats::PartitionStats;
+use crate::scan::stats::PartitionStats;
+use crate::scan::{Cancel, Context, Finished, Mappings};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 pub(in crate::replay) struct TransactionLog {

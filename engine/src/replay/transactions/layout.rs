@@ -47,7 +47,7 @@
 use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
 use crate::machine::cpu::BLOCK;
 use crate::machine::prefetch::prefetch_far;
-use crate::replay::scan::{WINDOW_LEAD, WINDOW_SLACK};
+use crate::scan::{WINDOW_LEAD, WINDOW_SLACK};
 
 /// Positions in the common batch.
 pub(super) const LENGTH_AT: usize = 8;

@@ -6,9 +6,9 @@ use std::io;
 
 use super::index::{Form, Index, Side};
 use crate::error::Error;
+use crate::key_index::Arena;
 use crate::machine::lines::{Line, Lines};
-use crate::replay::index::Arena;
-use crate::replay::scan::Charge;
+use crate::scan::Charge;
 
 fn bytes_of(lines: usize) -> u64 {
     (lines * size_of::<Line>()) as u64
@@ -104,8 +104,8 @@ pub(super) fn trim(charge: &Charge<'_>, mut index: Index, side: &mut Side) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replay::pieces::Threads;
-    use crate::replay::scan::Budget;
+    use crate::pieces::Threads;
+    use crate::scan::Budget;
     use crate::types::TopicPartition;
 
     #[test]

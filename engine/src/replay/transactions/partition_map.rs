@@ -15,7 +15,7 @@ use super::query::{
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::{ArcSwap, Mutex};
-use crate::replay::stats::StateCounts;
+use crate::scan::stats::StateCounts;
 use crate::transaction_log::TransactionState;
 
 /// The newest state of every transactional id of one partition.

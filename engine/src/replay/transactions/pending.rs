@@ -7,7 +7,7 @@ use super::partition_map::{Entries, PartitionMap};
 use super::query::TransactionEntry;
 use crate::error::Error;
 use crate::pool::map_on_threads;
-use crate::replay::stats::PartitionStats;
+use crate::scan::stats::PartitionStats;
 use crate::transaction_log::TransactionState;
 
 /// Fewer entries do not pay for a thread.

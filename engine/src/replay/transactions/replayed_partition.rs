@@ -12,9 +12,9 @@ use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
-use crate::replay::checkpoint::{CheckpointStatus, Checkpoints};
-use crate::replay::scan::{IoUsed, Mappings};
-use crate::replay::stats::PartitionStats;
+use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
+use crate::scan::stats::PartitionStats;
+use crate::scan::{IoUsed, Mappings};
 use crate::types::TopicPartition;
 
 /// The result of loading one partition.

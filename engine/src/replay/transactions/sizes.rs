@@ -5,7 +5,7 @@
 use super::index::Index;
 use super::query::LiveRecords;
 use crate::batch::HEADER_LEN;
-use crate::replay::scan::Budget;
+use crate::scan::Budget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
-use crate::replay::scan::{Cancel, IoUsed, ReadBuffer, Window};
+use crate::scan::{Cancel, IoUsed, ReadBuffer, Window};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::value::status_code;
 use crate::transaction_log::{Key, TransactionState};

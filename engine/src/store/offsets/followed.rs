@@ -17,9 +17,8 @@ use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
-use crate::replay::{
-    Anchor, CommittedGroups, GroupTree, GroupedMap, OffsetsCheckpoint, Wanted, load_offsets,
-};
+use crate::replay::{CommittedGroups, GroupTree, GroupedMap, OffsetsCheckpoint, Wanted, load_offsets};
+use crate::scan::checkpoint::Anchor;
 use crate::segment::Frame;
 use crate::store::context::Context;
 use crate::store::error::StoreError;

@@ -9,10 +9,11 @@ use super::budget::Budget;
 use super::options::TableOptions;
 use crate::checkpoint::Checkpoint;
 use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
-use crate::replay::{Placement, RecentRecords, TableCheckpoint, TableSettings, TableSnapshot};
+use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
+use crate::table::{Placement, RecentRecords};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 

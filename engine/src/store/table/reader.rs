@@ -8,10 +8,10 @@ use std::sync::Arc;
 use super::partition::Version;
 use super::state::{Partitions, TableState};
 use crate::io::Region;
-use crate::replay::RecentRecords;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::moment::wait_for_whole_commits;
 use crate::store::topic::partition::Partition;
+use crate::table::RecentRecords;
 use crate::types::Offset;
 
 /// A table as a commit uses it. Unlike a [`Table`](super::Table), it does not keep the store open.

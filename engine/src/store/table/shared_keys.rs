@@ -12,10 +12,11 @@ use hashbrown::HashTable;
 use super::hidden_keys::{Hidden, HiddenKeys};
 use super::partition::Version;
 use crate::io::Region;
-use crate::replay::{Placement, TableRecord};
+use crate::replay::TableRecord;
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
 use crate::store::topic::partitioner::partition_for;
+use crate::table::Placement;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 

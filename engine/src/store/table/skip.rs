@@ -7,8 +7,8 @@ use std::sync::{Arc, Weak};
 use super::partition::{TablePartition, Version};
 use crate::log::{Log, OffsetsWatch};
 use crate::machine::sync::{AtomicU64, Mutex};
-use crate::replay::Placement;
 use crate::store::topic::partitioner::partition_for;
+use crate::table::Placement;
 
 /// How far the keys of one partition are known to belong there, for one partition count.
 pub(super) struct Skip {

@@ -7,10 +7,11 @@ use super::hidden_keys::HiddenKeys;
 use super::partition::Version;
 use super::state::Contents;
 use crate::io::Region;
-use crate::replay::{Placement, TableRecord, TableRecords};
+use crate::replay::{TableRecord, TableRecords};
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partitioner::partition_for;
 use crate::store::topic::record::{DecodedRecords, Record};
+use crate::table::Placement;
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
 ///

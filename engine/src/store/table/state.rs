@@ -14,7 +14,7 @@ use super::skip::Skip;
 use crate::io::Region;
 use crate::log::LogView;
 use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
-use crate::replay::{Placement, TableSnapshot};
+use crate::replay::TableSnapshot;
 use crate::scheduler::{Due, Occasion};
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
@@ -24,6 +24,7 @@ use crate::store::topic::moment::Moment;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
 use crate::store::topic::recovered_commits;
+use crate::table::Placement;
 use crate::types::TopicPartition;
 
 /// A topic's partitions at one moment.

@@ -11,10 +11,11 @@ use parking_lot::MutexGuard;
 
 use super::budget::is_out_of_memory;
 use super::partition::{Progress, TablePartition, Version};
-use crate::replay::{Merge, Rebuilt, TableSnapshot};
+use crate::replay::TableSnapshot;
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::error::Result;
 use crate::store::job::Work;
+use crate::table::{Merge, Rebuilt};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 

@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut};
 
 use super::table::Layout;
 use crate::checkpoint::{Checkpoint, Mismatch, count};
-use crate::replay::checkpoint::CoveredSegment;
+use crate::scan::checkpoint::CoveredSegment;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
 

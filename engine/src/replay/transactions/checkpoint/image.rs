@@ -17,7 +17,7 @@ use crate::io::{Region, Storage, StorageFile};
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::checkpoint::CoveredSegment;
+use crate::scan::checkpoint::CoveredSegment;
 use crate::throttle::Pacer;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;

@@ -22,7 +22,7 @@ use crate::checkpoint::{
     TreeWriter, Updatable, count, linked_header,
 };
 use crate::io::{Region, Storage};
-use crate::replay::checkpoint::CoveredSegment;
+use crate::scan::checkpoint::CoveredSegment;
 use crate::types::Offset;
 
 const FIELD_BYTES: usize = 6;

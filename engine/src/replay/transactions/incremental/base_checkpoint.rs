@@ -7,11 +7,11 @@ use crate::checkpoint::{Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::{LogListing, SegmentInfo};
-use crate::replay::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
-use crate::replay::scan::Start;
-use crate::replay::stats::PartitionStats;
 use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
 use crate::replay::transactions::query::{Cursor, EntryRef, Layer, canonical};
+use crate::scan::Start;
+use crate::scan::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
+use crate::scan::stats::PartitionStats;
 use crate::throttle::Pacer;
 
 /// Records that the writer reads between two calls of its pace.

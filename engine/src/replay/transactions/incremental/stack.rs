@@ -15,17 +15,15 @@ use crate::checkpoint::{Checkpoint, Mismatch};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::replay::checkpoint::CheckpointStatus;
-use crate::replay::scan::{
-    Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition,
-};
-use crate::replay::stats::StateCounts;
 use crate::replay::transactions::IndexBuilder;
 use crate::replay::transactions::checkpoint::{StoredRecord, StoredRecords};
 use crate::replay::transactions::id_offsets::IdOffsets;
 use crate::replay::transactions::query::{
     Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
 };
+use crate::scan::checkpoint::CheckpointStatus;
+use crate::scan::stats::StateCounts;
+use crate::scan::{Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition};
 use crate::threshold::Threshold;
 use crate::throttle::Pacer;
 use crate::transaction_log::TransactionState;

@@ -1,11 +1,11 @@
-//! How the shared [upsert loop](crate::replay::index::Upsert) applies the records of transactional ids.
+//! How the shared [upsert loop](crate::key_index::Upsert) applies the records of transactional ids.
 
 use super::candidate::Candidate;
 use super::entry::Newest;
 use super::identity::Identity;
 use super::side::Side;
+use crate::key_index::{Entries, Found, Words};
 use crate::machine::cpu::Cpu;
-use crate::replay::index::{Entries, Found, Words};
 
 /// By [`Mark::code`](super::Mark::code), the change in the number of entries. It wraps below zero.
 pub(super) type Changes = [usize; 16];

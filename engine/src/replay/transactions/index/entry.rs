@@ -1,6 +1,6 @@
 //! The values that go into the index.
 
-use crate::replay::index::{CONTENT_BITS, radix_sort};
+use crate::key_index::{CONTENT_BITS, radix_sort};
 use crate::transaction_log::TransactionState;
 
 /// Bits of an address.

@@ -7,11 +7,11 @@ use super::entry::Newest;
 use super::side::Side;
 use crate::batch::{HEADER_LEN, first_key_position};
 use crate::hash::IdHasher;
+use crate::key_index::Found;
+use crate::key_index::arena::{self, Writer};
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::{prefetch, prefetch_at};
-use crate::replay::index::Found;
-use crate::replay::index::arena::{self, Writer};
 
 /// The start of a batch, including a short id.
 pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];

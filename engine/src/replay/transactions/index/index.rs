@@ -10,11 +10,11 @@ use super::identity::{Digest, InLog, Keys, Noted};
 use super::list::{IdList, ListIds, ListedIds, WriteNotes};
 use super::side::Side;
 use crate::hash::IdHasher;
+use crate::key_index::arena::{Arena, Extent};
+use crate::key_index::{CONTENT_SHIFT, GrowError, Growable, Table, Upsert};
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::{Lines, WORDS};
-use crate::replay::index::arena::{Arena, Extent};
-use crate::replay::index::{CONTENT_SHIFT, GrowError, Growable, Table, Upsert};
-use crate::replay::pieces::Threads;
+use crate::pieces::Threads;
 
 /// How ids are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use super::candidate::Candidate;
 use super::entry::Newest;
 use super::identity::Keys;
+use crate::key_index::arena::{self, Arena, LEN_BITS};
+use crate::key_index::{Probe, Table, Words};
 use crate::machine::cpu::{BLOCK, Cpu, Work, cold_path, loops};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::prefetch_at;
 use crate::machine::sync::RwLock;
-use crate::replay::index::arena::{self, Arena, LEN_BITS};
-use crate::replay::index::{Probe, Table, Words};
 
 /// The words of an entry before its id.
 const HEADER_WORDS: usize = 2;

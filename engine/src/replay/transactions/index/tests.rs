@@ -7,10 +7,10 @@ use std::{io, thread};
 use super::entry::ADDRESS_BITS;
 use super::*;
 use crate::hash::IdHasher;
+use crate::key_index::{Arena, Extent, Found, GrowError, Probe, Table};
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::machine::lines::Lines;
-use crate::replay::index::{Arena, Extent, Found, GrowError, Probe, Table};
-use crate::replay::pieces::Threads;
+use crate::pieces::Threads;
 use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 
 /// A log of ids, in which an address is a record number.
@@ -297,7 +297,7 @@ fn newest_keeps_address_and_mark_and_sorts_by_address() {
         for address in [0, 1, largest] {
             let newest = Newest::new(address, mark);
             assert_eq!((newest.address(), newest.mark()), (address, mark));
-            assert!(newest.0 > 0 && newest.0 < 1 << crate::replay::index::CONTENT_BITS);
+            assert!(newest.0 > 0 && newest.0 < 1 << crate::key_index::CONTENT_BITS);
             assert_eq!(newest.is_side(), mark == Mark::Side);
         }
         assert!(Newest::new(1, Mark::State(TransactionState::Empty)) > Newest::new(0, mark));

@@ -1,0 +1,80 @@
+//! Grows an index while several threads fill it.
+//!
+//! They insert under a read lock, with atomics. A thread that finds the index full takes the write lock to grow it, and the others
+//! help with that instead of queueing for the lock. A thread that is alone inserts under the write lock, without atomics.
+
+use parking_lot::RwLockReadGuard;
+
+use crate::error::Error;
+use crate::machine::sync::{Mutex, RwLock};
+use crate::pieces::{Threads, read_while_helping};
+
+pub(crate) trait Growable {
+    /// A number that changes whenever the table or the arena grows.
+    fn size(&self) -> usize;
+}
+
+/// How a thread may insert.
+pub(crate) enum Access<'a, I> {
+    Exclusive(&'a mut I),
+    Shared(&'a I),
+}
+
+#[derive(Debug)]
+pub(crate) struct Growing<I> {
+    index: RwLock<I>,
+    threads: Threads,
+    /// Held by the thread that is about to change the index.
+    changing: Mutex<()>,
+}
+
+impl<I: Growable> Growing<I> {
+    pub(crate) fn new(index: I, threads: Threads) -> Self {
+        Self { index: RwLock::new(index), threads, changing: Mutex::new(()) }
+    }
+
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, I> {
+        read_while_helping(&self.index, self.threads)
+    }
+
+    /// Calls `apply`, which returns how many of its candidates it has applied, and `grow` for as long as some are left.
+    /// `is_alone` is only a hint.
+    pub(crate) fn apply_all<C>(
+        &self,
+        mut candidates: &[C],
+        is_alone: bool,
+        mut apply: impl FnMut(Access<'_, I>, &[C]) -> Result<usize, Error>,
+        grow: impl Fn(&mut I) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        while !candidates.is_empty() {
+            let (applied, size) = if is_alone {
+                let mut index = self.index.write();
+                (apply(Access::Exclusive(&mut index), candidates)?, index.size())
+            } else {
+                let index = self.read();
+                (apply(Access::Shared(&index), candidates)?, index.size())
+            };
+            candidates = &candidates[applied..];
+            if !candidates.is_empty() {
+                // Another thread may have grown it already.
+                self.change(|index| if index.size() == size { grow(index) } else { Ok(()) })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the index, unless another thread is about to.
+    pub(crate) fn change(&self, change: impl FnOnce(&mut I) -> Result<(), Error>) -> Result<(), Error> {
+        let Some(_changing) = self.changing.try_lock() else {
+            std::thread::yield_now();
+            return Ok(());
+        };
+        let mut index =
+            tracing::trace_span!(target: "redrive::replay::index", "wait").in_scope(|| self.index.write());
+        tracing::trace_span!(target: "redrive::replay::index", "grow").in_scope(|| change(&mut index))
+    }
+
+    pub(crate) fn into_inner(self) -> I {
+        self.index.into_inner()
+    }
+}

@@ -1,0 +1,565 @@
+//! The hash table of the index: cache-line buckets, no removal, and growth without rehashing keys.
+//!
+//! ```text
+//! line: │ slot 0 │ slot 1 │ … │ slot 7 │                8 × 8 bytes
+//! slot: │ content 44 bits │ displacement 5 │ tag 15 │   0 = empty; content is never 0
+//! ```
+//!
+//! An entry is in its home line, which the hash selects, or is displaced to one of the next 31. Lines fill from slot 0
+//! and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same id race for that
+//! slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low 12 bits
+//! of a content must not all be 0.
+//!
+//! A table of 2^b lines takes the home from b hash bits. The bits that the initial table used follow from an entry's
+//! position and displacement. Each doubling takes one more from the tag, so growth is one sequential scan of the table.
+//!
+//! The same probe runs on plain words for a single thread ([`Exclusive`]) and on atomics for several ([`Shared`]).
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
+use crate::machine::lines::{Line, Lines, WORDS};
+use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
+use crate::pieces::Threads;
+
+/// Payload bits of a slot.
+pub(crate) const CONTENT_BITS: u32 = 44;
+
+const TAG_BITS: u32 = 15;
+const TAG_MASK: u64 = (1 << TAG_BITS) - 1;
+const DISPLACEMENT_BITS: u32 = 5;
+const DISPLACEMENT_MAX: u64 = (1 << DISPLACEMENT_BITS) - 1;
+pub(crate) const CONTENT_SHIFT: u32 = TAG_BITS + DISPLACEMENT_BITS;
+/// Displacement and tag of a slot.
+const PROBE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
+
+/// Lines that one thread moves at a time.
+const PIECE_LINES: usize = if cfg!(test) { 16 } else { 1 << 10 };
+
+/// Log2 of the minimum number of lines: enough for the largest displacement.
+const BITS_MIN: u32 = DISPLACEMENT_BITS;
+/// Log2 of the maximum number of lines: 64 TiB.
+const BITS_MAX: u32 = 40;
+
+/// The maximum load factor, in sixteenths. Up to here, longer probes cost less than faulting in twice the memory.
+const FULL_SIXTEENTHS: usize = 13;
+
+#[derive(Debug)]
+pub(crate) struct Table {
+    lines: Lines,
+    /// A word for each slot, which moves with its entry. Empty unless the index uses notes.
+    notes: Lines,
+    shape: Shape,
+    entries: AtomicUsize,
+}
+
+/// Maps hashes to lines and tags.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shape {
+    /// The table has 2^bits lines.
+    bits: u32,
+    /// The initial value of `bits`.
+    first_bits: u32,
+}
+
+/// A slot and the value that a probe read from it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Found {
+    /// Index of the slot among all words.
+    pub(crate) at: usize,
+    word: u64,
+}
+
+impl Found {
+    /// The slot's content; 0 if it was empty.
+    #[inline(always)]
+    pub(crate) fn content(&self) -> u64 {
+        self.word >> CONTENT_SHIFT
+    }
+
+    /// Raises the slot's content to at least `content` and returns the previous one.
+    #[inline(always)]
+    pub(crate) fn raise(self, words: &mut impl Words, content: u64) -> u64 {
+        // The displacement and tag of a slot never change.
+        let word = content << CONTENT_SHIFT | self.word & PROBE_MASK;
+        words.raise(self.at / WORDS, self.at % WORDS, word) >> CONTENT_SHIFT
+    }
+
+    /// Replaces the slot's current content if `is_older` says so, and returns what was replaced.
+    #[inline(always)]
+    pub(crate) fn replace_if(
+        self,
+        words: &mut impl Words,
+        content: u64,
+        is_older: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        let new = content << CONTENT_SHIFT | self.word & PROBE_MASK;
+        loop {
+            let old = words.word(self.at / WORDS, self.at % WORDS);
+            if !is_older(old >> CONTENT_SHIFT) {
+                return None;
+            }
+            if words.replace(self.at / WORDS, self.at % WORDS, old, new) {
+                return Some(old >> CONTENT_SHIFT);
+            }
+        }
+    }
+}
+
+/// The result of a search.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Probe {
+    /// The key's slot.
+    Found(Found),
+    /// The key is absent, and belongs in this empty slot.
+    Vacant(Found),
+    /// The key is absent, and all lines in reach of its home are full.
+    Full,
+}
+
+/// Why a table cannot grow.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum GrowError {
+    /// The allocation failed.
+    #[error("cannot allocate {bytes} bytes: {source}; load fewer partitions")]
+    Memory { bytes: usize, source: io::Error },
+    /// All stored hash bits are in use.
+    #[error("the table has reached its limit of {0} doublings")]
+    Exhausted(u32),
+}
+
+/// Read access to the lines of a table.
+pub(crate) trait ReadWords {
+    /// Whether other threads may be writing.
+    const IS_SHARED: bool;
+
+    /// Loads a line.
+    fn line(&mut self, line: usize) -> [u64; WORDS];
+
+    /// Loads a word.
+    fn word(&mut self, line: usize, word: usize) -> u64;
+}
+
+/// Exclusive or shared access to the lines of a table.
+pub(crate) trait Words: ReadWords {
+    /// Prefetches a line.
+    fn prefetch(&self, line: usize);
+
+    /// Writes a word that was read as `old`; false if it has changed since.
+    fn replace(&mut self, line: usize, word: usize, old: u64, new: u64) -> bool;
+
+    /// Writes an empty word; false if it is no longer empty.
+    #[inline(always)]
+    fn claim(&mut self, line: usize, word: usize, value: u64) -> bool {
+        self.replace(line, word, 0, value)
+    }
+
+    /// Raises a word to at least `value` and returns the previous value.
+    fn raise(&mut self, line: usize, word: usize, value: u64) -> u64;
+
+    /// Adds to the number of entries.
+    fn count(&mut self, added: usize);
+
+    /// Number of entries.
+    fn len(&self) -> usize;
+}
+
+/// Exclusive access.
+pub(crate) struct Exclusive<'t> {
+    lines: &'t mut [Line],
+    entries: &'t mut usize,
+}
+
+/// Concurrent access.
+pub(crate) struct Shared<'t> {
+    lines: &'t [Line],
+    entries: &'t AtomicUsize,
+}
+
+impl ReadWords for Exclusive<'_> {
+    const IS_SHARED: bool = false;
+
+    #[inline(always)]
+    fn line(&mut self, line: usize) -> [u64; WORDS] {
+        *self.lines[line].words()
+    }
+
+    #[inline(always)]
+    fn word(&mut self, line: usize, word: usize) -> u64 {
+        self.lines[line].words()[word]
+    }
+}
+
+impl Words for Exclusive<'_> {
+    #[inline(always)]
+    fn prefetch(&self, line: usize) {
+        prefetch_at(self.lines, line);
+    }
+
+    #[inline(always)]
+    fn replace(&mut self, line: usize, word: usize, _old: u64, new: u64) -> bool {
+        self.lines[line].words()[word] = new;
+        true
+    }
+
+    #[inline(always)]
+    fn raise(&mut self, line: usize, word: usize, value: u64) -> u64 {
+        let slot = &mut self.lines[line].words()[word];
+        let old = *slot;
+        *slot = old.max(value);
+        old
+    }
+
+    #[inline(always)]
+    fn count(&mut self, added: usize) {
+        *self.entries += added;
+    }
+
+    #[inline(always)]
+    fn len(&self) -> usize {
+        *self.entries
+    }
+}
+
+impl ReadWords for Shared<'_> {
+    const IS_SHARED: bool = true;
+
+    #[inline(always)]
+    fn line(&mut self, line: usize) -> [u64; WORDS] {
+        let line = &self.lines[line].0;
+        std::array::from_fn(|word| line[word].load(Ordering::Acquire))
+    }
+
+    #[inline(always)]
+    fn word(&mut self, line: usize, word: usize) -> u64 {
+        self.lines[line].0[word].load(Ordering::Acquire)
+    }
+}
+
+impl Words for Shared<'_> {
+    #[inline(always)]
+    fn prefetch(&self, line: usize) {
+        prefetch_for_write(self.lines, line);
+    }
+
+    #[inline(always)]
+    fn replace(&mut self, line: usize, word: usize, old: u64, new: u64) -> bool {
+        self.lines[line].0[word].compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+
+    #[inline(always)]
+    fn raise(&mut self, line: usize, word: usize, value: u64) -> u64 {
+        self.lines[line].0[word].fetch_max(value, Ordering::AcqRel)
+    }
+
+    #[inline(always)]
+    fn count(&mut self, added: usize) {
+        self.entries.fetch_add(added, Ordering::Relaxed);
+    }
+
+    #[inline(always)]
+    fn len(&self) -> usize {
+        self.entries.load(Ordering::Relaxed)
+    }
+}
+
+impl Shape {
+    /// The inverse of [`to_bytes`](Self::to_bytes); `None` if no table has this shape.
+    pub(crate) fn from_bytes([bits, first_bits]: [u8; 2]) -> Option<Self> {
+        let bits = u32::from(bits);
+        let first_bits = u32::from(first_bits);
+        let range = BITS_MIN..=BITS_MAX;
+        let is_valid = range.contains(&bits) && range.contains(&first_bits) && bits <= first_bits + TAG_BITS;
+        is_valid.then_some(Self { bits, first_bits })
+    }
+
+    /// Log2 of the number of lines, and of the initial number.
+    pub(crate) fn to_bytes(self) -> [u8; 2] {
+        [self.bits as u8, self.first_bits as u8]
+    }
+
+    pub(crate) fn lines(self) -> usize {
+        1 << self.bits
+    }
+
+    /// The entries at the maximum load factor.
+    #[inline(always)]
+    pub(crate) fn capacity(self) -> usize {
+        ((1usize << self.bits) * WORDS / 16) * FULL_SIXTEENTHS
+    }
+
+    /// The line where the search for a key begins. The tag is the bits after the first ones, and a table never outgrows it.
+    #[inline(always)]
+    pub(crate) fn home(self, hash: u64) -> usize {
+        (hash & mask(self.bits)) as usize
+    }
+
+    #[inline(always)]
+    fn tag(self, hash: u64) -> u64 {
+        hash >> self.first_bits & TAG_MASK
+    }
+
+    /// Searches from the key's home to the first empty slot. `is_key` decides on each slot whose tag matches.
+    #[inline(always)]
+    pub(crate) fn probe<W: ReadWords>(
+        self,
+        cpu: impl Cpu,
+        words: &mut W,
+        hash: u64,
+        mut is_key: impl FnMut(Found) -> bool,
+    ) -> Probe {
+        let mut line = self.home(hash);
+        let mut probe = self.tag(hash);
+        loop {
+            let (equal, empty) = cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32);
+            // An empty slot looks like tag 0 in its home.
+            let mut matches = equal & !empty;
+            while matches != 0 {
+                let slot = matches.trailing_zeros() as usize % WORDS;
+                matches &= matches - 1;
+                let mut word = words.word(line, slot);
+                loop {
+                    let found = Found { at: line * WORDS + slot, word };
+                    if is_key(found) {
+                        return Probe::Found(found);
+                    }
+                    // Another thread may have superseded the content and released its key.
+                    if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
+                        break;
+                    }
+                }
+            }
+            if empty != 0 {
+                return Probe::Vacant(Found {
+                    at: line * WORDS + empty.trailing_zeros() as usize % WORDS,
+                    word: probe,
+                });
+            }
+            line = (line + 1) & mask(self.bits) as usize;
+            probe += 1 << TAG_BITS;
+            if probe > PROBE_MASK {
+                return Probe::Full;
+            }
+        }
+    }
+
+    /// Fills a vacant slot; false if another thread took it first. The caller counts the entry.
+    #[inline(always)]
+    pub(crate) fn insert(self, words: &mut impl Words, vacant: Found, content: u64) -> bool {
+        words.claim(vacant.at / WORDS, vacant.at % WORDS, content << CONTENT_SHIFT | vacant.word)
+    }
+}
+
+struct Find<'t, F>(&'t Table, u64, F);
+
+impl<F: FnMut(Found) -> bool> Work for Find<'_, F> {
+    type Output = Probe;
+    type Loop = loops::SearchIndex;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Probe {
+        let Self(table, hash, is_key) = self;
+        table.shape.probe(cpu, &mut table.shared().0, hash, is_key)
+    }
+}
+
+impl Table {
+    /// An empty table with capacity for `entries`.
+    pub(crate) fn with_capacity(
+        entries: usize,
+        allocate: impl FnOnce(usize) -> io::Result<Lines>,
+    ) -> Result<Self, GrowError> {
+        let bits = bits_for(entries);
+        Self::with_shape(Shape { bits, first_bits: bits }, 0, allocate)
+    }
+
+    /// A table with empty lines, into which the caller copies those of another table with this shape and so many entries.
+    pub(crate) fn with_shape(
+        shape: Shape,
+        entries: usize,
+        allocate: impl FnOnce(usize) -> io::Result<Lines>,
+    ) -> Result<Self, GrowError> {
+        Ok(Self {
+            lines: lines(shape.bits, allocate)?,
+            notes: Lines::default(),
+            shape,
+            entries: entries.into(),
+        })
+    }
+
+    /// Number of entries.
+    pub(crate) fn len(&self) -> usize {
+        self.entries.load(Ordering::Relaxed)
+    }
+
+    /// Lines.
+    pub(crate) fn lines(&self) -> &Lines {
+        &self.lines
+    }
+
+    /// Memory use in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.lines.bytes() + self.notes.bytes()
+    }
+
+    /// Replaces the notes, with no lines or with as many zeroed ones as the table has. Returns the old ones.
+    pub(crate) fn replace_notes(&mut self, notes: Lines) -> Lines {
+        std::mem::replace(&mut self.notes, notes)
+    }
+
+    /// The mapping from hashes to lines.
+    pub(crate) fn shape(&self) -> Shape {
+        self.shape
+    }
+
+    /// Exclusive access, and the notes.
+    pub(crate) fn exclusive(&mut self) -> (Exclusive<'_>, &[AtomicU64]) {
+        (Exclusive { lines: &mut self.lines, entries: self.entries.get_mut() }, self.notes.flat())
+    }
+
+    /// Concurrent access, and the notes.
+    pub(crate) fn shared(&self) -> (Shared<'_>, &[AtomicU64]) {
+        (Shared { lines: &self.lines, entries: &self.entries }, self.notes.flat())
+    }
+
+    /// The slot of a key.
+    pub(crate) fn find(&self, cpu: CpuKind, hash: u64, is_key: impl FnMut(Found) -> bool) -> Option<Found> {
+        match cpu.run(Find(self, hash, is_key)) {
+            Probe::Found(found) => Some(found),
+            Probe::Vacant(_) | Probe::Full => None,
+        }
+    }
+
+    /// The content of each slot, which is 0 if it is empty.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = u64> {
+        self.lines.flat().iter().map(|word| word.load(Ordering::Acquire) >> CONTENT_SHIFT)
+    }
+
+    /// Calls `visit` with the slots of each line.
+    #[inline(always)]
+    pub(crate) fn for_each_line(&self, mut visit: impl FnMut(&[AtomicU64])) {
+        for line in self.lines.iter() {
+            visit(&line.0);
+        }
+    }
+
+    /// Moves the entries to the smallest table that holds them, and returns the old lines. This can drop hash bits, so
+    /// the table must not grow afterwards.
+    pub(crate) fn shrink(
+        &mut self,
+        threads: Threads,
+        mut allocate: impl FnMut(usize) -> io::Result<Lines>,
+    ) -> Option<Lines> {
+        let bits = Some(bits_for(self.len())).filter(|bits| *bits < self.shape.bits)?;
+        let resized = self.resized(bits, threads, &mut allocate).ok()??;
+        Some(std::mem::replace(self, resized).lines)
+    }
+
+    /// Bytes that [`grow`](Self::grow) would allocate.
+    pub(crate) fn bytes_to_grow(&self, entries: usize) -> usize {
+        self.bytes() << (self.bits_to_grow(entries) - self.shape.bits)
+    }
+
+    fn bits_to_grow(&self, entries: usize) -> u32 {
+        bits_for(entries).max(self.shape.bits + 1).min(BITS_MAX)
+    }
+
+    /// Grows to hold `entries`, and at least doubles, in one pass. Returns the old lines and notes.
+    ///
+    /// # Errors
+    /// [`GrowError`]. The table is then unchanged.
+    pub(crate) fn grow(
+        &mut self,
+        entries: usize,
+        threads: Threads,
+        mut allocate: impl FnMut(usize) -> io::Result<Lines>,
+    ) -> Result<[Lines; 2], GrowError> {
+        let bits_max = BITS_MAX.min(self.shape.first_bits + TAG_BITS);
+        // Very rarely an entry exceeds the maximum displacement, and the table must double again.
+        for bits in self.bits_to_grow(entries).min(bits_max).max(self.shape.bits + 1)..=bits_max {
+            if let Some(resized) = self.resized(bits, threads, &mut allocate)? {
+                let Self { lines, notes, .. } = std::mem::replace(self, resized);
+                return Ok([lines, notes]);
+            }
+        }
+        Err(GrowError::Exhausted(self.shape.bits - self.shape.first_bits))
+    }
+
+    /// The same entries in 2^bits lines; `None` if one exceeds the maximum displacement.
+    fn resized(
+        &self,
+        bits: u32,
+        threads: Threads,
+        allocate: &mut impl FnMut(usize) -> io::Result<Lines>,
+    ) -> Result<Option<Self>, GrowError> {
+        let shape = Shape { bits, ..self.shape };
+        let notes = if self.notes.is_empty() { Lines::default() } else { lines(bits, &mut *allocate)? };
+        let mut resized = Self { lines: lines(bits, allocate)?, notes, shape, entries: self.len().into() };
+        let count = self.lines.len();
+        let fits = match threads {
+            Threads::Pool if count > 4 * PIECE_LINES => {
+                threads.all(count, PIECE_LINES, &|piece| self.move_lines(piece, shape, resized.shared()))
+            }
+            _ => self.move_lines(0..count, shape, resized.exclusive()),
+        };
+        Ok(fits.then_some(resized))
+    }
+
+    /// Copies the entries of some lines to a table of another shape.
+    fn move_lines(
+        &self,
+        numbers: Range<usize>,
+        to: Shape,
+        (mut into, notes): (impl Words, &[AtomicU64]),
+    ) -> bool {
+        let Shape { bits, first_bits } = self.shape;
+        let (mut words, old_notes) = self.shared();
+        for number in numbers {
+            for (slot, word) in words.line(number).into_iter().take_while(|word| *word != 0).enumerate() {
+                let old_home = (number as u64).wrapping_sub(word >> TAG_BITS & DISPLACEMENT_MAX) & mask(bits);
+                let hash = old_home & mask(first_bits) | (word & TAG_MASK) << first_bits;
+                let Some(at) = reinsert(&mut into, to, hash, word) else { return false };
+                if let Some(note) = old_notes.get(number * WORDS + slot) {
+                    notes[at].store(note.load(Ordering::Relaxed), Ordering::Relaxed);
+                }
+            }
+        }
+        true
+    }
+}
+
+/// Puts a word into the first empty slot from its home on, and returns that slot.
+#[inline(always)]
+fn reinsert(into: &mut impl Words, shape: Shape, hash: u64, word: u64) -> Option<usize> {
+    let mut displacement = 0;
+    while displacement <= DISPLACEMENT_MAX {
+        let line = shape.home(hash + displacement);
+        // Lines fill from slot 0, so the first empty slot is found without a branch.
+        let used = (0..WORDS).fold(0_u32, |used, slot| used | u32::from(into.word(line, slot) != 0) << slot);
+        let slot = used.trailing_ones() as usize;
+        if slot == WORDS {
+            displacement += 1;
+        } else if into.claim(line, slot, word & !(DISPLACEMENT_MAX << TAG_BITS) | displacement << TAG_BITS) {
+            return Some(line * WORDS + slot);
+        }
+    }
+    None
+}
+
+const fn mask(bits: u32) -> u64 {
+    (1 << bits) - 1
+}
+
+/// Log2 of the number of lines needed for `entries`.
+fn bits_for(entries: usize) -> u32 {
+    let lines = entries.saturating_mul(16).div_ceil(WORDS * FULL_SIXTEENTHS).next_power_of_two();
+    lines.trailing_zeros().clamp(BITS_MIN, BITS_MAX)
+}
+
+fn lines(bits: u32, allocate: impl FnOnce(usize) -> io::Result<Lines>) -> Result<Lines, GrowError> {
+    let count = 1usize << bits;
+    let memory = |source| GrowError::Memory { bytes: count.saturating_mul(size_of::<Line>()), source };
+    allocate(count).map_err(memory)
+}

@@ -1,0 +1,54 @@
+//! Spreading the work on a large table, such as growing it, over the threads that would otherwise wait for it.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use parking_lot::RwLockReadGuard;
+use rayon::prelude::*;
+
+use crate::machine::sync::RwLock;
+use crate::pool::is_pool_thread;
+
+/// The threads that may work on a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Threads {
+    One,
+    /// Those of the current rayon pool, which must belong to the load.
+    Pool,
+}
+
+impl Threads {
+    /// Calls `work` with ranges of `piece` numbers that cover `0..len`, and returns whether all calls returned true.
+    /// `work` must take no lock, since any waiting thread may run it.
+    pub(crate) fn all(self, len: usize, piece: usize, work: &(dyn Fn(Range<usize>) -> bool + Sync)) -> bool {
+        if self == Self::One || len <= piece {
+            return work(0..len);
+        }
+        debug_assert!(is_pool_thread(), "the pieces would run on the caller's pool or the global one");
+        let parent = tracing::trace_span!(target: "redrive::replay::pieces", "pieces").entered();
+        let parent = parent.id();
+        (0..len.div_ceil(piece)).into_par_iter().with_max_len(1).all(|number| {
+            let _span =
+                tracing::trace_span!(target: "redrive::replay::pieces", parent: parent.clone(), "piece")
+                    .entered();
+            work(number * piece..len.min((number + 1) * piece))
+        })
+    }
+}
+
+/// Takes a read lock, and until then runs the pieces that its writer hands out.
+pub(crate) fn read_while_helping<T>(lock: &RwLock<T>, threads: Threads) -> RwLockReadGuard<'_, T> {
+    if threads == Threads::One {
+        return lock.read();
+    }
+    lock.try_read().unwrap_or_else(|| {
+        debug_assert!(is_pool_thread(), "the wait would run the caller's tasks");
+        let _span = tracing::trace_span!(target: "redrive::replay::pieces", "wait").entered();
+        loop {
+            while rayon::yield_now() == Some(rayon::Yield::Executed) {}
+            if let Some(guard) = lock.try_read_for(Duration::from_micros(20)) {
+                return guard;
+            }
+        }
+    })
+}

@@ -1,0 +1,314 @@
+//! The memory budget for the maps of a load.
+
+use std::fmt::Display;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::error::Error;
+use crate::machine::lines::Lines;
+use crate::machine::sync::Mutex;
+use crate::pieces::Threads;
+use crate::types::TopicPartition;
+
+/// Maximum number of tables kept for reuse.
+const SPARE_MAX: usize = 64;
+/// Up to this many lines are not worth the three system calls of a mapping.
+const HEAP_LINES_MAX: usize = 256;
+/// The lines of a huge page.
+const HUGE_PAGE_LINES: usize = 1 << 15;
+/// A key takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
+const FREE_BYTES_PER_GUESSED_KEY: u64 = 4000;
+
+/// The memory of all partitions' maps together.
+///
+/// Fresh memory costs page faults, so an outgrown table is kept for the next request of the same size.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    /// Bytes; `u64::MAX` for no limit.
+    limit: u64,
+    /// Includes `spare`.
+    used: AtomicU64,
+    peak: AtomicU64,
+    spare: Mutex<Vec<Lines>>,
+    /// Space for copies of keys, for the next partitions: at most one per thread, each up to 1/64 of the limit. These
+    /// count as buffers, not toward `used`.
+    key_buffers: Mutex<Vec<Lines>>,
+    /// The keys and log bytes of the partition that finished last.
+    last_loaded: Mutex<(usize, u64)>,
+}
+
+impl Budget {
+    pub(crate) fn new(limit: Option<u64>) -> Self {
+        Self {
+            limit: limit.unwrap_or(u64::MAX),
+            used: AtomicU64::new(0),
+            peak: AtomicU64::new(0),
+            spare: Mutex::default(),
+            key_buffers: Mutex::default(),
+            last_loaded: Mutex::default(),
+        }
+    }
+
+    /// The limit in bytes.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        Some(self.limit).filter(|limit| *limit < u64::MAX)
+    }
+
+    /// Bytes in use.
+    pub(crate) fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that are left.
+    pub(crate) fn free(&self) -> u64 {
+        self.limit.saturating_sub(self.used())
+    }
+
+    /// Peak memory use in bytes.
+    pub(crate) fn peak(&self) -> u64 {
+        self.peak.load(Ordering::Relaxed)
+    }
+
+    /// Records a finished partition for [`likely_keys`](Self::likely_keys).
+    pub(crate) fn loaded(&self, keys: usize, log_bytes: u64) {
+        *self.last_loaded.lock() = (keys, log_bytes);
+    }
+
+    /// Estimates a partition's keys from the previous one, so that its table need not grow. Keys are spread evenly by hash,
+    /// so a longer log is assumed to be less compacted. Returns 0 if a wrong guess could use up much of the budget.
+    pub(crate) fn likely_keys(&self, log_bytes: u64) -> usize {
+        let (keys, bytes) = *self.last_loaded.lock();
+        let keys = (keys as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
+        if keys as u64 <= self.free() / FREE_BYTES_PER_GUESSED_KEY { keys } else { 0 }
+    }
+
+    /// Zeroed lines, from `spare` if possible. The caller must have been charged for them.
+    pub(crate) fn lines(&self, count: usize, threads: Threads) -> io::Result<Lines> {
+        let found = {
+            let mut spare = self.spare.lock();
+            let at = spare.iter().position(|lines| lines.len() == count);
+            at.map(|at| spare.swap_remove(at))
+        };
+        match found {
+            Some(mut lines) => {
+                // The caller is charged for them.
+                self.release(lines.bytes() as u64);
+                lines.clear();
+                Ok(lines)
+            }
+            None if count <= HEAP_LINES_MAX => Ok(Lines::on_heap(count)),
+            None => Lines::zeroed(count).inspect(|lines| {
+                threads.all(count, HUGE_PAGE_LINES, &|piece| {
+                    lines.populate(piece);
+                    true
+                });
+            }),
+        }
+    }
+
+    /// Keeps lines for reuse.
+    pub(crate) fn keep(&self, lines: Lines) {
+        let bytes = lines.bytes() as u64;
+        // Outside the lock, since `take` may empty `spare`.
+        if bytes == 0 || self.take(bytes).is_err() {
+            return;
+        }
+        let mut spare = self.spare.lock();
+        if spare.len() < SPARE_MAX {
+            spare.push(lines);
+        } else {
+            self.release(bytes);
+        }
+    }
+
+    /// Keeps a buffer for copies of keys, of which `resident` bytes were written, unless that is too many.
+    pub(crate) fn keep_key_buffer(&self, lines: Lines, resident: u64) {
+        if resident <= self.limit / 64 {
+            self.key_buffers.lock().push(lines);
+        }
+    }
+
+    /// A buffer for copies of keys, with arbitrary content. It may be empty.
+    pub(crate) fn key_buffer(&self) -> Lines {
+        self.key_buffers.lock().pop().unwrap_or_default()
+    }
+
+    /// Reserves bytes. The error is the total that would exceed the limit.
+    fn take(&self, bytes: u64) -> Result<(), u64> {
+        let add = || {
+            let mut used = self.used.load(Ordering::Relaxed);
+            loop {
+                let sum = used.checked_add(bytes).filter(|sum| *sum <= self.limit).ok_or(used)?;
+                match self.used.compare_exchange_weak(used, sum, Ordering::Relaxed, Ordering::Relaxed) {
+                    Ok(_) => return Ok(sum),
+                    Err(now) => used = now,
+                }
+            }
+        };
+        let taken = add().or_else(|_| {
+            // Free the spare tables and retry.
+            let spare: u64 = self.spare.lock().drain(..).map(|lines| lines.bytes() as u64).sum();
+            self.release(spare);
+            add()
+        });
+        let used = taken.map_err(|used: u64| used.saturating_add(bytes))?;
+        self.peak.fetch_max(used, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn release(&self, bytes: u64) {
+        self.used.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+/// One partition's share of a budget, released on drop.
+#[derive(Debug)]
+pub(crate) struct Charge<'a> {
+    pub(crate) budget: &'a Budget,
+    partition: &'a TopicPartition,
+    threads: Threads,
+    charged: Mutex<u64>,
+}
+
+impl Drop for Charge<'_> {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl<'a> Charge<'a> {
+    pub(crate) fn new(budget: &'a Budget, partition: &'a TopicPartition, threads: Threads) -> Self {
+        Self { budget, partition, threads, charged: Mutex::new(0) }
+    }
+
+    /// Leaves the bytes charged until the load ends, since a published map can outlive its charge.
+    pub(crate) fn detach(&self) {
+        *self.charged.lock() = 0;
+    }
+
+    /// The threads that may work on the partition's table.
+    pub(crate) fn threads(&self) -> Threads {
+        self.threads
+    }
+
+    /// Adds bytes to the share of a map with this many keys.
+    ///
+    /// # Errors
+    /// [`Error::Memory`].
+    pub(crate) fn add(&self, bytes: u64, keys: usize) -> Result<(), Error> {
+        self.budget.take(bytes).map_err(|needed| self.refused(needed, keys))?;
+        *self.charged.lock() += bytes;
+        Ok(())
+    }
+
+    /// Takes bytes off the share.
+    pub(crate) fn subtract(&self, bytes: u64) {
+        let mut charged = self.charged.lock();
+        *charged = charged.saturating_sub(bytes);
+        self.budget.release(bytes);
+    }
+
+    /// Sets the share for a map with this many keys.
+    ///
+    /// # Errors
+    /// [`Error::Memory`].
+    pub(crate) fn set_bytes(&self, bytes: u64, keys: usize) -> Result<(), Error> {
+        let mut charged = self.charged.lock();
+        match bytes.checked_sub(*charged) {
+            Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, keys))?,
+            None => self.budget.release(*charged - bytes),
+        }
+        *charged = bytes;
+        Ok(())
+    }
+
+    /// Releases the share.
+    pub(crate) fn release(&self) {
+        self.budget.release(std::mem::take(&mut *self.charged.lock()));
+    }
+
+    /// The error for a failed allocation.
+    pub(crate) fn allocation_failed(&self, keys: usize, source: &io::Error) -> Error {
+        let needed = self.budget.used.load(Ordering::Relaxed);
+        self.error(needed, keys, format!("allocation failed: {source}; load fewer partitions"))
+    }
+
+    fn refused(&self, needed: u64, keys: usize) -> Error {
+        self.error(
+            needed,
+            keys,
+            format!("the budget is {} bytes for all partitions; raise it or load fewer", self.budget.limit),
+        )
+    }
+
+    /// The error for a table that cannot grow.
+    pub(crate) fn cannot_grow(&self, keys: usize, reason: &dyn Display) -> Error {
+        self.error(self.budget.used(), keys, reason.to_string())
+    }
+
+    fn error(&self, needed: u64, keys: usize, reason: String) -> Error {
+        Error::Memory { partition: self.partition.clone(), needed, ids: keys as u64, reason }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_published_map_stays_charged() {
+        let partition = TopicPartition::new("t", 0);
+        let budget = Budget::new(None);
+        let charge = Charge::new(&budget, &partition, Threads::One);
+        charge.add(2048, 0).unwrap();
+        charge.detach();
+        drop(charge);
+        assert_eq!(budget.used.load(Ordering::Relaxed), 2048);
+    }
+
+    #[test]
+    fn a_guess_is_bounded_by_the_last_partition_and_the_budget() {
+        let budget = Budget::new(Some(4_000_000));
+        assert_eq!(budget.likely_keys(100_000), 0);
+        budget.loaded(1000, 100_000);
+        assert_eq!(
+            [0, 50_000, 100_000, u64::MAX].map(|bytes| budget.likely_keys(bytes)),
+            [0, 500, 1000, 1000]
+        );
+        budget.take(1).unwrap();
+        assert_eq!([50_000, 100_000].map(|bytes| budget.likely_keys(bytes)), [500, 0]);
+    }
+
+    fn lines(count: usize) -> Lines {
+        Lines::zeroed(count).unwrap()
+    }
+
+    #[test]
+    fn spare_tables_are_freed_before_a_refusal() {
+        let budget = Budget::new(Some(1000));
+        budget.take(640).unwrap();
+        budget.release(640);
+        budget.keep(lines(10));
+        assert_eq!(budget.take(361).map(|()| budget.spare.lock().len()), Ok(0), "the kept ones went");
+        assert_eq!(budget.take(640), Err(1001));
+        budget.release(361);
+        assert_eq!((budget.used.load(Ordering::Relaxed), budget.peak()), (0, 640));
+        budget.keep(lines(10));
+        let again = budget.lines(10, Threads::One).unwrap();
+        assert_eq!(
+            (again.bytes(), budget.used.load(Ordering::Relaxed)),
+            (640, 0),
+            "charged to their next owner"
+        );
+    }
+
+    /// Trying to keep lines that exceed the budget frees the other spare tables.
+    #[test]
+    fn lines_that_do_not_fit_are_freed() {
+        let budget = Budget::new(Some(1000));
+        budget.keep(lines(5));
+        budget.take(600).unwrap();
+        budget.keep(lines(10));
+        assert_eq!((budget.spare.lock().len(), budget.used.load(Ordering::Relaxed)), (0, 600));
+    }
+}

@@ -1,0 +1,83 @@
+//! Ties a checkpoint without addresses to the history of its log.
+//!
+//! Compaction below the end of such a checkpoint does not outdate it. So it covers only one segment, its *anchor*, which holds its
+//! last batch.
+
+use std::sync::Arc;
+
+use super::coverage::CoveredSegment;
+use crate::checkpoint::Mismatch;
+use crate::error::Error;
+use crate::log::{Log, LogVersion, LogView, SegmentInfo};
+use crate::scan::open_log::PinnedFiles;
+use crate::segment::SegmentFileKind;
+use crate::throttle::{Pacer, UNPACED};
+use crate::types::Offset;
+
+/// The identity of the segment in which a checkpoint ends, up to that end.
+#[derive(Clone, Debug)]
+pub(crate) struct Anchor {
+    /// The log's version when the segment was read.
+    version: LogVersion,
+    pub(crate) covered: CoveredSegment,
+}
+
+impl Anchor {
+    /// Reads the part of the segment that `earlier` does not cover. `None` if the log has lost the batch before `end`.
+    pub(crate) fn new(
+        log: &Log,
+        end: Offset,
+        earlier: Option<&Self>,
+        pace: Pacer<'_>,
+    ) -> Result<Option<Self>, Error> {
+        let view = log.view();
+        let Some((files, info)) = segment_up_to(log, &view, end)? else { return Ok(None) };
+        let earlier =
+            earlier.filter(|earlier| earlier.covered.base_offset == info.base_offset && earlier.is_in(&view));
+        let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, pace)?;
+        Ok(Some(Self { version: view.version(), covered }))
+    }
+
+    /// Compares the anchor of a stored checkpoint with the log.
+    pub(crate) fn check(log: &Log, end: Offset, covered: CoveredSegment) -> Result<Self, Mismatch> {
+        let view = log.view();
+        let (files, info) = segment_up_to(log, &view, end)?
+            .filter(|(_, info)| info.len == covered.len)
+            .ok_or(Mismatch::Segment(covered.base_offset, "was compacted or truncated"))?;
+        CoveredSegment::check_all(&[covered], &files, &[info], UNPACED)?;
+        Ok(Self { version: view.version(), covered })
+    }
+
+    /// The bytes that were appended after it, unless its segment is no longer the active one.
+    pub(crate) fn bytes_after_in_active(&self, view: &LogView) -> Option<u64> {
+        let active = view.pinned_segments().last()?;
+        let is_active = active.base_offset() == self.covered.base_offset && self.is_in(view);
+        is_active.then(|| active.size().saturating_sub(self.covered.len))
+    }
+
+    /// Whether the segment has not been replaced.
+    pub(crate) fn is_in(&self, view: &LogView) -> bool {
+        let base_offset = self.covered.base_offset;
+        view.version().change_since(&self.version, base_offset).keeps_segments_from(base_offset)
+    }
+}
+
+/// The segment with a batch that ends just before `end`, without the batches after that one.
+fn segment_up_to(
+    log: &Log,
+    view: &LogView,
+    end: Offset,
+) -> Result<Option<(PinnedFiles, SegmentInfo)>, Error> {
+    let Some(segment) = view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) else {
+        return Ok(None);
+    };
+    let last = Offset(end.0 - 1);
+    let Some(batch) = segment.find(last)?.filter(|batch| batch.last_offset == last) else { return Ok(None) };
+    let info = SegmentInfo {
+        base_offset: segment.base_offset(),
+        path: segment.path(SegmentFileKind::Log),
+        len: batch.position + batch.size,
+        has_index: true,
+    };
+    Ok(Some((PinnedFiles { storage: log.storage(), segments: vec![Arc::clone(segment)] }, info)))
+}

@@ -1,0 +1,239 @@
+//! Divides a partition into chunks, and lets the threads that scan them take turns within each segment.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::MutexGuard;
+use tracing::trace_span;
+
+use super::context::Context;
+use super::io_mode::IoUsed;
+use super::partition_context::{LogRange, is_below};
+use super::scan::OffsetTracker;
+use super::stats::PartitionStats;
+use crate::batch::HEADER_LEN;
+use crate::error::Error;
+use crate::log::{LogListing, SegmentInfo};
+use crate::machine::sync::{Condvar, Mutex};
+use crate::segment::index::OffsetIndexEntry;
+use crate::segment::index::stored::StoredIndex;
+use crate::types::Offset;
+
+/// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
+/// The minimum chunk size: a batch header.
+pub(crate) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
+
+/// The most bytes of an offset index that are read for hints; Kafka's default size is 10 MiB.
+const INDEX_BYTES_MAX: usize = 64 << 20;
+/// Polls of the previous chunk before a thread yields: about 50 µs.
+const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
+/// How long it yields before it sleeps. This exceeds the scan of a cached chunk: a thread that must wake up to pass its
+/// turn on makes the next one sleep too, and then every chunk costs a wake-up.
+const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
+
+/// The work of one partition.
+#[derive(Debug)]
+pub(super) struct Chunks {
+    queue: Mutex<Queue>,
+    /// By segment, the chunk whose turn it is. It changes under `queue`, and is polled without that lock.
+    turns: Vec<AtomicUsize>,
+    /// Notified when a segment advances.
+    turn: Condvar,
+}
+
+/// The chunks in log order, and the progress of each segment.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    chunks: Vec<Chunk>,
+    /// The number of chunks that were claimed.
+    next: usize,
+    /// The number of chunks that were completed.
+    done: usize,
+    pub(super) segments: Vec<Applied>,
+    /// The first segment with a problem. Later ones need not be read.
+    last_needed: usize,
+}
+
+/// A part of a segment that one worker takes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Chunk {
+    pub(super) segment: usize,
+    /// Number in its segment.
+    pub(super) number: usize,
+    pub(super) from: u64,
+    pub(super) until: u64,
+}
+
+/// How far a segment has been applied.
+#[derive(Debug)]
+pub(super) struct Applied {
+    /// Where the applied batches end.
+    pub(super) proven: u64,
+    pub(super) tracker: OffsetTracker,
+    pub(super) stats: PartitionStats,
+    pub(super) end: End,
+}
+
+#[derive(Debug)]
+pub(super) enum End {
+    /// In progress, or completed without a problem.
+    Open,
+    /// A batch cannot be used.
+    Problem,
+    Failed(Error),
+}
+
+impl Queue {
+    /// Whether nothing more is to be applied to a segment.
+    pub(super) fn is_over(&self, segment: usize) -> bool {
+        segment > self.last_needed || !matches!(self.segments[segment].end, End::Open)
+    }
+
+    pub(super) fn close(&mut self, segment: usize, end: End) {
+        let before = &mut self.segments[segment].end;
+        // A failed apply precedes the problem in the log, so it takes priority.
+        if matches!(before, End::Open) || matches!((&*before, &end), (End::Problem, End::Failed(_))) {
+            *before = end;
+        }
+        self.last_needed = self.last_needed.min(segment);
+    }
+}
+
+impl Chunks {
+    pub(super) fn new(range: LogRange<'_>, context: &Context<'_>) -> Self {
+        let LogRange { snapshot, start, .. } = range;
+        let log_start = snapshot.log_start_offset();
+        let mut queue = Queue { last_needed: snapshot.segments.len(), ..Queue::default() };
+        for (segment, info) in snapshot.segments.iter().enumerate() {
+            let (proven, offset) = start.entry(snapshot, segment);
+            let stats = PartitionStats::default();
+            let tracker = OffsetTracker::from(offset);
+            queue.segments.push(Applied { proven, tracker, stats, end: End::Open });
+            let is_covered = segment < start.segment || proven > 0 && proven == info.len;
+            if is_covered || is_below(snapshot, segment, log_start) {
+                continue;
+            }
+            let boundaries = boundaries(info, proven, context);
+            for (number, &from) in boundaries.iter().enumerate() {
+                let until = boundaries.get(number + 1).copied().unwrap_or(info.len);
+                queue.chunks.push(Chunk { segment, number, from, until });
+            }
+        }
+        let turns = snapshot.segments.iter().map(|_| AtomicUsize::new(0)).collect();
+        Self { queue: Mutex::new(queue), turns, turn: Condvar::new() }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock()
+    }
+
+    /// By segment, the offset after its last batch, if that was scanned and ends with the file.
+    pub(super) fn segment_ends(&self, log: &LogListing) -> Vec<Option<Offset>> {
+        let end = |(applied, segment): (&Applied, &SegmentInfo)| match applied.end {
+            End::Open if applied.proven == segment.len => applied.tracker.end,
+            _ => None,
+        };
+        self.queue.lock().segments.iter().zip(&log.segments).map(end).collect()
+    }
+
+    /// Whether any chunk is unclaimed.
+    pub(super) fn has_unclaimed(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.next < queue.chunks.len()
+    }
+
+    /// Claims the task of finishing a partition that has no chunks. True for its first caller only.
+    pub(super) fn claim_if_empty(&self) -> bool {
+        let mut queue = self.queue.lock();
+        let is_claimed = queue.chunks.is_empty() && queue.done == 0;
+        queue.done += usize::from(is_claimed);
+        is_claimed
+    }
+
+    /// Records the result of a claimed chunk. True if it was the last of the partition.
+    pub(super) fn complete(&self, chunk: Chunk, result: Result<(), Error>) -> bool {
+        // Errors in earlier chunks take priority.
+        let mut queue = if result.is_err() { self.await_turn(chunk) } else { self.queue.lock() };
+        if let Err(error) = result {
+            queue.close(chunk.segment, End::Failed(error));
+        }
+        self.pass_turn(&queue, chunk);
+        queue.done += 1;
+        queue.done == queue.chunks.len()
+    }
+
+    /// Claims the next chunk.
+    pub(super) fn take(&self) -> Option<Chunk> {
+        let mut queue = self.queue.lock();
+        let chunk = queue.chunks.get(queue.next).copied();
+        queue.next += usize::from(chunk.is_some());
+        chunk
+    }
+
+    /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
+    /// cannot deadlock.
+    pub(super) fn await_turn(&self, chunk: Chunk) -> MutexGuard<'_, Queue> {
+        let _span = trace_span!(target: "redrive::replay::scan", "turn").entered();
+        let is_early = || self.turns[chunk.segment].load(Ordering::Relaxed) < chunk.number;
+        // The previous chunk is usually almost done, so spinning is faster than sleeping.
+        (0..POLLS).take_while(|_| is_early()).for_each(|_| std::hint::spin_loop());
+        if is_early() {
+            let begun = Instant::now();
+            while is_early() && begun.elapsed() < YIELDING {
+                std::thread::yield_now();
+            }
+        }
+        let mut queue = self.queue.lock();
+        self.turn.wait_while(&mut queue, |queue| is_early() && !queue.is_over(chunk.segment));
+        queue
+    }
+
+    /// Lets the next chunk of the segment proceed.
+    pub(super) fn pass_turn(&self, _locked: &MutexGuard<'_, Queue>, chunk: Chunk) {
+        self.turns[chunk.segment].fetch_max(chunk.number + 1, Ordering::Relaxed);
+        self.turn.notify_all();
+    }
+}
+
+/// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
+///
+/// A worker that returns forgets it. `thread::panicking` would also hold for a load in a destructor during another panic.
+pub(super) struct CloseOnPanic<'a> {
+    pub(super) chunks: &'a Chunks,
+    pub(super) segment: usize,
+}
+
+impl Drop for CloseOnPanic<'_> {
+    fn drop(&mut self) {
+        self.chunks.lock().close(self.segment, End::Failed(Error::Cancelled));
+        self.chunks.turn.notify_all();
+    }
+}
+
+/// Where the chunks of a segment begin, the first at `from`.
+fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u64> {
+    let mut boundaries = vec![from];
+    let chunk_bytes = context.chunk_bytes as u64;
+    // Direct I/O reads a segment sequentially.
+    let is_whole = context.io == IoUsed::Uring || context.threads == 1;
+    if is_whole || segment.len - from < 2 * chunk_bytes || !segment.has_index {
+        return boundaries;
+    }
+    // An index that cannot be read gives no hints.
+    let path = segment.path.with_extension("index");
+    let index =
+        StoredIndex::read_prefix::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
+    let Ok(index) = index else { return boundaries };
+    // About 16 entries for each chunk are enough. An entry is a relative offset and a position.
+    let entries = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
+    let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
+    for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
+        let position = u64::from(u32::from_be_bytes(*position));
+        let last = boundaries.last().copied().unwrap_or(0);
+        if (last.saturating_add(chunk_bytes)..segment.len).contains(&position) {
+            boundaries.push(position);
+        }
+    }
+    boundaries
+}

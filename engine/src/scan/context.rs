@@ -1,0 +1,66 @@
+//! The settings and counters that all partitions of a load share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::budget::Budget;
+use super::io_mode::IoUsed;
+use super::progress::{Cancel, Totals};
+use super::scan::ScanConfig;
+use crate::hash::IdHasher;
+use crate::io::Storage;
+use crate::log::LogListing;
+use crate::pieces::Threads;
+
+/// Maximum segments of a partition that stay mapped.
+const MAPPED_SEGMENTS_MAX: usize = 256;
+/// The same for a whole load. Linux allows a process 65,530 mappings by default.
+const MAPPED_TOTAL_MAX: usize = 30_000;
+/// With this many equal partitions for each thread, the threads share one only briefly, at the end of the load.
+const PARTITIONS_PER_THREAD_MIN: u64 = 4;
+
+/// State shared by all partitions of a load.
+#[derive(Debug)]
+pub(crate) struct Context<'a> {
+    pub(crate) storage: &'a dyn Storage,
+    /// How segments are read.
+    pub(crate) io: IoUsed,
+    pub(crate) rules: ScanConfig,
+    pub(crate) hasher: &'a Arc<IdHasher>,
+    /// Threads that may work on one partition.
+    pub(crate) threads: usize,
+    /// Segments of all partitions.
+    pub(crate) segments: usize,
+    /// Their total size.
+    pub(crate) bytes: u64,
+    /// Bytes that are scanned before they are applied.
+    pub(crate) chunk_bytes: usize,
+    pub(crate) budget: &'a Budget,
+    pub(crate) cancel: &'a Cancel,
+    /// Set when the caller no longer waits for the result.
+    pub(crate) is_abandoned: &'a AtomicBool,
+    pub(crate) totals: &'a Totals,
+}
+
+impl Context<'_> {
+    /// Whether all segments of a partition can stay mapped during the load.
+    pub(crate) fn can_keep_mappings(&self, log: &LogListing) -> bool {
+        self.io == IoUsed::Mmap
+            && log.segments.len() <= MAPPED_SEGMENTS_MAX
+            && self.segments <= MAPPED_TOTAL_MAX
+    }
+
+    /// Whether several threads will spend much of the load on one partition. They join it only when all others have started.
+    pub(crate) fn is_shared(&self, log: &LogListing) -> bool {
+        self.threads > 1 && log.bytes() > self.bytes / self.threads as u64 / PARTITIONS_PER_THREAD_MIN
+    }
+
+    /// The threads that may work on one table.
+    pub(crate) fn pool(&self) -> Threads {
+        if self.threads > 1 { Threads::Pool } else { Threads::One }
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.cancel.is_cancelled() || self.is_abandoned.load(Ordering::Relaxed)
+    }
+}

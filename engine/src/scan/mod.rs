@@ -1,0 +1,51 @@
+//! Reads a partition's segments, checks every batch and fills its map. It serves any kind of log, and interprets no key
+//! or value.
+//!
+//! [`scan_partition`] is the entry. `chunks` splits the segments for any number of threads, `source` supplies their bytes,
+//! and `scan` checks the batches. From the first problem on, `slow_path` reads one batch at a time, and `corruption`
+//! tolerates a torn tail, refuses the partition or skips the range.
+//!
+//! A kind of log implements two traits. Its [`Candidates`] read the records of one thread's chunk, on a fast path and a slow
+//! path. Its [`MapBuilder`] applies them to the map that all threads share, in any order of the chunks.
+
+mod budget;
+mod buffer;
+pub(crate) mod checkpoint;
+mod chunks;
+mod context;
+mod corruption;
+mod direct;
+mod error;
+mod intact_batches;
+pub(crate) mod io_mode;
+mod map_builder;
+mod mappings;
+pub(crate) mod open_log;
+mod partition_context;
+mod partition_scan;
+mod progress;
+mod scan;
+mod slow_path;
+mod source;
+mod start;
+pub(crate) mod stats;
+
+pub(crate) use budget::{Budget, Charge};
+pub(crate) use buffer::ReadBuffer;
+pub(crate) use chunks::{CHUNK_BYTES, CHUNK_BYTES_MIN};
+pub(crate) use context::Context;
+pub(crate) use direct::Direct;
+pub(crate) use error::ScanError;
+pub use io_mode::{IoChoice, IoUsed};
+pub(crate) use map_builder::{MapBuilder, Scanned};
+pub(crate) use mappings::Mappings;
+pub(crate) use partition_context::{LogRange, PartitionContext};
+pub(crate) use partition_scan::{Finished, PartitionScan, scan_partition, scan_partition_in_parallel};
+pub use progress::Cancel;
+pub(crate) use progress::Totals;
+pub(crate) use scan::{
+    BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanConfig, SegmentContext, WINDOW_LEAD,
+    WINDOW_SLACK, Window,
+};
+pub(crate) use source::Worker;
+pub(crate) use start::Start;

@@ -1,0 +1,433 @@
+//! Loading one partition on any number of threads.
+//!
+//! A segment is split into chunks at entries of its offset index, which are only hints. A chunk is scanned
+//! speculatively, and applied only once the previous chunk is known to end exactly at its start. Otherwise it is
+//! scanned again from the true boundary. Segments can be applied in any order, since addresses decide which record is
+//! newest.
+//!
+//! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
+
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use tracing::trace_span;
+
+use super::chunks::{Chunk, Chunks, CloseOnPanic, End};
+use super::context::Context;
+use super::direct::Direct;
+use super::io_mode::IoUsed;
+use super::map_builder::{MapBuilder, Scanned};
+use super::mappings::Mappings;
+use super::partition_context::{LogRange, PartitionContext, is_below};
+use super::progress::Meter;
+use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
+use super::slow_path::SlowPath;
+use super::source::{Source, Worker};
+use super::stats::{PartitionStats, Phases, SkippedRange};
+use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::machine::sync::RwLock;
+use crate::pool::run_on_pool;
+use crate::types::Offset;
+
+/// Scans a partition on this thread, and returns what `publish` makes of the result.
+///
+/// These are the three steps of every scan. The scheduler takes them itself only so that other threads can join the second.
+///
+/// # Errors
+/// The reason for refusing the partition, or the error of `publish`.
+pub(crate) fn scan_partition<B: MapBuilder, T>(
+    range: LogRange<'_>,
+    input: &B::Input,
+    context: &Context<'_>,
+    publish: impl FnOnce(Finished<B::Built>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let scan = PartitionScan::<B>::new(range, input, context)?;
+    let is_last = scan.work(&mut Worker::new(context));
+    debug_assert!(is_last, "no other thread has a chunk");
+    scan.finish(publish)
+}
+
+/// Like [`scan_partition`], on the context's threads. They end before this returns. If they cannot start, this thread scans.
+pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
+    range: LogRange<'_>,
+    input: &B::Input,
+    context: &Context<'_>,
+) -> Result<Finished<B::Built>, Error> {
+    if context.threads == 1 {
+        return scan_partition::<B, _>(range, input, context, Ok);
+    }
+    let scan_on_all_threads = || {
+        let scan = PartitionScan::<B>::new(range, input, context)?;
+        // A thread that helps with a table must not start its own loop from there, so all start theirs first.
+        let all_running = Barrier::new(context.threads);
+        rayon::broadcast(|_| {
+            all_running.wait();
+            scan.work(&mut Worker::new(context));
+        });
+        scan.finish(Ok)
+    };
+    let mut finished = None;
+    let work = Box::new(|| finished = Some(scan_on_all_threads()));
+    if let Err(error) = run_on_pool(context.threads, work, &mut || {}) {
+        tracing::debug!(target: "redrive::replay::scan", %error, "scanning on the calling thread");
+        let alone = Context { threads: 1, rules: context.rules.clone(), ..*context };
+        return scan_partition::<B, _>(range, input, &alone, Ok);
+    }
+    finished.expect("the pool has run the scan")
+}
+
+/// A partition while it is loaded.
+#[derive(Debug)]
+pub(crate) struct PartitionScan<'a, B: MapBuilder> {
+    partition: PartitionContext<'a>,
+    input: &'a B::Input,
+    /// Taken out at the end.
+    builder: RwLock<Option<B>>,
+    log_start: Offset,
+    /// Active workers. A single one updates the table without atomics.
+    workers: AtomicUsize,
+    chunks: Chunks,
+    open: Duration,
+    scan_nanos: AtomicU64,
+    index_nanos: AtomicU64,
+}
+
+/// A loaded partition.
+#[derive(Debug)]
+pub(crate) struct Finished<T> {
+    pub(crate) built: T,
+    pub(crate) stats: PartitionStats,
+    pub(crate) last_batch_end: Option<Offset>,
+    /// By segment, the offset after its last batch, if the parallel scan has reached its end.
+    pub(crate) segment_ends: Vec<Option<Offset>>,
+}
+
+impl<'a, B: MapBuilder> PartitionScan<'a, B> {
+    pub(crate) fn new(
+        range: LogRange<'a>,
+        input: &'a B::Input,
+        context: &'a Context<'a>,
+    ) -> Result<Self, Error> {
+        let begun = Instant::now();
+        let partition = PartitionContext::new(range, context, B::keeps_mappings(range.snapshot, context));
+        let builder = RwLock::new(Some(B::new(&partition, input)?));
+        let chunks = Chunks::new(range, context);
+        Ok(Self {
+            partition,
+            input,
+            builder,
+            log_start: range.snapshot.log_start_offset(),
+            workers: AtomicUsize::new(0),
+            chunks,
+            open: begun.elapsed(),
+            scan_nanos: AtomicU64::new(0),
+            index_nanos: AtomicU64::new(0),
+        })
+    }
+
+    /// Whether any chunk is unclaimed.
+    pub(crate) fn has_chunks(&self) -> bool {
+        self.chunks.has_unclaimed()
+    }
+
+    /// Keys so far, for the progress.
+    pub(crate) fn keys(&self) -> usize {
+        self.partition.keys.load(Ordering::Relaxed)
+    }
+
+    /// Replaces that count, which includes deleted keys, with that of the published map.
+    pub(crate) fn set_keys(&self, keys: usize) {
+        self.partition.keys.store(keys, Ordering::Relaxed);
+    }
+
+    /// The mapped log.
+    pub(crate) fn mappings(&self) -> &Mappings<'a> {
+        &self.partition.mappings
+    }
+
+    /// Processes chunks until none is left. True if this worker completed the last and must call
+    /// [`finish`](Self::finish).
+    pub(crate) fn work(&self, worker: &mut Worker<'_, B::Candidates>) -> bool {
+        self.work_before(worker, &mut |_| {})
+    }
+
+    /// Like [`work`](Self::work). With io_uring, calls `queue_next` when this partition has no more reads for the worker, so that
+    /// those of its next partition can overlap the rest of the scan.
+    pub(crate) fn work_before(
+        &self,
+        worker: &mut Worker<'_, B::Candidates>,
+        queue_next: &mut dyn FnMut(&mut Direct),
+    ) -> bool {
+        self.workers.fetch_add(1, Ordering::AcqRel);
+        let mut is_last = self.chunks.claim_if_empty();
+        let mut ahead = None;
+        let mut source = None;
+        while let Some(chunk) = ahead.take().or_else(|| self.chunks.take()) {
+            let guard = CloseOnPanic { chunks: &self.chunks, segment: chunk.segment };
+            let result = self.chunk(chunk, worker, &mut source, &mut ahead, queue_next);
+            std::mem::forget(guard);
+            worker.direct.end();
+            is_last |= self.chunks.complete(chunk, result);
+        }
+        drop(source);
+        worker.leave();
+        self.workers.fetch_sub(1, Ordering::AcqRel);
+        is_last
+    }
+
+    /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight. `open` is the
+    /// segment of the worker's last chunk, with its number.
+    fn chunk(
+        &self,
+        chunk: Chunk,
+        worker: &mut Worker<'_, B::Candidates>,
+        open: &mut Option<(usize, Source<'a>)>,
+        ahead: &mut Option<Chunk>,
+        queue_next: &mut dyn FnMut(&mut Direct),
+    ) -> Result<(), Error> {
+        let PartitionContext { snapshot, context, addresses, start, .. } = self.partition;
+        if self.chunks.lock().is_over(chunk.segment) {
+            return Ok(());
+        }
+        let partition = snapshot.topic_partition.partition;
+        let _span = trace_span!(target: "redrive::replay::scan", "chunk", partition, segment = chunk.segment, number = chunk.number).entered();
+        let segment_context = SegmentContext::new(snapshot, addresses, chunk.segment, self.log_start);
+        let source = match open.take().filter(|(segment, _)| *segment == chunk.segment) {
+            Some((_, source)) => source,
+            None => Source::open(context, &self.partition.mappings, snapshot, chunk.segment, worker)?,
+        };
+        let source = &mut open.insert((chunk.segment, source)).1;
+        let mut from = chunk.from;
+        // The first chunk starts with a batch. Every other boundary must be verified.
+        let mut is_proven = chunk.number == 0;
+        worker.scan.tracker = OffsetTracker::from(start.entry(snapshot, chunk.segment).1);
+        while from < chunk.until || !is_proven {
+            if context.is_stopped() {
+                return Err(Error::Cancelled);
+            }
+            if context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
+                *ahead = self.chunks.take();
+                match ahead.map(|next| &snapshot.segments[next.segment]) {
+                    Some(next) if next.len > 0 => worker.direct.queue(context.storage, next),
+                    _ if !self.chunks.has_unclaimed() => queue_next(&mut worker.direct),
+                    _ => {}
+                }
+            }
+            let begun = Instant::now();
+            let is_alone = self.workers.load(Ordering::Acquire) == 1;
+            let (window, end, stop) = trace_span!(target: "redrive::replay::scan", "scan")
+                .in_scope(|| source.scan(&segment_context, worker, from, chunk.until, is_alone))?;
+            add_nanos(&self.scan_nanos, begun);
+
+            let mut queue = self.chunks.await_turn(chunk);
+            if queue.is_over(chunk.segment) {
+                return Ok(());
+            }
+            let segment = &mut queue.segments[chunk.segment];
+            if !is_proven && segment.proven != from {
+                // The index entry was wrong. Scan again from the end of the previous batch.
+                from = segment.proven;
+                worker.scan.tracker = segment.tracker;
+                is_proven = true;
+                continue;
+            }
+            if is_proven {
+                segment.tracker = worker.scan.tracker;
+            } else if !segment.tracker.join(&worker.scan.tracker, &mut segment.stats) {
+                queue.close(chunk.segment, End::Problem);
+                return Ok(());
+            }
+            is_proven = true;
+            worker.scan.tracker = segment.tracker;
+            segment.stats.add(&worker.scan.stats);
+            segment.proven = end;
+            if end >= chunk.until {
+                // The next chunk need not wait until this one is applied.
+                self.chunks.pass_turn(&queue, chunk);
+            }
+            if stop == Stop::Problem {
+                queue.close(chunk.segment, End::Problem);
+            }
+            drop(queue);
+
+            let begun = Instant::now();
+            if let Some(builder) = &*self.builder.read() {
+                let scanned = Scanned {
+                    window: window.bytes(&worker.buffer, &worker.direct),
+                    addresses: segment_context.address + from..segment_context.address + end,
+                    is_alone: self.workers.load(Ordering::Acquire) == 1,
+                };
+                trace_span!(target: "redrive::replay::scan", "apply")
+                    .in_scope(|| builder.apply(&self.partition, &mut worker.scan.found, scanned))?;
+            }
+            add_nanos(&self.index_nanos, begun);
+            let walked = self.partition.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
+            self.partition.key_counts.lock().push((walked, self.keys()));
+            context.totals.add(end - from, worker.scan.stats.records);
+            if stop == Stop::Problem {
+                return Ok(());
+            }
+            from = end;
+        }
+        if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
+    }
+
+    /// Completes the scan, and returns what `publish` makes of the result. Call it once, after all chunks are done. The map
+    /// stays charged to the memory budget only if both succeed.
+    ///
+    /// # Errors
+    /// The reason for refusing the partition, or the error of `publish`.
+    pub(crate) fn finish<T>(
+        &self,
+        publish: impl FnOnce(Finished<B::Built>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let published = self.combine().and_then(publish);
+        if published.is_ok() {
+            self.partition.charge.detach();
+        } else {
+            self.set_keys(0);
+            self.partition.charge.release();
+        }
+        published
+    }
+
+    /// Combines the results of the segments.
+    fn combine(&self) -> Result<Finished<B::Built>, Error> {
+        let begun = Instant::now();
+        let PartitionContext { snapshot, context, .. } = self.partition;
+        let segment_ends = self.chunks.segment_ends(snapshot);
+        let result = self.join_segments().and_then(|slow_path| {
+            let end = slow_path.scan.tracker.expected;
+            let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
+            let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(slow_path) };
+            let reason = Reason::EndsBelowStart { end, start };
+            let path = last.path.clone();
+            let offset = end;
+            let position = last.len;
+            if context.rules.lenient {
+                // Ignore the checkpoint and read the log again.
+                drop(slow_path);
+                let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
+                let skipped = SkippedRange { path, offset, position, reason: reason.to_string() };
+                slow_path.scan.stats.skipped.places.push(skipped);
+                return Ok(slow_path);
+            }
+            Err(Error::Corrupt(Box::new(Corruption {
+                path,
+                offset,
+                position,
+                reason,
+                transactional_id: None,
+                broker: BrokerView::DropsLog,
+            })))
+        });
+        let result = result.map(|SlowPath { builder, scan, log_start, .. }| (builder, scan, log_start));
+        // Skipped and unread bytes count as progress too.
+        context.totals.add(snapshot.bytes().saturating_sub(self.partition.walked.load(Ordering::Relaxed)), 0);
+        let (builder, scan, log_start) = result?;
+        let built = builder.finish(&self.partition)?;
+        let mut stats = scan.stats;
+        stats.log_start_offset = log_start;
+        stats.log_end_offset = scan.tracker.expected;
+        stats.segments = snapshot.segments.len();
+        stats.phases = Phases {
+            open: self.open,
+            scan: Duration::from_nanos(self.scan_nanos.load(Ordering::Relaxed)),
+            index: Duration::from_nanos(self.index_nanos.load(Ordering::Relaxed)),
+            finish: begun.elapsed(),
+            ..Phases::default()
+        };
+        Ok(Finished { built, stats, last_batch_end: scan.tracker.end, segment_ends })
+    }
+
+    /// Joins the segments in order, and switches to the slow path at the first problem.
+    fn join_segments(&self) -> Result<SlowPath<'_, B>, Error> {
+        let PartitionContext { snapshot, context, start, .. } = self.partition;
+        let segments = std::mem::take(&mut self.chunks.lock().segments);
+        let Some(builder) = self.builder.write().take() else { return Err(Error::Cancelled) };
+        let mut slow_path = self.slow_path(builder, self.log_start);
+        for (number, segment) in segments.into_iter().enumerate() {
+            let info = &snapshot.segments[number];
+            if is_below(snapshot, number, self.log_start) {
+                slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
+                continue;
+            }
+            if number < start.segment {
+                slow_path.scan.stats.bytes += info.len;
+                continue;
+            }
+            let (_, first_offset) = start.entry(snapshot, number);
+            let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
+            // The first failure in log order is reported, including cancellation.
+            match segment.end {
+                End::Failed(error) if is_in_order || context.rules.lenient => return Err(error),
+                End::Open if is_in_order => {
+                    slow_path.join(first_offset, &segment.tracker, &segment.stats);
+                    slow_path.scan.stats.bytes += info.len;
+                    continue;
+                }
+                _ => {}
+            }
+            if context.rules.lenient {
+                // Skipping depends on all earlier batches, so restart on the slow path.
+                drop(slow_path);
+                return self.rescan(self.log_start);
+            }
+            if is_in_order {
+                slow_path.join(first_offset, &segment.tracker, &segment.stats);
+                slow_path.segment(number, segment.proven)?;
+            } else {
+                slow_path.segment(number, 0)?;
+            }
+            if number + 1 < snapshot.segments.len() {
+                // The problem vanished on the second read, but the later segments were not scanned.
+                drop(slow_path);
+                return self.rescan(self.log_start);
+            }
+        }
+        slow_path.apply()?;
+        Ok(slow_path)
+    }
+
+    /// Repeats the whole scan on the slow path.
+    fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_, B>, Error> {
+        let PartitionContext { snapshot, context, start, .. } = self.partition;
+        let builder = B::new(&self.partition, self.input)?;
+        context.totals.take_back(self.partition.walked.swap(0, Ordering::Relaxed));
+        let mut slow_path = self.slow_path(builder, log_start);
+        for number in 0..snapshot.segments.len() {
+            if is_below(snapshot, number, log_start) {
+                slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
+            } else if number < start.segment {
+                slow_path.scan.stats.bytes += snapshot.segments[number].len;
+            } else {
+                let (position, offset) = start.entry(snapshot, number);
+                if position > 0 {
+                    slow_path.scan.tracker.expected = offset;
+                }
+                slow_path.segment(number, position)?;
+            }
+        }
+        slow_path.apply()?;
+        Ok(slow_path)
+    }
+
+    fn slow_path(&self, builder: B, log_start: Offset) -> SlowPath<'_, B> {
+        let partition = &self.partition;
+        let PartitionContext { snapshot, context, start, .. } = *partition;
+        let first = snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
+        let mut scan = Scan::sequential(&context.rules, context.hasher, first);
+        scan.stats.add(&start.stats);
+        scan.tracker.end = start.last_batch_end;
+        // The slow path takes no samples, and the earlier ones say nothing about a second pass.
+        partition.key_counts.lock().clear();
+        let meter = Meter::new(context.totals, &partition.walked);
+        SlowPath { snapshot, context, partition, builder, scan, unapplied: None, log_start, meter }
+    }
+}
+
+fn add_nanos(total: &AtomicU64, since: Instant) {
+    let nanos = u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX);
+    total.fetch_add(nanos, Ordering::Relaxed);
+}

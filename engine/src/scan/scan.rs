@@ -1,0 +1,449 @@
+//! Scans the batches of a segment into candidates: the records that may be the newest of their keys.
+
+use std::fmt::Debug;
+use std::ops::Range;
+use std::path::Path;
+
+use super::error::ScanError;
+use super::stats::{PartitionStats, Skipped, SkippedRange, UnknownKind, UnknownRecord};
+use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, all_spans};
+use crate::error::Reason;
+use crate::hash::IdHasher;
+use crate::log::{Addresses, LogListing, SegmentInfo};
+use crate::machine::cpu::CpuKind;
+use crate::types::Offset;
+
+/// The settings that all scans of a load share.
+#[derive(Clone, Debug)]
+pub(crate) struct ScanConfig {
+    pub(crate) lenient: bool,
+    pub(crate) limits: Limits,
+    pub(crate) cpu: CpuKind,
+    /// Whether live bytes will be counted, and there is memory for the sizes of the batches until then.
+    pub(crate) keeps_sizes: bool,
+}
+
+impl ScanConfig {
+    pub(crate) fn strict(limits: Limits, cpu: CpuKind) -> Self {
+        Self { lenient: false, limits, cpu, keeps_sizes: false }
+    }
+}
+
+/// The segment being scanned.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SegmentContext<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) base_offset: Offset,
+    /// Address of its first byte.
+    pub(crate) address: u64,
+    /// Its size in bytes.
+    pub(crate) len: u64,
+    /// Batches that end below this offset are ignored.
+    pub(crate) log_start: Offset,
+}
+
+impl<'a> SegmentContext<'a> {
+    /// The highest offset that the segment can hold.
+    pub(crate) fn last_offset(&self) -> Offset {
+        Offset(self.base_offset.0.saturating_add(i64::from(i32::MAX)))
+    }
+
+    pub(crate) fn new(
+        snapshot: &'a LogListing,
+        addresses: &Addresses,
+        number: usize,
+        log_start: Offset,
+    ) -> Self {
+        let SegmentInfo { path, base_offset, len, .. } = &snapshot.segments[number];
+        Self { path, base_offset: *base_offset, address: addresses.start(number), len: *len, log_start }
+    }
+}
+
+/// Bytes that a buffered [`Window`] has before the first batch to scan, unless the segment starts there.
+pub(crate) const WINDOW_LEAD: usize = 16;
+/// Arbitrary bytes that a buffered [`Window`] has after those of the segment. Like the lead, they only save a fast path a
+/// copy: a window of a mapping or of direct I/O may have neither.
+pub(crate) const WINDOW_SLACK: usize = 80 << 10;
+
+/// Bytes of a segment in memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window<'a> {
+    /// Those after the first `len` are arbitrary. A fast path may load them, but its result must not depend on them.
+    pub(crate) bytes: &'a [u8],
+    pub(crate) len: usize,
+    /// The position of the first byte in the segment.
+    pub(crate) at: u64,
+}
+
+impl<'a> Window<'a> {
+    pub(crate) fn exact(bytes: &'a [u8], at: u64) -> Self {
+        Self { bytes, len: bytes.len(), at }
+    }
+
+    /// The bytes that belong to the segment.
+    pub(crate) fn log(self) -> &'a [u8] {
+        &self.bytes[..self.len]
+    }
+}
+
+/// Tracks offsets, to check their order and count gaps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OffsetTracker {
+    /// Base offset of the first batch.
+    pub(crate) first: Option<Offset>,
+    /// The smallest offset that may come next.
+    pub(crate) expected: Offset,
+    /// `expected` before the last batch: the fallback if that batch's offset turns out to be corrupt.
+    pub(crate) expected_before: Offset,
+    /// The offset after the last batch, from which gaps are measured.
+    pub(crate) end: Option<Offset>,
+}
+
+impl OffsetTracker {
+    pub(crate) fn from(expected: Offset) -> Self {
+        Self { first: None, expected, expected_before: Offset(0), end: None }
+    }
+
+    /// Takes in a batch that a fast path has accepted, and counts it and the gap before it.
+    #[inline(always)]
+    pub(crate) fn accept(&mut self, frame: &BatchFrame<'_>, stats: &mut PartitionStats) {
+        let base = frame.base_offset();
+        stats.batches += 1;
+        stats.gaps += u64::from(base > self.expected);
+        stats.gap_offsets += base.0.abs_diff(self.expected.0);
+        self.expected_before = self.expected;
+        self.expected = frame.last_offset().next();
+        self.end = Some(self.expected);
+    }
+
+    /// Appends a range that was scanned separately. False if the offsets overlap.
+    pub(crate) fn join(&mut self, next: &Self, stats: &mut PartitionStats) -> bool {
+        let Some(first) = next.first else { return true };
+        if first < self.expected {
+            return false;
+        }
+        count_gap(self.end, first, stats);
+        *self = Self { first: self.first.or(next.first), ..*next };
+        true
+    }
+}
+
+fn count_gap(end: Option<Offset>, next: Offset, stats: &mut PartitionStats) {
+    if let Some(end) = end.filter(|end| next > *end) {
+        stats.gaps += 1;
+        stats.gap_offsets += next.0.abs_diff(end.0);
+    }
+}
+
+/// Why a scan stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// The next batch starts at or after the boundary.
+    Boundary,
+    /// The next batch extends past the window, and the segment has more bytes.
+    NeedsBytes,
+    /// The candidates must be applied before the scan continues.
+    Full,
+    /// The next batch cannot be used.
+    Problem,
+}
+
+/// A batch that cannot be used, and the [name](Candidates::record_name) of the record in question.
+pub(crate) type BatchFailure = (ScanError, Option<Vec<u8>>);
+
+/// What the fast path did with the batches at a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FastRead {
+    /// It read and counted at least one batch. The next one starts at `end`.
+    Accepted { end: usize },
+    /// It added and counted nothing. The slow path reads the next batch, and all others that start before `until`.
+    Declined { until: usize },
+}
+
+/// The records that one thread has read and not yet applied.
+pub(crate) trait Candidates: Debug + Default {
+    /// Bytes of copied records after which the candidates must be applied.
+    const COPIED_BYTES_MAX: usize = 4 << 20;
+    /// Whether the candidates refer to the scanned bytes. If not, a chunk can be read in pieces.
+    const NEEDS_WINDOW: bool = true;
+    /// Whether the log can be older than message format 2. The slow path converts such messages to batches.
+    const ACCEPTS_LEGACY: bool = true;
+
+    /// Reads batches that start within `positions` on the fast path, and counts them. Whatever this does not
+    /// accept goes to [`read_batch`](Self::read_batch).
+    ///
+    /// A batch starts at the first position. The last batch may end after the positions, but not after `window.len`.
+    fn read_fast(
+        scan: &mut Scan<'_, Self>,
+        segment: &SegmentContext<'_>,
+        window: Window<'_>,
+        positions: Range<usize>,
+    ) -> FastRead;
+
+    /// Reads and counts the records of a batch whose CRC and offsets are valid. After an error, no candidate was added.
+    fn read_batch(
+        scan: &mut Scan<'_, Self>,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        in_window: Option<(&[u8], usize)>,
+    ) -> Result<(), BatchFailure>;
+
+    /// The name that an error message gives to the record with this key.
+    fn record_name(_key: &[u8]) -> Option<&[u8]> {
+        None
+    }
+
+    /// The most that a thread scans before it applies, if that is less than a chunk. Threads that share a segment take whole
+    /// chunks, because each waits until the previous chunk is scanned.
+    fn step_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn len(&self) -> usize;
+
+    /// Whether the candidates should be applied now.
+    fn is_full(&self) -> bool;
+
+    /// Drops the candidates. Keeps the buffers.
+    fn clear(&mut self);
+
+    /// Drops whatever belongs to the current partition.
+    fn leave(&mut self) {}
+}
+
+/// A scanner with its candidates and statistics.
+#[derive(Debug)]
+pub(crate) struct Scan<'a, C> {
+    pub(crate) rules: &'a ScanConfig,
+    pub(crate) hasher: &'a IdHasher,
+    /// Whether the scan has seen all earlier batches. Only then can it tolerate a corrupt offset.
+    is_sequential: bool,
+    pub(crate) found: C,
+    pub(crate) stats: PartitionStats,
+    pub(crate) tracker: OffsetTracker,
+    pub(crate) decompressor: Decompressor,
+}
+
+impl<'a, C: Candidates> Scan<'a, C> {
+    pub(crate) fn new(rules: &'a ScanConfig, hasher: &'a IdHasher) -> Self {
+        Self {
+            rules,
+            hasher,
+            is_sequential: false,
+            found: C::default(),
+            stats: PartitionStats::default(),
+            tracker: OffsetTracker::from(Offset(0)),
+            decompressor: Decompressor::new(),
+        }
+    }
+
+    /// A scan of the whole log, which starts at `expected`.
+    pub(crate) fn sequential(rules: &'a ScanConfig, hasher: &'a IdHasher, expected: Offset) -> Self {
+        Self { tracker: OffsetTracker::from(expected), is_sequential: true, ..Self::new(rules, hasher) }
+    }
+
+    /// Clears the candidates and statistics. Keeps the buffers.
+    pub(crate) fn clear(&mut self) {
+        self.found.clear();
+        self.stats = PartitionStats::default();
+    }
+
+    /// Scans `window` from `from` until a batch starts at or after `until`. Returns where it stopped, and why.
+    pub(crate) fn run(
+        &mut self,
+        segment: &SegmentContext<'_>,
+        window: Window<'_>,
+        from: usize,
+        until: usize,
+    ) -> (usize, Stop) {
+        let mut at = from;
+        let mut slow_until = 0;
+        while at < until {
+            // A fast path counts gaps from `expected`, and does not know the log start offset. So the slow path takes the first
+            // batch, and those below the log start offset.
+            let OffsetTracker { expected, end, .. } = self.tracker;
+            if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
+                match C::read_fast(self, segment, window, at..until) {
+                    FastRead::Accepted { end } => {
+                        debug_assert!(at < end && end <= window.len, "the fast path left its window");
+                        at = end;
+                        continue;
+                    }
+                    FastRead::Declined { until } => slow_until = until,
+                }
+            }
+            match self.next_batch(segment, window.log(), at, window.at + at as u64) {
+                Ok(size) => at += size,
+                Err(stop) => return (at, stop),
+            }
+            if self.found.is_full() {
+                return (at, Stop::Full);
+            }
+        }
+        (at, Stop::Boundary)
+    }
+
+    /// Reads the batch at `at` in the window, which is at `position` in the segment, and returns its size.
+    fn next_batch(
+        &mut self,
+        segment: &SegmentContext<'_>,
+        window: &[u8],
+        at: usize,
+        position: u64,
+    ) -> Result<usize, Stop> {
+        let rest = &window[at..];
+        let left = segment.len - position;
+        if (rest.len() as u64) < left.min(HEADER_LEN as u64) {
+            return Err(Stop::NeedsBytes);
+        }
+        let prefix = FramePrefix::parse(rest, left).map_err(|_| Stop::Problem)?;
+        if prefix.magic != 2 {
+            return Err(Stop::Problem);
+        }
+        let size = prefix.size as usize;
+        let bytes = rest.get(..size).ok_or(Stop::NeedsBytes)?;
+        let frame = BatchFrame::new(bytes).map_err(|_| Stop::Problem)?;
+        self.batch(&frame, segment, position, Some((window, at))).map_err(|_| Stop::Problem)?;
+        Ok(size)
+    }
+
+    /// Validates a batch with a well-formed header, and reads its records.
+    pub(crate) fn batch(
+        &mut self,
+        frame: &BatchFrame<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        in_window: Option<(&[u8], usize)>,
+    ) -> Result<(), BatchFailure> {
+        let plain = |reason: Reason| (ScanError::Corrupt(reason), None);
+        // The CRC comes first. It does not cover the base offset, but no field of a torn batch can be trusted.
+        let batch = match frame.verify() {
+            Ok(batch) => batch,
+            Err(mismatch) => return Err((mismatch.into(), self.first_record_name(frame))),
+        };
+        let base = frame.base_offset();
+        let last = frame.last_offset();
+        if base < self.tracker.expected {
+            let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
+            if !self.is_sequential || !self.rules.lenient || !self.distrust_last_offset(base) {
+                return Err(plain(reason));
+            }
+            self.record_skip(segment.path, base, position, reason.to_string());
+        }
+        let largest = segment.last_offset();
+        if last > largest {
+            return Err(plain(Reason::OffsetTooLarge { found: last, last: largest }));
+        }
+
+        let before = (self.tracker, self.stats.gaps, self.stats.gap_offsets);
+        self.stats.batches += 1;
+        count_gap(self.tracker.end, base, &mut self.stats);
+        self.tracker.first.get_or_insert(base);
+        self.tracker.expected_before = self.tracker.expected;
+        self.tracker.expected = last.next();
+        self.tracker.end = Some(self.tracker.expected);
+        if last < segment.log_start {
+            return Ok(());
+        }
+        if frame.records_count() == 0 && !frame.is_control() {
+            self.stats.empty_batches += 1;
+            return Ok(());
+        }
+        let applied = C::read_batch(self, &batch, segment, position, in_window);
+        if applied.is_err() {
+            // The batch is refused or skipped whole: its offsets may come again.
+            (self.tracker, self.stats.gaps, self.stats.gap_offsets) = before;
+            self.stats.batches -= 1;
+        }
+        applied
+    }
+
+    /// Checks the framing and offsets of a batch's records, and passes each to `read`. A lenient scan skips a record
+    /// that `read` rejects.
+    pub(crate) fn each_record(
+        &mut self,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        mut read: impl FnMut(&mut Self, &Record<'_>) -> Result<(), BatchFailure>,
+    ) -> Result<(), BatchFailure> {
+        let frame = *batch.frame();
+        // Taken out while records borrow from it.
+        let mut decompressor = std::mem::take(&mut self.decompressor);
+        let result = (|| {
+            let records = batch.records(&mut decompressor, &self.rules.limits).map_err(|fault| {
+                (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
+            })?;
+            // As in Kafka, one malformed record invalidates its batch, so check the framing of all records first.
+            // The fast check decides nothing if it fails, and then the loop finds the error.
+            if frame.records_count() > 1 && !all_spans(&frame, records.rest(), |_| {}) {
+                let mut expected = frame.base_offset();
+                for record in records.clone() {
+                    let record = record.map_err(|fault| (fault.into(), None))?;
+                    check_offset(&record, expected, frame.last_offset())
+                        .map_err(|reason| (reason.into(), None))?;
+                    expected = record.offset.next();
+                }
+            }
+            for record in records {
+                let record = record.map_err(|fault| (fault.into(), None))?;
+                check_offset(&record, frame.base_offset(), frame.last_offset())
+                    .map_err(|reason| (reason.into(), None))?;
+                self.stats.records += u64::from(!frame.is_control());
+                match read(self, &record) {
+                    Err((fault, _)) if self.rules.lenient => {
+                        self.stats.skipped.records += 1;
+                        self.record_skip(segment.path, record.offset, position, fault.to_string());
+                    }
+                    result => result?,
+                }
+            }
+            Ok(())
+        })();
+        self.decompressor = decompressor;
+        result
+    }
+
+    pub(crate) fn note_unknown(&mut self, offset: Offset, kind: UnknownKind) {
+        self.stats.unknown_records += 1;
+        if self.stats.unknown.len() < PartitionStats::UNKNOWN_KEPT_MAX {
+            self.stats.unknown.push(UnknownRecord { offset, kind });
+        }
+    }
+
+    /// The name of the first record of a batch with a wrong CRC, if readable. It is a hint for the error message.
+    fn first_record_name(&mut self, frame: &BatchFrame<'_>) -> Option<Vec<u8>> {
+        let batch = frame.without_crc_check();
+        let record = batch.records(&mut self.decompressor, &self.rules.limits).ok()?.next()?.ok()?;
+        C::record_name(record.key?).map(<[u8]>::to_vec)
+    }
+
+    pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
+        if self.stats.skipped.places.len() < Skipped::PLACES_MAX {
+            let path = path.to_path_buf();
+            self.stats.skipped.places.push(SkippedRange { path, offset, position, reason });
+        }
+    }
+
+    /// Handles a decreasing offset in a lenient load. If it fits after the batch before the last, the last batch's
+    /// offset (which the CRC does not cover) is taken to be corrupt, and this returns true.
+    pub(crate) fn distrust_last_offset(&mut self, found: Offset) -> bool {
+        let is_plausible = found >= self.tracker.expected_before;
+        if is_plausible {
+            self.tracker.expected = found;
+            self.tracker.end = Some(found);
+        }
+        is_plausible
+    }
+}
+
+fn check_offset(record: &Record<'_>, expected: Offset, last: Offset) -> Result<(), Reason> {
+    if record.offset < expected {
+        Err(Reason::OffsetGoesBack { expected, found: record.offset })
+    } else if record.offset > last {
+        Err(Reason::OffsetTooLarge { found: record.offset, last })
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! The slow path of a load: single-threaded, one batch at a time, with full diagnostics.
+//!
+//! A partition switches to it at its first problem. `corruption` decides how each problem is handled.
+
+use std::ops::Range;
+
+use super::context::Context;
+use super::error::ScanError;
+use super::intact_batches::Inspection;
+use super::io_mode::IoUsed;
+use super::map_builder::{MapBuilder, Scanned};
+use super::partition_context::PartitionContext;
+use super::progress::Meter;
+use super::scan::{Candidates, OffsetTracker, Scan, SegmentContext};
+use super::stats::PartitionStats;
+use crate::batch::BatchFrame;
+use crate::batch::legacy::LegacyMessage;
+use crate::error::{Error, Reason};
+use crate::log::LogListing;
+use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
+use crate::threshold::Threshold;
+use crate::types::Offset;
+
+/// Candidates that are collected before they are applied.
+const CANDIDATES_MAX: Threshold<usize> = Threshold::new(1024, &[2]);
+
+/// The state of one partition's load.
+pub(crate) struct SlowPath<'a, B: MapBuilder> {
+    pub(crate) snapshot: &'a LogListing,
+    pub(crate) context: &'a Context<'a>,
+    pub(crate) partition: &'a PartitionContext<'a>,
+    pub(crate) builder: B,
+    /// Includes the statistics so far.
+    pub(crate) scan: Scan<'a, B::Candidates>,
+    /// The addresses that were read or skipped since the candidates were last applied.
+    pub(crate) unapplied: Option<Range<u64>>,
+    pub(crate) log_start: Offset,
+    pub(crate) meter: Meter<'a>,
+}
+
+/// A batch or record that cannot be used, and what is known about it.
+pub(crate) struct Problem {
+    pub(crate) fault: ScanError,
+    /// Offset of the batch, or the expected offset.
+    pub(crate) offset: Offset,
+    pub(crate) position: u64,
+    /// Size of the batch in bytes, if its length field is plausible.
+    pub(crate) size: Option<u64>,
+    pub(crate) record_name: Option<Vec<u8>>,
+}
+
+impl<B: MapBuilder> SlowPath<'_, B> {
+    /// Adopts the fast path's progress in the next segment, which must not overlap the previous one.
+    pub(crate) fn join(&mut self, base_offset: Offset, tracker: &OffsetTracker, stats: &PartitionStats) {
+        self.scan.tracker.expected = base_offset;
+        // Offsets rise here too: a fast scan takes no batch below the base offset of its segment.
+        let is_joined = self.scan.tracker.join(tracker, &mut self.scan.stats);
+        debug_assert!(is_joined, "a batch below the base offset of its segment");
+        self.scan.stats.add(stats);
+    }
+
+    /// Scans a segment from the start of a batch.
+    pub(crate) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
+        let segment = &self.snapshot.segments[index];
+        let segment_context =
+            SegmentContext::new(self.snapshot, self.partition.addresses, index, self.log_start);
+        let access = if self.context.io == IoUsed::Mmap {
+            // Keys of this segment may be compared with later.
+            self.partition.mappings.open(index)?;
+            Access::Mapped
+        } else {
+            Access::Positioned { buffer_bytes: self.context.chunk_bytes }
+        };
+        let mut reader = SegmentReader::open(
+            self.context.storage,
+            &segment.path,
+            segment.base_offset,
+            segment.len,
+            access,
+        )?;
+        // Further on in the segment its batches have been checked.
+        if from == 0 && segment.base_offset < self.scan.tracker.expected {
+            let reason =
+                Reason::OffsetGoesBack { expected: self.scan.tracker.expected, found: segment.base_offset };
+            let problem = Problem {
+                fault: reason.into(),
+                offset: segment.base_offset,
+                position: 0,
+                size: None,
+                record_name: None,
+            };
+            if !self.context.rules.lenient {
+                return Err(self.refusal(&reader, index, problem));
+            }
+            self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
+            self.scan.distrust_last_offset(segment.base_offset);
+        }
+        self.scan.tracker.expected = self.scan.tracker.expected.max(segment.base_offset);
+        reader.skip_to(from);
+        let mut inspection = Inspection::new(segment.len);
+        loop {
+            if self.context.is_stopped() {
+                return Err(Error::Cancelled);
+            }
+            let position = reader.position();
+            let address = segment_context.address + position;
+            self.unapplied.get_or_insert(address..address).end = address;
+            if self.scan.found.len() >= CANDIDATES_MAX.get() || self.scan.found.is_full() {
+                self.apply()?;
+                self.unapplied = Some(address..address);
+            }
+            let problem = match reader.next()? {
+                Next::End => break,
+                Next::Frame(FrameAt { frame: Frame::Batch(frame), position, size }) => {
+                    let records = self.scan.stats.records;
+                    match self.scan.batch(&frame, &segment_context, position, None) {
+                        Ok(()) => {
+                            self.meter.add(size, self.scan.stats.records - records);
+                            continue;
+                        }
+                        Err((fault, record_name)) => Problem {
+                            fault,
+                            offset: frame.base_offset(),
+                            position,
+                            size: Some(size),
+                            record_name,
+                        },
+                    }
+                }
+                Next::Frame(FrameAt { frame: Frame::Legacy(message), position, size }) => {
+                    let records = self.scan.stats.records;
+                    match self.legacy(message, &segment_context, position) {
+                        Ok(()) => {
+                            self.meter.add(size, self.scan.stats.records - records);
+                            continue;
+                        }
+                        Err(fault) => {
+                            let offset = message.offset();
+                            Problem { fault, offset, position, size: Some(size), record_name: None }
+                        }
+                    }
+                }
+                Next::Bad(fault) => Problem {
+                    fault: fault.into(),
+                    offset: self.scan.tracker.expected,
+                    position,
+                    size: None,
+                    record_name: None,
+                },
+            };
+            if let Some(tail) = self.tolerable_tail(&mut inspection, &reader, index, &problem)? {
+                self.scan.stats.tail = Some(tail);
+                break;
+            }
+            if !self.context.rules.lenient {
+                return Err(self.refusal(&reader, index, problem));
+            }
+            self.skip(&mut inspection, &mut reader, &problem)?;
+        }
+        self.scan.stats.bytes += reader.position();
+        reader.check_not_shrunk()
+    }
+
+    /// Scans a message of format 0 or 1.
+    fn legacy(
+        &mut self,
+        message: LegacyMessage<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+    ) -> Result<(), ScanError> {
+        message.verify()?;
+        if !B::Candidates::ACCEPTS_LEGACY {
+            return Err(Reason::LegacyFormat(message.magic()).into());
+        }
+        let batch = message.to_batch(&self.context.rules.limits).map_err(|fault| {
+            if fault.is_unsupported() {
+                ScanError::Unsupported(fault.to_string())
+            } else {
+                Reason::Records(fault.to_string()).into()
+            }
+        })?;
+        self.scan.batch(&BatchFrame::new(&batch)?, segment, position, None).map_err(|(fault, _)| fault)
+    }
+
+    /// Applies the candidates.
+    pub(crate) fn apply(&mut self) -> Result<(), Error> {
+        let addresses = self.unapplied.take().unwrap_or_default();
+        let scanned = Scanned { window: &[], addresses, is_alone: true };
+        self.builder.apply(self.partition, &mut self.scan.found, scanned)?;
+        self.scan.found.clear();
+        Ok(())
+    }
+}

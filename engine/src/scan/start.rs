@@ -1,0 +1,37 @@
+//! The point in a log at which a scan starts.
+
+use super::stats::PartitionStats;
+use crate::log::LogListing;
+use crate::types::Offset;
+
+/// A batch boundary, and what a scan of the log up to it has found. The default is the start of the log.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Start {
+    pub(crate) segment: usize,
+    pub(crate) position: u64,
+    /// The offset after the previous batch.
+    pub(crate) last_batch_end: Option<Offset>,
+    /// Only the counters that [`PartitionStats::add`] sums are used.
+    pub(crate) stats: PartitionStats,
+}
+
+impl Start {
+    /// The position and the lowest offset at which the scan enters a segment.
+    pub(crate) fn entry(&self, log: &LogListing, segment: usize) -> (u64, Offset) {
+        let base_offset = log.segments[segment].base_offset;
+        match self.last_batch_end {
+            Some(end) if segment == self.segment => (self.position, end.max(base_offset)),
+            _ => (0, base_offset),
+        }
+    }
+
+    /// Bytes of the log from here on.
+    pub(crate) fn remaining(&self, log: &LogListing) -> u64 {
+        log.segments[self.segment..].iter().map(|segment| segment.len).sum::<u64>() - self.position
+    }
+
+    /// Whether a part of the log is skipped.
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.segment > 0 || self.position > 0
+    }
+}

@@ -1,0 +1,206 @@
+//! How the shared [upsert loop](crate::key_index::Upsert) applies the records of a keyed topic.
+//!
+//! The older key of a plain record is read in the log. That of a packed record takes a decompression, unless its slot has a
+//! *note*, which names a copy of the key in an arena. A slot never changes its key, so a note stays valid.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::batches::{BatchCache, Cursor};
+use super::candidates::{Candidate, Keys};
+use super::location::Location;
+use super::segments::Segments;
+use crate::batch::known_key;
+use crate::error::Error;
+use crate::key_index::{Entries, Found, ID_BYTES_MAX, Words, Writer, has_id};
+use crate::machine::cpu::{BLOCK, Cpu};
+use crate::machine::lines::WORDS;
+use crate::machine::mapping::Pattern;
+use crate::machine::prefetch::prefetch_at;
+
+/// The note of a key that is too long for the arena.
+const NOT_COPIED: u64 = u64::MAX;
+
+/// What the loop did, besides changing slots.
+#[derive(Debug, Default)]
+pub(super) struct Applied {
+    /// The change in the number of entries that are tombstones.
+    pub(super) tombstones: isize,
+    /// The older keys that were read from packed batches.
+    pub(super) reads: usize,
+    /// An older key could not be read. The table must then be discarded.
+    pub(super) error: Option<Error>,
+}
+
+pub(super) struct KeyEntries<'a> {
+    /// Empty if there is no arena.
+    pub(super) notes: &'a [AtomicU64],
+    pub(super) arena: Option<Writer<'a>>,
+    pub(super) keys: Keys<'a>,
+    pub(super) segments: &'a Segments,
+    pub(super) cache: &'a BatchCache,
+    /// How older keys are read.
+    pub(super) pattern: Pattern,
+    /// The loop stops once it has read more older keys from packed batches.
+    pub(super) reads_max: usize,
+    pub(super) applied: &'a mut Applied,
+}
+
+impl<'a> Entries for KeyEntries<'a> {
+    type Candidate = Candidate;
+    /// The log from the slot's record on, if that is where the key is compared.
+    type Located = &'a [u8];
+
+    #[inline(always)]
+    fn hash(candidate: &Candidate) -> u64 {
+        candidate.hash
+    }
+
+    #[inline(always)]
+    fn prefetch(&self, line: usize) {
+        if !self.notes.is_empty() {
+            prefetch_at(self.notes, line * WORDS);
+        }
+    }
+
+    #[inline(always)]
+    fn locate(&self, slot: Found, _: &Candidate) -> &'a [u8] {
+        let older = Location(slot.content());
+        if !older.is_packed() {
+            let record = self.segments.mapped_from(older.number(), self.pattern);
+            prefetch_at(record, 0);
+            prefetch_at(record, BLOCK);
+            // A whole block is loaded from the start of the key.
+            prefetch_at(record, BLOCK + 8);
+            return record;
+        }
+        let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
+        if let Some(arena) = self.arena.as_ref().filter(|_| (1..NOT_COPIED).contains(&note)) {
+            prefetch_at(arena.entry(note), 0);
+            prefetch_at(arena.entry(note), WORDS - 1);
+        }
+        &[]
+    }
+
+    #[inline(always)]
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &'a [u8]) -> bool {
+        self.compare(cpu, candidate, slot, record) == Some(true)
+    }
+
+    #[inline(always)]
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+        if let Some(is_key) = self.compare(cpu, candidate, slot, &[]) {
+            return is_key;
+        }
+        let key = &self.keys.from(candidate)[..candidate.key_len as usize];
+        has_key(self.segments, self.cache, self.pattern, Location(slot.content()), key, self.applied)
+    }
+
+    #[inline(always)]
+    fn insert(
+        &mut self,
+        _: impl Cpu,
+        candidate: &Candidate,
+        slot: Found,
+        claim: impl FnOnce(u64) -> bool,
+    ) -> Option<bool> {
+        let location = candidate.location;
+        let note = if location.is_packed() && self.arena.is_some() { self.make_note(candidate)? } else { 0 };
+        if !claim(location.0) {
+            return Some(false);
+        }
+        if note != 0 {
+            self.notes[slot.at].store(note, Ordering::Release);
+        }
+        self.applied.tombstones += isize::from(location.is_tombstone());
+        Some(true)
+    }
+
+    #[inline(always)]
+    fn update(&mut self, words: &mut impl Words, candidate: &Candidate, slot: Found) -> Option<()> {
+        let location = candidate.location;
+        if location.is_packed()
+            && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == 0)
+        {
+            let note = self.make_note(candidate)?;
+            self.notes[slot.at].store(note, Ordering::Release);
+        }
+        let segments = self.segments;
+        let replaced = slot.replace_if(
+            words,
+            location.0,
+            #[inline(always)]
+            |current| match Location(current) {
+                current if current.is_packed() == location.is_packed() => current < location,
+                current => rank(segments, current) < candidate.rank,
+            },
+        );
+        if let Some(older) = replaced {
+            self.applied.tombstones += isize::from(location.is_tombstone());
+            self.applied.tombstones -= isize::from(Location(older).is_tombstone());
+        }
+        Some(())
+    }
+
+    #[inline(always)]
+    fn must_stop(&self) -> bool {
+        self.applied.reads > self.reads_max
+    }
+}
+
+/// Copies the first `len` of some bytes, which have whole blocks, and returns their note. `None` if the arena must grow.
+#[inline(always)]
+pub(super) fn make_note(arena: &mut Writer<'_>, key: &[u8], len: usize) -> Option<u64> {
+    if len <= ID_BYTES_MAX { arena.add(key, len) } else { Some(NOT_COPIED) }
+}
+
+impl KeyEntries<'_> {
+    /// The note for a packed candidate; `None` if the arena must grow.
+    #[inline(always)]
+    fn make_note(&mut self, candidate: &Candidate) -> Option<u64> {
+        // The key of a packed candidate is a copy, so it can be read in whole blocks.
+        make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
+    }
+
+    /// Whether a slot has a candidate's key, as far as its note or the log from its `record` on can tell.
+    #[inline(always)]
+    fn compare(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &[u8]) -> Option<bool> {
+        let key = self.keys.from(candidate);
+        let len = candidate.key_len as usize;
+        if Location(slot.content()).is_packed() {
+            // A note is also 0 while the thread that claimed the slot is about to write it.
+            let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
+            let is_at_hand = (1..NOT_COPIED).contains(&note) && key.len() >= len.next_multiple_of(BLOCK);
+            let arena = self.arena.as_ref().filter(|_| is_at_hand)?;
+            return Some(len <= ID_BYTES_MAX && has_id(cpu, note, arena.entry(note), key, len));
+        }
+        let (older_at, older_len) = known_key(record)?;
+        Some(older_len == len && cpu.is_same_start(&record[older_at..], key, len))
+    }
+}
+
+/// Whether the record at a location has a key, wherever it is. False, with an error noted, if it cannot be read.
+#[inline(never)]
+fn has_key(
+    segments: &Segments,
+    cache: &BatchCache,
+    pattern: Pattern,
+    location: Location,
+    key: &[u8],
+    applied: &mut Applied,
+) -> bool {
+    applied.reads += usize::from(location.is_packed());
+    match Cursor::new(pattern).key(segments, Some(cache), location) {
+        Ok(older) => older == key,
+        Err(fault) => {
+            applied.error = Some(fault);
+            false
+        }
+    }
+}
+
+/// What the [rank](Candidate::rank) of a candidate of the other kind is compared with.
+#[inline(never)]
+fn rank(segments: &Segments, location: Location) -> u64 {
+    let number = location.number();
+    if location.is_packed() { segments.part_of_ordinal(number).offset_of(number).0 as u64 } else { number }
+}

@@ -1,0 +1,167 @@
+//! Makes a layer of the candidates that a scan finds, without those of aborted transactions.
+//!
+//! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable offset.
+//! So each batch's outcome is known when it is read, and chunks can be applied in any order.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::candidates::KeyCandidates;
+use super::counts::TableCounts;
+use super::estimate::estimate_keys;
+use super::filler::{Filler, Source, Step};
+use super::layer::Layer;
+use super::location::Location;
+use crate::cold::ColdSort;
+use crate::error::Error;
+use crate::machine::sync::Mutex;
+use crate::producer_state::AbortedTransaction;
+use crate::scan::{MapBuilder, PartitionContext, Scanned};
+use crate::threshold::Threshold;
+use crate::types::{Offset, ProducerId};
+
+/// The most keys that a layer has room for at first: 8 MiB. A long log may have few keys.
+const UNESTIMATED_KEYS_MAX: Threshold<u64> = Threshold::new(850_000, &[4]);
+/// The same if a sample of the log shows more: 128 MiB, which bounds what a wrong estimate costs.
+const ESTIMATED_KEYS_MAX: u64 = 13_600_000;
+/// A first table takes at most 20 bytes per key, and so at most an eighth of the free budget.
+const FREE_BYTES_PER_FIRST_KEY: u64 = 160;
+
+/// Aborted transactions, by producer and then by offset.
+#[derive(Debug, Default)]
+pub(super) struct Aborted(Vec<AbortedTransaction>);
+
+impl Aborted {
+    pub(super) fn new(mut transactions: Vec<AbortedTransaction>) -> Self {
+        transactions.cold_sort_by_key(|aborted| (aborted.producer_id, aborted.last_offset));
+        Self(transactions)
+    }
+
+    /// Whether a producer's transactional batch that ends at an offset was aborted.
+    #[inline]
+    fn has(&self, producer_id: ProducerId, offset: Offset) -> bool {
+        let next = self
+            .0
+            .partition_point(|aborted| (aborted.producer_id, aborted.last_offset) < (producer_id, offset));
+        self.0
+            .get(next)
+            .is_some_and(|aborted| aborted.producer_id == producer_id && aborted.first_offset <= offset)
+    }
+}
+
+/// What a builder must know about the scanned range.
+#[derive(Clone, Debug)]
+pub(crate) struct ScannedRange {
+    pub(super) source: Source,
+    /// The table's address of the scan's first segment.
+    pub(super) address: u64,
+    /// The number of offsets, which bounds that of keys.
+    pub(super) offsets: u64,
+    pub(super) aborted: Arc<Aborted>,
+    /// Limits the layer to the transactional batches of these producers, each up to a last offset.
+    pub(super) only: Option<BTreeMap<ProducerId, Offset>>,
+}
+
+/// A layer of a table while its range is scanned.
+#[derive(Debug)]
+pub(crate) struct LayerBuilder {
+    range: ScannedRange,
+    filler: Filler,
+    counts: Mutex<TableCounts>,
+}
+
+/// The result of a scan.
+pub(crate) struct Built {
+    pub(super) layer: Layer,
+    pub(super) counts: TableCounts,
+}
+
+impl MapBuilder for LayerBuilder {
+    type Candidates = KeyCandidates;
+    type Built = Built;
+    type Input = ScannedRange;
+
+    fn new(partition: &PartitionContext<'_>, range: &ScannedRange) -> Result<Self, Error> {
+        let PartitionContext { snapshot, context, start, charge, .. } = partition;
+        // Compaction leaves more offsets than records, and few batches have more records than bytes.
+        let records = range.offsets.min(start.remaining(snapshot));
+        let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
+        if capacity > UNESTIMATED_KEYS_MAX.get() {
+            let addresses = range.address + start.position..range.address + snapshot.bytes();
+            let keys = estimate_keys(&range.source.segments, context.hasher, addresses);
+            capacity = capacity.min(keys.clamp(UNESTIMATED_KEYS_MAX.get(), ESTIMATED_KEYS_MAX));
+        }
+        let filler = Filler::new(range.source.clone(), capacity as usize, charge)?;
+        Ok(Self { range: range.clone(), filler, counts: Mutex::default() })
+    }
+
+    fn apply(
+        &self,
+        partition: &PartitionContext<'_>,
+        found: &mut KeyCandidates,
+        scanned: Scanned<'_>,
+    ) -> Result<(), Error> {
+        let packed_batches = found.batches.iter().filter(|batch| batch.is_packed).count();
+        let counts = self.settle(found);
+        self.counts.lock().add(&counts);
+        let step = Step { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
+        let keys =
+            self.filler.apply(found, step, &partition.charge, &|keys| partition.expected_keys(keys))?;
+        partition.keys.store(keys, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn finish(self, partition: &PartitionContext<'_>) -> Result<Built, Error> {
+        Ok(Built { layer: self.filler.finish(&partition.charge)?, counts: self.counts.into_inner() })
+    }
+}
+
+impl LayerBuilder {
+    /// Drops the candidates of aborted batches, gives the others their final locations, and counts the records.
+    fn settle(&self, found: &mut KeyCandidates) -> TableCounts {
+        let KeyCandidates { list, batches, .. } = found;
+        let mut counts = TableCounts::default();
+        let mut next = 0;
+        let mut kept = 0;
+        for batch in batches {
+            let from = next..batch.end;
+            next = batch.end;
+            if let Some(only) = &self.range.only {
+                let last_offset = batch.producer_id.and_then(|producer_id| only.get(&producer_id));
+                if last_offset.is_none_or(|last_offset| *last_offset < batch.last_offset) {
+                    continue;
+                }
+            }
+            if batch
+                .producer_id
+                .is_some_and(|producer_id| self.range.aborted.has(producer_id, batch.last_offset))
+            {
+                counts.aborted_records += batch.counts.records;
+                continue;
+            }
+            counts.add(&batch.counts);
+            if from.start != kept {
+                list.copy_within(from.clone(), kept);
+            }
+            let candidates = &mut list[kept..kept + from.len()];
+            kept += from.len();
+            if batch.is_packed {
+                let address = self.range.address + batch.address;
+                let part = self.filler.segments().part_at(address);
+                for candidate in candidates {
+                    let ordinal = part.ordinal_of(Offset(candidate.rank as i64));
+                    candidate.location = Location::packed(ordinal, candidate.location.is_tombstone());
+                    candidate.rank = address;
+                }
+            } else if self.range.address > 0 {
+                for candidate in candidates {
+                    let address = self.range.address + candidate.location.number();
+                    candidate.location = Location::plain(address, candidate.location.is_tombstone());
+                }
+            }
+        }
+        list.truncate(kept);
+        counts
+    }
+}

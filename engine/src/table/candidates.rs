@@ -1,0 +1,117 @@
+//! The records that one thread has read from a keyed topic and not yet applied.
+
+use super::counts::TableCounts;
+use super::location::Location;
+use crate::batch::BatchFrame;
+use crate::key_index::Extent;
+use crate::machine::cpu::BLOCK;
+use crate::types::{Offset, ProducerId};
+
+/// The bit of [`Candidate::key_at`] that says that the key is a copy. No window has 2³¹ bytes.
+pub(super) const COPIED: u32 = 1 << 31;
+/// The bytes of a vector.
+const SHORT_KEY: usize = 32;
+
+/// A record that may be the latest of its key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub(super) hash: u64,
+    pub(super) location: Location,
+    /// Orders it against a location of the other kind: the offset of a plain record, and the batch address of a packed one.
+    ///
+    /// A scan knows neither ordinals nor the address at which its range starts. So it gives every candidate a plain location and
+    /// its offset, and the builder corrects them.
+    pub(super) rank: u64,
+    /// The position of the key in the window or, with [`COPIED`], in the copies.
+    pub(super) key_at: u32,
+    pub(super) key_len: u32,
+}
+
+/// The window and the copies of keys.
+#[derive(Clone, Copy)]
+pub(super) struct Keys<'a>(pub(super) [&'a [u8]; 2]);
+
+impl<'a> Keys<'a> {
+    /// A candidate's key, and whatever follows it.
+    #[inline(always)]
+    pub(super) fn from(&self, candidate: &Candidate) -> &'a [u8] {
+        &self.0[usize::from(candidate.key_at & COPIED != 0)][(candidate.key_at & !COPIED) as usize..]
+    }
+}
+
+/// A data batch among the candidates.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScannedBatch {
+    /// `None` unless the batch is transactional.
+    pub(super) producer_id: Option<ProducerId>,
+    pub(super) last_offset: Offset,
+    /// Counts from the first segment of the scan.
+    pub(super) address: u64,
+    pub(super) is_packed: bool,
+    /// The number of candidates up to its last one.
+    pub(super) end: usize,
+    pub(super) counts: TableCounts,
+}
+
+/// The candidates of a part of the log, in log order.
+#[derive(Debug, Default)]
+pub(crate) struct KeyCandidates {
+    pub(super) list: Vec<Candidate>,
+    pub(super) batches: Vec<ScannedBatch>,
+    /// Keys that are not in the window.
+    pub(super) copied: Vec<u8>,
+    /// This thread's space in the arena of the current partition.
+    pub(super) extent: Extent,
+}
+
+impl KeyCandidates {
+    /// Copies the first `len` bytes as a key, and returns its [`Candidate::key_at`]. The caller checks [`has_room`](Self::has_room) first.
+    #[inline(always)]
+    pub(super) fn copy_key(&mut self, bytes: &[u8], len: usize) -> u32 {
+        let at = self.copied.len();
+        match bytes.first_chunk::<SHORT_KEY>() {
+            // A copy of fixed size needs no call.
+            Some(short) if len <= SHORT_KEY => {
+                self.copied.extend_from_slice(short);
+                self.copied.truncate(at + len);
+            }
+            _ => self.copied.extend_from_slice(&bytes[..len]),
+        }
+        at as u32 | COPIED
+    }
+
+    /// Whether positions can name this many more bytes of copies.
+    #[inline(always)]
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        self.copied.len() + bytes < COPIED as usize
+    }
+
+    /// Lets the last copy be read in whole blocks.
+    pub(super) fn pad(&mut self) {
+        self.copied.extend_from_slice(&[0; BLOCK]);
+    }
+
+    /// Notes that the candidates since the last batch come from this one.
+    #[inline(always)]
+    pub(super) fn end_batch(
+        &mut self,
+        frame: &BatchFrame<'_>,
+        address: u64,
+        is_packed: bool,
+        counts: TableCounts,
+    ) {
+        self.batches.push(ScannedBatch {
+            producer_id: frame.is_transactional().then(|| frame.producer_id()),
+            last_offset: frame.last_offset(),
+            address,
+            is_packed,
+            end: self.list.len(),
+            counts,
+        });
+    }
+
+    /// Drops the candidates since the last batch.
+    pub(super) fn take_back(&mut self) {
+        self.list.truncate(self.batches.last().map_or(0, |batch| batch.end));
+    }
+}

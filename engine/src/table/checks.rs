@@ -1,0 +1,290 @@
+//! The checks of records that are read in place.
+//!
+//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each block of those is checked when it
+//! is first used: against the checkpoint's [checksum](super::log_blocks), or else by the CRCs of its batches. A batch's CRC leaves
+//! out its base offset and leader epoch, so a block can differ although its batches pass. The checksums have checks of their own,
+//! so a difference always means that the log has changed, and fails only the reads of that block.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use super::log_blocks::LogBlocks;
+use super::part::{Part, Target, prefetch_if_long};
+use crate::batch::cursor::FrameAt;
+use crate::batch::{HEADER_LEN, RecordSpan, record_span};
+use crate::checkpoint::{BlockSet, Checkpoint, Damage, Mismatch};
+use crate::error::Error;
+use crate::machine::mapping::{Pattern, prefetch_pages};
+use crate::machine::sync::ArcSwap;
+use crate::scan::checkpoint::{CheckpointStatus, CoveredSegment};
+use crate::segment::SegmentFileKind;
+use crate::threshold::Threshold;
+use crate::types::{Offset, TopicPartition};
+
+/// Log2 of the size of the log's blocks, unless a checkpoint has another: one page.
+const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 9]);
+/// A batch up to this size is cheaper to check whole than by the blocks of its header and of one record.
+const WHOLE_BATCH_BYTES_MAX: Threshold<u64> = Threshold::new(8 << 10, &[0]);
+/// The most bytes that a lookup asks for before it knows the size of its record.
+const EXPECTED_RECORD_BYTES_MAX: u64 = 16 << 10;
+
+/// The part of a log that a checkpoint covers.
+#[derive(Debug, Default)]
+pub(super) struct Coverage {
+    pub(super) segments: Vec<CoveredSegment>,
+    /// `None` without a checkpoint.
+    pub(super) blocks: Option<LogBlocks>,
+}
+
+/// The integrity state of a log and its checkpoint, shared by the snapshots that follow from one load.
+#[derive(Debug)]
+pub(super) struct Checks {
+    partition: TopicPartition,
+    /// The load has skipped the addresses below this one.
+    skipped_end: u64,
+    /// The mean size of the skipped records.
+    record_bytes: u64,
+    pub(super) block_bits: u8,
+    /// The blocks whose skipped bytes have been checked.
+    passed: BlockSet,
+    /// The coverage of the last checkpoint that was read or written. The next one need not read those bytes again.
+    pub(super) coverage: ArcSwap<Coverage>,
+    damage: Damage,
+    /// The status that reports the damage.
+    rejection: OnceLock<CheckpointStatus>,
+}
+
+/// The result of comparing bytes with their checksums.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    Same,
+    Different,
+    /// There is no checksum for some of them.
+    Unknown,
+}
+
+impl Checks {
+    /// For a load that skips the bytes of `coverage`, whose records have `record_bytes` on average.
+    pub(super) fn new(partition: &TopicPartition, coverage: Coverage, record_bytes: u64) -> Self {
+        let skipped_end: u64 = coverage.segments.iter().map(|segment| segment.len).sum();
+        let block_bits = coverage.blocks.as_ref().map_or(BLOCK_BITS.get(), |blocks| blocks.bits);
+        Self {
+            partition: partition.clone(),
+            skipped_end,
+            record_bytes: record_bytes.min(EXPECTED_RECORD_BYTES_MAX),
+            block_bits,
+            passed: BlockSet::new((skipped_end >> block_bits) as usize + coverage.segments.len()),
+            coverage: ArcSwap::from_pointee(coverage),
+            damage: Damage::default(),
+            rejection: OnceLock::new(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_rejected(&self) -> bool {
+        self.damage.is_found()
+    }
+
+    /// The status of the checkpoint, if damage was found in it after the load.
+    pub(super) fn rejection(&self) -> Option<&CheckpointStatus> {
+        let status = || CheckpointStatus { rejected: self.damage.reason(), ..CheckpointStatus::default() };
+        self.is_rejected().then(|| self.rejection.get_or_init(status))
+    }
+
+    /// Whether the load has skipped an address.
+    #[inline(always)]
+    pub(super) fn is_skipped(&self, address: u64) -> bool {
+        address < self.skipped_end
+    }
+
+    /// Notes damage in the checkpoint, and stops using its checksums of the log.
+    #[cold]
+    pub(super) fn reject(&self, reason: &Mismatch) {
+        self.coverage.store(Arc::default());
+        self.damage.record(Checkpoint::Table, &self.partition, reason);
+    }
+
+    /// The record at a position in the `bytes` of a part. All of it has been checked, now or before.
+    #[inline]
+    pub(super) fn record(
+        &self,
+        part: &Part,
+        bytes: &[u8],
+        position: u64,
+        pattern: Pattern,
+    ) -> Result<RecordSpan, Error> {
+        if !self.is_skipped(part.address + position) {
+            return record_span(bytes, position as usize).ok_or_else(|| part.changed(position));
+        }
+        let first_block = position >> self.block_bits;
+        if !self.passed.contains(self.bit(part, first_block)) {
+            self.check_first_block(part, bytes, position, pattern)?;
+        }
+        // The span depends only on the record's own bytes, which are checked before it is returned.
+        let Some(span) = record_span(bytes, position as usize) else {
+            part.check_batches(position..position + 1, pattern)?;
+            return Err(part.changed(position));
+        };
+        // Only a damaged length can reach past the skipped bytes, and the block that has it comes first.
+        let end = (span.end as u64).min(self.skipped_end - part.address);
+        for block in first_block + 1..=(end - 1) >> self.block_bits {
+            if !self.passed.contains(self.bit(part, block)) {
+                self.check_rest(part, bytes, block << self.block_bits..end, pattern)?;
+                break;
+            }
+        }
+        Ok(span)
+    }
+
+    /// The number of a part's block in `passed`. Each part may end with a short block.
+    #[inline(always)]
+    fn bit(&self, part: &Part, block: u64) -> usize {
+        ((part.address >> self.block_bits) + block) as usize + part.number
+    }
+
+    #[cold]
+    fn check_first_block(
+        &self,
+        part: &Part,
+        bytes: &[u8],
+        position: u64,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
+        let block = position >> self.block_bits;
+        let expected_end = (position + self.record_bytes).min(part.len);
+        if pattern == Pattern::Lookup && expected_end > (block + 1) << self.block_bits {
+            // One request, instead of another after the record's length is known.
+            prefetch_pages(bytes.get(position as usize..expected_end as usize).unwrap_or_default());
+        }
+        self.check_block(part, bytes, block, pattern)
+    }
+
+    /// Checks the blocks of some positions, which start at a block boundary.
+    #[cold]
+    fn check_rest(
+        &self,
+        part: &Part,
+        bytes: &[u8],
+        positions: Range<u64>,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
+        let blocks = positions.start >> self.block_bits..positions.end.div_ceil(1 << self.block_bits);
+        if pattern == Pattern::Lookup && blocks.end - blocks.start > 1 {
+            prefetch_pages(&bytes[positions.start as usize..positions.end as usize]);
+        }
+        for block in blocks {
+            if !self.passed.contains(self.bit(part, block)) {
+                self.check_block(part, bytes, block, pattern)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_block(&self, part: &Part, bytes: &[u8], block: u64, pattern: Pattern) -> Result<(), Error> {
+        let skipped_len = part.len.min(self.skipped_end - part.address);
+        let positions = block << self.block_bits..((block + 1) << self.block_bits).min(skipped_len);
+        let comparison = self.compare(part, bytes, positions.clone());
+        if comparison != Comparison::Same {
+            let checked = part.check_batches(positions.clone(), pattern)?;
+            if comparison == Comparison::Different {
+                return Err(differs(part, positions.start));
+            }
+            let filled =
+                checked.start.div_ceil(1 << self.block_bits)..checked.end.min(skipped_len) >> self.block_bits;
+            filled.for_each(|block| self.passed.insert(self.bit(part, block)));
+        }
+        self.passed.insert(self.bit(part, block));
+        Ok(())
+    }
+
+    /// Checks the base offset of the batch at a position, which its CRC leaves out.
+    #[inline]
+    pub(super) fn check_base_offset(
+        &self,
+        part: &Part,
+        position: u64,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
+        if !self.is_skipped(part.address + position) {
+            return Ok(());
+        }
+        let last_position = position + size_of::<Offset>() as u64 - 1;
+        for block in position >> self.block_bits..=last_position >> self.block_bits {
+            if !self.passed.contains(self.bit(part, block)) {
+                self.check_block(part, part.bytes(pattern)?, block, pattern)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The batch of the record at a position, after a new check of at least its header and that record.
+    pub(super) fn batch_of_record<'a>(&self, part: &'a Part, position: u64) -> Result<FrameAt<'a>, Error> {
+        let target = Target::Position(position);
+        let bytes = part.bytes(Pattern::Lookup)?;
+        let near = self.batch_near(part, position);
+        let mut comparison = Comparison::Unknown;
+        if let Some(near) = near
+            && let Ok(found) = part.walk_to(near, target, Pattern::Lookup)
+            && found.size > WHOLE_BATCH_BYTES_MAX.get()
+            && let Some(span) = record_span(bytes, position as usize)
+        {
+            prefetch_if_long(&bytes[span.start..span.end], Pattern::Lookup);
+            comparison = self.compare(part, bytes, found.position..found.position + HEADER_LEN as u64);
+            if comparison == Comparison::Same {
+                comparison = self.compare(part, bytes, position..span.end as u64);
+            }
+            if comparison == Comparison::Same {
+                return Ok(found);
+            }
+        }
+        let found = part.find_batch(target, near, Pattern::Lookup)?;
+        if comparison == Comparison::Different {
+            // The difference may be damage in another batch, which does not concern this record.
+            let start = found.position >> self.block_bits << self.block_bits;
+            let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
+            if part.check_batches(start..end, Pattern::Lookup).is_ok() {
+                return Err(differs(part, found.position));
+            }
+        }
+        Ok(found)
+    }
+
+    /// The position of the batch in which the block of a position starts, if the checkpoint has it.
+    fn batch_near(&self, part: &Part, position: u64) -> Option<u64> {
+        let coverage = self.coverage.load();
+        let blocks = coverage.blocks.as_ref()?;
+        let block = blocks.block_at(part.number, position)?;
+        blocks.first_batch(&block).inspect_err(|reason| self.reject(reason)).ok()
+    }
+
+    /// Compares the blocks of some positions in the `bytes` of a part with their checksums.
+    fn compare(&self, part: &Part, bytes: &[u8], positions: Range<u64>) -> Comparison {
+        let coverage = self.coverage.load();
+        let Some(blocks) = &coverage.blocks else { return Comparison::Unknown };
+        let mut position = positions.start;
+        loop {
+            let Some(block) = blocks.block_at(part.number, position) else { return Comparison::Unknown };
+            // The checkpoint of a later snapshot may have more of the block.
+            let Some(found) = bytes.get(block.positions.clone()) else { return Comparison::Unknown };
+            match blocks.matches(&block, found) {
+                Ok(true) => position = block.positions.end as u64,
+                Ok(false) => return Comparison::Different,
+                Err(reason) => {
+                    self.reject(&reason);
+                    return Comparison::Unknown;
+                }
+            }
+            if position >= positions.end {
+                return Comparison::Same;
+            }
+        }
+    }
+}
+
+/// The error for bytes that differ from their checksum, although their batches pass their CRCs.
+#[cold]
+fn differs(part: &Part, position: u64) -> Error {
+    let reason = "the bytes differ from those that the table's checkpoint covers; run `redrive verify`, and delete \
+                  the checkpoint if the log is right";
+    Error::Changed { path: part.segment.path(SegmentFileKind::Log), position, reason: reason.to_owned() }
+}

@@ -1,0 +1,150 @@
+//! Updates that wait until their older keys can be read in log order.
+//!
+//! Applying an update compares its key with that of the older record. If the log is not in the page cache, that is a random read
+//! for each. So once such reads are seen to miss, updates are collected with copies of their keys, sorted by the address of the
+//! older record, and applied in a *sweep* over the log. Of two plain records the later wins, in whatever order they are applied.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use nix::sys::resource::{UsageWho, getrusage};
+
+use super::candidates::{COPIED, Candidate, Keys};
+use super::location::Location;
+use crate::machine::cpu::BLOCK;
+use crate::machine::sync::Mutex;
+use crate::threshold::Threshold;
+
+/// The page faults of a step are counted once for so many candidates, because that takes two system calls.
+const SAMPLE_CANDIDATES: Threshold<usize> = Threshold::new(8192, &[1, 20]);
+/// A step that has waited for the disk so many times starts the deferring.
+const MISSES_MIN: Threshold<u64> = Threshold::new(4, &[0]);
+/// A sweep starts once the updates take twice the memory of the index, within these bounds. Each sweep may read the whole
+/// log, so their number must not grow with the table.
+const SWEEP_BYTES_MIN: u64 = 16 << 20;
+const SWEEP_BYTES_MAX: Threshold<u64> = Threshold::new(1 << 30, &[200, 1000]);
+/// The updates of a sweep that a thread takes at a time.
+const PIECE_UPDATES: Threshold<usize> = Threshold::new(2048, &[2]);
+
+/// Candidates with the locations of the records that they probably replace.
+#[derive(Debug, Default)]
+struct Updates {
+    list: Vec<(Location, Candidate)>,
+    keys: Vec<u8>,
+}
+
+/// Sorted updates, which any number of threads apply.
+#[derive(Debug)]
+pub(super) struct Sweep {
+    updates: Updates,
+    /// The first update that no thread has taken.
+    next: AtomicUsize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Deferred {
+    is_on: AtomicBool,
+    candidates_seen: AtomicUsize,
+    collected: Mutex<Updates>,
+    /// Threads finish it before they collect more, which bounds the memory.
+    running: Mutex<Option<Arc<Sweep>>>,
+}
+
+impl Deferred {
+    pub(super) fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn turn_on(&self) {
+        self.is_on.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs a step that applies so many candidates at once, and turns the deferring on if it waits for the disk.
+    #[inline]
+    pub(super) fn watch<T>(&self, candidates: usize, step: impl FnOnce() -> T) -> T {
+        let seen = self.candidates_seen.fetch_add(candidates, Ordering::Relaxed);
+        let is_sampled = seen % SAMPLE_CANDIDATES.get() + candidates >= SAMPLE_CANDIDATES.get();
+        let before = is_sampled.then(major_faults);
+        let result = step();
+        if before.is_some_and(|before| major_faults().saturating_sub(before) >= MISSES_MIN.get()) {
+            self.turn_on();
+        }
+        result
+    }
+
+    /// Keeps some updates, and starts a sweep if there are enough for an index of this size, or for a quarter of `free_bytes`.
+    /// Returns those whose keys it cannot copy, which the caller must apply.
+    pub(super) fn add<'a>(
+        &self,
+        mut updates: &'a [(Location, Candidate)],
+        keys: Keys<'_>,
+        index_bytes: u64,
+        free_bytes: u64,
+    ) -> &'a [(Location, Candidate)] {
+        let bytes_max = (2 * index_bytes).max(SWEEP_BYTES_MIN).min(SWEEP_BYTES_MAX.get()).min(free_bytes / 4);
+        let mut collected = self.collected.lock();
+        while let [(older, candidate), rest @ ..] = updates
+            && collected.keys.len() + (candidate.key_len as usize) < COPIED as usize
+        {
+            let key_at = collected.keys.len() as u32 | COPIED;
+            collected.keys.extend_from_slice(&keys.from(candidate)[..candidate.key_len as usize]);
+            collected.list.push((*older, Candidate { key_at, ..*candidate }));
+            updates = rest;
+        }
+        let is_full = (size_of_val(&collected.list[..]) + collected.keys.len()) as u64 >= bytes_max;
+        drop(collected);
+        if is_full {
+            self.start_sweep();
+        }
+        updates
+    }
+
+    /// Starts a sweep of the collected updates, unless there are none or the last sweep has some left.
+    pub(super) fn start_sweep(&self) {
+        let mut running = self.running.lock();
+        if running.as_ref().is_some_and(|sweep| !sweep.is_taken()) {
+            return;
+        }
+        *running = None;
+        let mut updates = std::mem::take(&mut *self.collected.lock());
+        if !updates.list.is_empty() {
+            updates.list.sort_unstable_by_key(|(older, _)| *older);
+            tracing::debug!(target: "redrive::replay::table", updates = updates.list.len(), "applying updates of a table in log order");
+            // The last key is read in whole blocks.
+            updates.keys.extend_from_slice(&[0; BLOCK]);
+            *running = Some(Arc::new(Sweep { updates, next: AtomicUsize::new(0) }));
+        }
+    }
+
+    /// The latest sweep, if it has updates left.
+    pub(super) fn running(&self) -> Option<Arc<Sweep>> {
+        let mut running = self.running.lock();
+        running.take_if(|sweep| sweep.is_taken());
+        running.clone()
+    }
+}
+
+impl Sweep {
+    fn is_taken(&self) -> bool {
+        self.next.load(Ordering::Relaxed) >= self.updates.list.len()
+    }
+
+    /// Takes the next updates, which the caller must apply. Empty once all are taken.
+    pub(super) fn take(&self) -> Vec<Candidate> {
+        let first = self.next.fetch_add(PIECE_UPDATES.get(), Ordering::Relaxed);
+        let rest = self.updates.list.get(first..).unwrap_or_default();
+        Vec::from_iter(rest.iter().take(PIECE_UPDATES.get()).map(|(_, candidate)| *candidate))
+    }
+
+    pub(super) fn keys(&self) -> Keys<'_> {
+        Keys([&[], &self.updates.keys])
+    }
+}
+
+/// The number of times that this thread has waited for a mapped page to be read.
+fn major_faults() -> u64 {
+    if cfg!(miri) {
+        return 0;
+    }
+    getrusage(UsageWho::RUSAGE_THREAD).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
+}

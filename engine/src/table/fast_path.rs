@@ -1,0 +1,285 @@
+//! Turns the batches of a keyed topic into candidates. The fast path takes every valid batch with records, of any size and
+//! codec.
+//!
+//! # The simple loop
+//!
+//! It has the effect of this loop, which is what [`read_batch`](Candidates::read_batch) runs:
+//!
+//! ```text
+//! while the next batch starts before the end of the chunk:
+//!     check its length, header, offsets and CRC, and decompress it
+//!     for each record:
+//!         parse it, and check its offset
+//!         copy its key, hash it, and add a candidate
+//! ```
+//!
+//! # Why the code differs
+//!
+//! - Records are read as [spans](crate::batch::all_spans), in one pass that is compiled for each CPU path. A key is hashed with
+//!   vector instructions, 64 bytes at a time, and a plain record's key stays in the window.
+//! - Each plain record prefetches the log ahead of it, and the CRC comes after the records, when their batch is in the
+//!   cache. So memory is read while records are parsed. A compressed batch is checked first, since a codec should not see
+//!   corrupt input. Its records prefetch the next batches.
+//! - It reports no errors: it stops at the first batch that it does not accept, and takes back that batch's candidates.
+//!
+//! # Why it cannot read past its chunk
+//!
+//! The window here has only bytes of the segment, and the loops are safe Rust. No batch is taken that starts at or after the end of
+//! the chunk, or that `BatchFrame::new` does not find whole in the window. Spans are taken from the batch's own bytes. A hash
+//! loads past its key, but masks those bytes.
+
+use std::ops::Range;
+
+use super::candidates::{Candidate, KeyCandidates};
+use super::counts::TableCounts;
+use super::location::Location;
+use crate::batch::{Batch, BatchFrame, HEADER_LEN, all_spans, has_valid_crc};
+use crate::hash::{IdHasher, short_hash};
+use crate::key_index::Extent;
+use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
+use crate::machine::prefetch::{fault_ahead, prefetch_far};
+use crate::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
+
+/// How far ahead the log is prefetched.
+const AHEAD: usize = 4 << 10;
+/// The cache lines that are prefetched for each record. The hardware follows larger ones.
+const AHEAD_LINES: usize = 3;
+/// Candidates after which they must be applied: 8 MiB.
+const CANDIDATES_MAX: usize = 1 << 18;
+
+impl Candidates for KeyCandidates {
+    /// The candidates and their keys then stay in the L2 cache.
+    fn step_bytes(&self) -> usize {
+        128 << 10
+    }
+
+    fn read_fast(
+        scan: &mut Scan<'_, Self>,
+        segment: &SegmentContext<'_>,
+        window: Window<'_>,
+        positions: Range<usize>,
+    ) -> FastRead {
+        let address = segment.address + window.at;
+        scan.rules.cpu.run(ReadBatches { scan, segment, window: window.log(), address, positions })
+    }
+
+    fn read_batch(
+        scan: &mut Scan<'_, Self>,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+        in_window: Option<(&[u8], usize)>,
+    ) -> Result<(), BatchFailure> {
+        let frame = batch.frame();
+        if frame.is_control() {
+            return scan.each_record(batch, segment, position, |_, _| Ok(()));
+        }
+        let batch_address = segment.address + position;
+        let mut address = batch_address + HEADER_LEN as u64;
+        let mut counts = TableCounts::default();
+        let read = scan.each_record(batch, segment, position, |scan, record| {
+            let location = Location::plain(address, record.value.is_none());
+            address += record.size as u64;
+            if record.offset < segment.log_start {
+                return Ok(());
+            }
+            counts.records += 1;
+            counts.record_bytes += record.size as u64;
+            let Some(key) = record.key else {
+                counts.keyless_records += 1;
+                return Ok(());
+            };
+            counts.tombstones += u64::from(location.is_tombstone());
+            if !scan.found.has_room(key.len()) {
+                return Err((ScanError::Unsupported("the keys of one batch exceed 2 GiB".to_owned()), None));
+            }
+            let hash = scan.hasher.hash(key);
+            let key_at = scan.found.copy_key(key, key.len());
+            let rank = record.offset.0 as u64;
+            scan.found.list.push(Candidate { hash, location, rank, key_at, key_len: key.len() as u32 });
+            Ok(())
+        });
+        // A batch that is not in the window may have been converted from an old format.
+        let is_packed = frame.is_packed() || in_window.is_none();
+        match read {
+            Ok(()) => scan.found.end_batch(frame, batch_address, is_packed, counts),
+            Err(_) => scan.found.take_back(),
+        }
+        read
+    }
+
+    fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    fn is_full(&self) -> bool {
+        self.list.len() >= CANDIDATES_MAX || self.copied.len() >= Self::COPIED_BYTES_MAX
+    }
+
+    fn clear(&mut self) {
+        self.list.clear();
+        self.batches.clear();
+        self.copied.clear();
+    }
+
+    fn leave(&mut self) {
+        self.extent = Extent::default();
+    }
+}
+
+/// Reads and counts the batches that start within `positions`.
+struct ReadBatches<'a, 's> {
+    scan: &'a mut Scan<'s, KeyCandidates>,
+    segment: &'a SegmentContext<'a>,
+    window: &'a [u8],
+    /// The address of the window.
+    address: u64,
+    positions: Range<usize>,
+}
+
+impl Work for ReadBatches<'_, '_> {
+    type Output = FastRead;
+    type Loop = loops::ReadTableBatches;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> FastRead {
+        let Self { scan, segment, window, address, positions } = self;
+        let Scan { rules, hasher, found, stats, tracker, decompressor, .. } = scan;
+        let mut at = positions.start;
+        while at < positions.end && !found.is_full() {
+            let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
+            if frame.base_offset() < tracker.expected
+                || frame.last_offset() > segment.last_offset()
+                || frame.records_count() == 0
+            {
+                break;
+            }
+            fault_ahead(window, at);
+            let is_packed = frame.is_packed();
+            let first = at + HEADER_LEN;
+            let counts = if frame.is_control() {
+                let is_valid = !is_packed && all_spans(&frame, &frame.bytes()[HEADER_LEN..], |_| {});
+                is_valid.then(TableCounts::default)
+            } else if is_packed {
+                if !has_valid_crc(frame.bytes(), cpu) {
+                    break;
+                }
+                let Ok(records) = frame.without_crc_check().records(decompressor, &rules.limits) else {
+                    break;
+                };
+                let bytes = records.rest();
+                if !found.has_room(bytes.len()) {
+                    break;
+                }
+                let records =
+                    Block { bytes, at: 0, len: bytes.len(), address: 0, next: &window[at + frame.size()..] };
+                cpu.call(
+                    loops::ReadTableRecords,
+                    #[inline(always)]
+                    || add_records::<true>(cpu, hasher, &frame, records, found),
+                )
+            } else {
+                let records =
+                    Block { bytes: window, at: first, len: frame.size() - HEADER_LEN, address, next: &[] };
+                cpu.call(
+                    loops::ReadTableRecords,
+                    #[inline(always)]
+                    || add_records::<false>(cpu, hasher, &frame, records, found),
+                )
+            };
+            let Some(counts) = counts.filter(|_| is_packed || has_valid_crc(frame.bytes(), cpu)) else {
+                found.take_back();
+                break;
+            };
+            if !frame.is_control() {
+                found.end_batch(&frame, address + at as u64, is_packed, counts);
+            }
+            stats.records += counts.records;
+            tracker.accept(&frame, stats);
+            at += frame.size();
+        }
+        if at > positions.start { FastRead::Accepted { end: at } } else { FastRead::Declined { until: at } }
+    }
+}
+
+/// The records of a batch, in a buffer that may go on after them.
+#[derive(Clone, Copy)]
+struct Block<'a> {
+    bytes: &'a [u8],
+    at: usize,
+    len: usize,
+    /// The address of the buffer.
+    address: u64,
+    /// The log after a packed batch.
+    next: &'a [u8],
+}
+
+/// Adds the candidates of a batch, and counts its records. `None` if one is malformed.
+#[inline(always)]
+fn add_records<const IS_PACKED: bool>(
+    cpu: impl Cpu,
+    hasher: &IdHasher,
+    frame: &BatchFrame<'_>,
+    block: Block<'_>,
+    found: &mut KeyCandidates,
+) -> Option<TableCounts> {
+    let hash_keys = hasher.short_keys()?;
+    let bytes = &block.bytes[block.at..];
+    let address = block.address + block.at as u64;
+    let base_offset = frame.base_offset().0 as u64;
+    let first = found.list.len();
+    let mut tombstones = 0;
+    let mut prefetched = 0;
+    let is_valid = all_spans(
+        frame,
+        &bytes[..block.len],
+        #[inline(always)]
+        |span| {
+            if IS_PACKED {
+                prefetch_far(block.next, prefetched, 1);
+                prefetched += BLOCK;
+            } else {
+                prefetch_far(bytes, span.start + AHEAD, AHEAD_LINES);
+            }
+            if !span.has_key {
+                return;
+            }
+            let from_key = &bytes[span.key_at..];
+            let hash = match from_key.first_chunk() {
+                Some(key) if span.key_len <= BLOCK => short_hash(cpu, hash_keys, key, span.key_len).0,
+                _ => long_hash(cpu, hasher, from_key, span.key_len),
+            };
+            let key_at = if IS_PACKED {
+                found.copy_key(from_key, span.key_len)
+            } else {
+                (block.at + span.key_at) as u32
+            };
+            tombstones += u64::from(!span.has_value);
+            found.list.push(Candidate {
+                hash,
+                location: Location::plain(address + span.start as u64, !span.has_value),
+                rank: base_offset.wrapping_add(span.offset_delta as u64),
+                key_at,
+                key_len: span.key_len as u32,
+            });
+        },
+    );
+    let records = frame.records_count() as u64;
+    is_valid.then(|| TableCounts {
+        records,
+        tombstones,
+        keyless_records: records - (found.list.len() - first) as u64,
+        record_bytes: block.len as u64,
+        aborted_records: 0,
+    })
+}
+
+/// The hash of a key that has several blocks, or that ends its buffer.
+#[inline(always)]
+fn long_hash(cpu: impl Cpu, hasher: &IdHasher, from_key: &[u8], len: usize) -> u64 {
+    cpu.call(
+        loops::HashKey,
+        #[inline(always)]
+        || hasher.hash_prefix(cpu, from_key, len).0,
+    )
+}

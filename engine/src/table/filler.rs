@@ -1,0 +1,375 @@
+//! Fills the hash table of one layer from any number of threads, and grows it within the memory budget.
+//!
+//! Copies of packed keys take several times the memory of the table, and a compacted log has few updates that would need them.
+//! So at first an older packed key is read from its batch. Once that is frequent, all packed keys so far are copied, which
+//! decompresses each batch at most once more, and later ones are copied as they arrive.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
+
+use super::apply::{Applied, KeyEntries, make_note};
+use super::batches::{BatchCache, Cursor};
+use super::candidates::{Candidate, KeyCandidates, Keys};
+use super::deferred::Deferred;
+use super::layer::{Layer, Slots};
+use super::location::Location;
+use super::segments::Segments;
+use crate::error::Error;
+use crate::key_index::{Access, Arena, Extent, GrowError, Growable, Growing, Table, Upsert};
+use crate::machine::cpu::{BLOCK, CpuKind};
+use crate::machine::lines::{Line, Lines};
+use crate::machine::mapping::Pattern;
+use crate::scan::Charge;
+use crate::threshold::Threshold;
+
+/// Packed keys are copied after this many were read from their batches, and one more for so many scanned batches.
+const READS_MAX: Threshold<usize> = Threshold::new(64, &[0, 2]);
+const BATCHES_PER_READ: usize = 8;
+/// Keys that are copied between checks of the budget.
+const COPIES_PER_CHARGE: Threshold<usize> = Threshold::new(1 << 10, &[2]);
+/// Up to 64 KiB, the system calls for a mapping would cost more than filling the table.
+const HEAP_LINES_MAX: Threshold<usize> = Threshold::new(1 << 10, &[0]);
+
+/// What older keys are read from.
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    pub(super) segments: Arc<Segments>,
+    pub(super) cache: Arc<BatchCache>,
+    pub(super) cpu: CpuKind,
+}
+
+/// A layer while it is filled.
+#[derive(Debug)]
+pub(super) struct Filler {
+    source: Source,
+    index: Growing<Index>,
+    /// The entries that are tombstones.
+    tombstones: AtomicIsize,
+    packed_batches: AtomicUsize,
+    /// The older keys that were read from packed batches.
+    reads: AtomicUsize,
+    deferred: Deferred,
+    /// How older keys are read.
+    pattern: Pattern,
+    /// False for the copy of a finished layer, which may have dropped the hash bits that growing takes.
+    can_grow: bool,
+    has_overflowed: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Index {
+    table: Table,
+    /// Copies of packed keys. The table has notes if there is one.
+    arena: Option<Arena>,
+}
+
+impl Growable for Index {
+    fn size(&self) -> usize {
+        self.table.bytes() + self.arena.as_ref().map_or(0, Arena::reserved)
+    }
+}
+
+impl Index {
+    fn bytes(&self) -> u64 {
+        (self.table.bytes() + self.arena.as_ref().map_or(0, Arena::bytes)) as u64
+    }
+
+    /// Sets the partition's share of the budget to the current size.
+    fn charge(&self, charge: &Charge<'_>) -> Result<(), Error> {
+        charge.set_bytes(self.bytes(), self.table.len())
+    }
+
+    /// Makes room for more candidates. After an error the index is unchanged.
+    fn grow(&mut self, charge: &Charge<'_>, expected_keys: usize) -> Result<(), Error> {
+        let keys = self.table.len();
+        if let Some(arena) = self.arena.as_mut().filter(|arena| arena.is_full()) {
+            return arena.grow().map_err(|source| charge.allocation_failed(keys, &source));
+        }
+        // If the estimate exceeds the budget, only double.
+        let fits = self.table.bytes_to_grow(expected_keys) as u64 <= charge.budget.free();
+        let capacity = if fits { expected_keys } else { 0 };
+        charge.add(self.table.bytes_to_grow(capacity) as u64, keys)?;
+        let grown = self.table.grow(capacity, charge.threads(), |count| allocate(charge, count));
+        grown.map_err(|fault| charge.cannot_grow(keys, &fault))?;
+        self.charge(charge)
+    }
+
+    /// Adds notes and an arena, and copies the keys of all packed entries. An entry that an error leaves without a note is
+    /// compared in its batch.
+    fn copy_keys(&mut self, charge: &Charge<'_>, source: &Source) -> Result<(), Error> {
+        let keys = self.table.len();
+        let failed = |source| charge.allocation_failed(keys, &source);
+        let sorted_bytes = (keys * size_of::<(Location, usize)>()) as u64;
+        charge.add(self.table.bytes() as u64 + sorted_bytes, keys)?;
+        self.table.replace_notes(allocate(charge, self.table.lines().len()).map_err(failed)?);
+        let arena = self.arena.insert(Arena::default());
+
+        let slots = self.table.contents().map(Location).zip(0..);
+        let mut packed: Vec<(Location, usize)> = slots.filter(|(location, _)| location.is_packed()).collect();
+        packed.sort_unstable();
+        let (_, notes) = self.table.shared();
+        let mut cursor = Cursor::default();
+        let mut extent = Extent::default();
+        let mut padded = Vec::new();
+        for (done, (location, slot)) in packed.into_iter().enumerate() {
+            let key = cursor.key(&source.segments, None, location)?;
+            padded.clear();
+            padded.extend_from_slice(key);
+            padded.extend_from_slice(&[0; BLOCK]);
+            let note = loop {
+                match make_note(&mut arena.writer(&mut extent), &padded, key.len()) {
+                    Some(note) => break note,
+                    None => arena.grow().map_err(failed)?,
+                }
+            };
+            notes[slot].store(note, Ordering::Release);
+            if done % COPIES_PER_CHARGE.get() == 0 {
+                charge.set_bytes((self.table.bytes() + arena.bytes()) as u64 + sorted_bytes, keys)?;
+            }
+        }
+        self.charge(charge)
+    }
+}
+
+fn allocate(charge: &Charge<'_>, lines: usize) -> io::Result<Lines> {
+    if lines <= HEAP_LINES_MAX.get() {
+        Ok(Lines::on_heap(lines))
+    } else {
+        charge.budget.lines(lines, charge.threads())
+    }
+}
+
+/// Allocates lines after adding them to the share, so that none above the budget become resident.
+fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Error>) -> io::Result<Lines> {
+    *refusal = charge.add((lines * size_of::<Line>()) as u64, 0).err();
+    if refusal.is_some() { Err(io::ErrorKind::OutOfMemory.into()) } else { allocate(charge, lines) }
+}
+
+/// Replaces whatever `charge` was for by the table that `make` builds with the given allocator.
+fn charged_table(
+    charge: &Charge<'_>,
+    make: impl FnOnce(&mut dyn FnMut(usize) -> io::Result<Lines>) -> Result<Table, GrowError>,
+) -> Result<Table, Error> {
+    charge.release();
+    let mut refusal = None;
+    let table = make(&mut |lines| allocate_charged(charge, lines, &mut refusal));
+    table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(0, &fault)))
+}
+
+impl Filler {
+    /// An empty layer with room for `capacity` keys. It replaces whatever `charge` was for.
+    pub(super) fn new(source: Source, capacity: usize, charge: &Charge<'_>) -> Result<Self, Error> {
+        let table = charged_table(charge, |allocate| Table::with_capacity(capacity, allocate))?;
+        Ok(Self::around(table, source, charge))
+    }
+
+    /// A copy of a layer, whose keys will be read in this pattern. It cannot grow: once it is full, an application fails, and
+    /// it [has overflowed](Self::has_overflowed).
+    pub(super) fn copy_of(
+        layer: &Layer,
+        source: Source,
+        pattern: Pattern,
+        charge: &Charge<'_>,
+    ) -> Result<Self, Error> {
+        let table = layer.copy(|shape| {
+            charged_table(charge, |allocate| Table::with_shape(shape, layer.entries, allocate))
+        })?;
+        let tombstones = AtomicIsize::new(layer.tombstones as isize);
+        Ok(Self { tombstones, pattern, can_grow: false, ..Self::around(table, source, charge) })
+    }
+
+    fn around(table: Table, source: Source, charge: &Charge<'_>) -> Self {
+        Self {
+            source,
+            index: Growing::new(Index { table, arena: None }, charge.threads()),
+            tombstones: AtomicIsize::new(0),
+            packed_batches: AtomicUsize::new(0),
+            reads: AtomicUsize::new(0),
+            deferred: Deferred::default(),
+            pattern: Pattern::Scan,
+            can_grow: true,
+            has_overflowed: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.has_overflowed.load(Ordering::Relaxed)
+    }
+
+    /// Reads older keys in log order from now on, without waiting for misses in the page cache.
+    pub(super) fn defer_all_updates(&self) {
+        self.deferred.turn_on();
+    }
+
+    pub(super) fn segments(&self) -> &Segments {
+        &self.source.segments
+    }
+
+    /// Applies candidates with their final locations, and returns the number of keys. `expected_keys` estimates the final
+    /// number from the current one.
+    pub(super) fn apply(
+        &self,
+        found: &mut KeyCandidates,
+        step: Step<'_>,
+        charge: &Charge<'_>,
+        expected_keys: &dyn Fn(usize) -> usize,
+    ) -> Result<usize, Error> {
+        self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed);
+        found.pad();
+        let KeyCandidates { list, copied, extent, .. } = found;
+        let keys = Keys([step.window, copied]);
+        let mut work = ApplyContext { extent, is_alone: step.is_alone, charge, expected_keys };
+        if self.deferred.is_on() {
+            let others = self.defer_updates(list, keys, charge);
+            self.apply_now(&others, keys, &mut work)?;
+            self.join_sweep(&mut work)?;
+        } else {
+            self.deferred.watch(list.len(), || self.apply_now(list, keys, &mut work))?;
+        }
+        let index = self.index.read();
+        index.charge(charge)?;
+        Ok(index.table.len())
+    }
+
+    /// Defers the candidates that would be compared with a plain record, and returns the others. It does not read the log.
+    fn defer_updates(&self, candidates: &[Candidate], keys: Keys<'_>, charge: &Charge<'_>) -> Vec<Candidate> {
+        let mut updates = Vec::new();
+        let mut others = Vec::new();
+        let index = self.index.read();
+        for candidate in candidates {
+            let same_tag = index.table.find(self.source.cpu, candidate.hash, |_| true);
+            match same_tag.map(|slot| Location(slot.content())) {
+                Some(older) if !older.is_packed() && !candidate.location.is_packed() => {
+                    updates.push((older, *candidate))
+                }
+                _ => others.push(*candidate),
+            }
+        }
+        let index_bytes = index.bytes();
+        drop(index);
+        let refused = self.deferred.add(&updates, keys, index_bytes, charge.budget.free());
+        others.extend(refused.iter().map(|(_, candidate)| candidate));
+        others
+    }
+
+    /// Applies updates of the running sweep until none are left to take.
+    fn join_sweep(&self, work: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
+        while let Some(sweep) = self.deferred.running() {
+            self.apply_now(&sweep.take(), sweep.keys(), work)?;
+        }
+        Ok(())
+    }
+
+    /// Applies all deferred updates. No other thread may work on the layer.
+    pub(super) fn apply_deferred(&self, charge: &Charge<'_>) -> Result<(), Error> {
+        if !self.deferred.is_on() {
+            return Ok(());
+        }
+        debug_assert!(self.deferred.running().is_none(), "a thread that starts a sweep finishes it");
+        self.deferred.start_sweep();
+        self.join_sweep(&mut ApplyContext {
+            extent: &mut Extent::default(),
+            is_alone: true,
+            charge,
+            expected_keys: &|_| 0,
+        })
+    }
+
+    fn apply_now(
+        &self,
+        candidates: &[Candidate],
+        keys: Keys<'_>,
+        work: &mut ApplyContext<'_, '_>,
+    ) -> Result<(), Error> {
+        let ApplyContext { is_alone, charge, expected_keys, .. } = *work;
+        let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
+        let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
+        let Source { segments, cache, cpu } = &self.source;
+        let pattern = self.pattern;
+        let apply = |access: Access<'_, Index>, candidates: &[Candidate]| {
+            let mut outcome = Applied::default();
+            let applied = &mut outcome;
+            // The two branches differ only in the type of `words`.
+            macro_rules! upsert {
+                ($index:ident, $access:ident) => {{
+                    let shape = $index.table.shape();
+                    let (words, notes) = $index.table.$access();
+                    let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
+                    let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
+                    let entries =
+                        KeyEntries { notes, arena, keys, segments, cache, pattern, reads_max, applied };
+                    cpu.run(Upsert { shape, words, candidates, entries })
+                }};
+            }
+            let count = match access {
+                Access::Exclusive(index) => upsert!(index, exclusive),
+                Access::Shared(index) => upsert!(index, shared),
+            };
+            self.tombstones.fetch_add(outcome.tombstones, Ordering::Relaxed);
+            self.reads.fetch_add(outcome.reads, Ordering::Relaxed);
+            outcome.error.map_or(Ok(count), Err)
+        };
+        self.index.apply_all(candidates, is_alone, apply, |index| {
+            if index.arena.is_none() && reads_left() == 0 {
+                index.copy_keys(charge, &self.source)
+            } else if self.can_grow || index.arena.as_ref().is_some_and(Arena::is_full) {
+                index.grow(charge, expected_keys(index.table.len()))
+            } else {
+                self.has_overflowed.store(true, Ordering::Relaxed);
+                // The error only stops the threads. The merge sees the flag, and builds a larger index.
+                Err(Error::Cancelled)
+            }
+        })?;
+        if reads_left() == 0 {
+            self.copy_keys(charge)?;
+        }
+        Ok(())
+    }
+
+    /// Copies the keys of packed records, those so far and all later ones.
+    pub(super) fn copy_keys(&self, charge: &Charge<'_>) -> Result<(), Error> {
+        while self.index.read().arena.is_none() {
+            self.index.change(|index| {
+                if index.arena.is_none() { index.copy_keys(charge, &self.source) } else { Ok(()) }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Reduces the index to what lookups need: no copies of keys, and no spare capacity.
+    pub(super) fn finish(self, charge: &Charge<'_>) -> Result<Layer, Error> {
+        self.apply_deferred(charge)?;
+        let mut index = self.index.into_inner();
+        index.arena = None;
+        index.table.replace_notes(Lines::default());
+        index.charge(charge)?;
+        // Without the memory for a smaller table, the larger one stays.
+        index.table.shrink(charge.threads(), |lines| allocate_charged(charge, lines, &mut None));
+        index.charge(charge)?;
+        let entries = index.table.len();
+        let tombstones = self.tombstones.into_inner() as usize;
+        debug_assert!(tombstones <= entries, "each tombstone is an entry");
+        Ok(Layer::new(Slots::Built(index.table), entries, tombstones, self.source.segments.end_offset))
+    }
+}
+
+/// The state of one thread that applies candidates.
+struct ApplyContext<'a, 'b> {
+    /// Its space in the arena.
+    extent: &'a mut Extent,
+    is_alone: bool,
+    charge: &'a Charge<'b>,
+    expected_keys: &'a dyn Fn(usize) -> usize,
+}
+
+/// The chunk of the log in which the candidates were found.
+#[derive(Clone, Copy)]
+pub(super) struct Step<'a> {
+    /// The bytes that their keys are in, unless they are copies.
+    pub(super) window: &'a [u8],
+    /// The number of packed batches that they come from.
+    pub(super) packed_batches: usize,
+    /// Whether no other thread works on the layer. It is only a hint.
+    pub(super) is_alone: bool,
+}

@@ -1,0 +1,142 @@
+//! Completes the transactions that the last stable offset divides.
+//!
+//! ```text
+//! │ A1 │ c │ commit c │ B1 │ A2 │ commit A │ B2 …
+//!                     ^ last stable offset
+//! ```
+//!
+//! A table that ended there would have half of A, and one that ended before A1 would lack c, whose commit has returned. But
+//! every transaction that begins below the last stable offset has its marker below the high watermark. So their remaining
+//! records, here A2, go into one more layer. The next catch-up drops that layer, and reads them again in their turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::segments::Segments;
+use super::state::State;
+use super::tail::scan_layer;
+use crate::batch::BatchFrame;
+use crate::batch::cursor::Frame;
+use crate::error::Error;
+use crate::log::LogView;
+use crate::types::{Offset, ProducerId};
+
+/// Adds the remaining records of the divided transactions. `earlier` is a completed state of the same log, at this or a
+/// lower offset. Without one, the batch headers of the whole log may have to be read.
+pub(super) fn complete_transactions(state: &mut State, earlier: Option<&State>) -> Result<(), Error> {
+    debug_assert!(state.stable_segments.is_none(), "a state is completed once");
+    state.divided = divided_producers(state, earlier)?;
+    let last_offsets = last_offsets(state)?;
+    add_layer(state, last_offsets)
+}
+
+/// Adds the records of every committed transaction that has its marker below the high watermark.
+pub(super) fn add_hidden_commits(state: &mut State) -> Result<(), Error> {
+    let mut open = BTreeMap::new();
+    let mut last_offsets = BTreeMap::new();
+    visit_transactional(&state.view, state.offset(), |frame| {
+        if frame.is_control() {
+            last_offsets.extend(open.remove_entry(&frame.producer_id()));
+        } else {
+            open.insert(frame.producer_id(), frame.last_offset());
+        }
+        ControlFlow::Continue(())
+    })?;
+    add_layer(state, last_offsets)
+}
+
+/// Adds a layer with the committed records of these producers, from the state's offset to the last offset of each.
+fn add_layer(state: &mut State, last_offsets: BTreeMap<ProducerId, Offset>) -> Result<(), Error> {
+    let Some(end) = last_offsets.values().max().map(|last| last.next()) else { return Ok(()) };
+    debug_assert!(end < state.view.offsets().high_watermark, "their markers are replicated");
+
+    let partition = &state.lineage.partition;
+    let segments = Arc::new(Segments::new(partition, &state.view, end, Some(&state.segments))?);
+    let stable_segments = std::mem::replace(&mut state.segments, segments);
+    let (built, _) = scan_layer(state, state.lineage.settings.memory_budget, Some(last_offsets))?;
+    if built.layer.entries == 0 {
+        state.segments = stable_segments;
+    } else {
+        tracing::debug!(target: "redrive::replay::table", %partition, "completed transactions in a table");
+        state.scanned.layers.push(Arc::new(built.layer));
+        state.stable_segments = Some(stable_segments);
+    }
+    Ok(())
+}
+
+/// The producers that have records below the state's offset, and their marker at or above it.
+fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<ProducerId>, Error> {
+    let mut has_marker = false;
+    visit_transactional(&state.view, state.offset(), |frame| {
+        has_marker = frame.is_control();
+        if has_marker { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    if !has_marker {
+        return Ok(BTreeSet::new());
+    }
+    let from = earlier.map_or(state.view.offsets().log_start_offset, State::offset);
+    let mut open = earlier.map(|earlier| earlier.divided.clone()).unwrap_or_default();
+    visit_transactional(&state.view, from, |frame| {
+        if frame.last_offset() >= state.offset() {
+            return ControlFlow::Break(());
+        }
+        if frame.is_control() {
+            open.remove(&frame.producer_id());
+        } else if frame.records_count() > 0 {
+            // Compaction may keep an empty batch for longer than its marker.
+            open.insert(frame.producer_id());
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(open)
+}
+
+/// The last offset of each divided transaction that has records at or above the state's offset.
+fn last_offsets(state: &State) -> Result<BTreeMap<ProducerId, Offset>, Error> {
+    let mut open = state.divided.clone();
+    let mut last_offsets = BTreeMap::new();
+    if open.is_empty() {
+        return Ok(last_offsets);
+    }
+    visit_transactional(&state.view, state.offset(), |frame| {
+        if frame.is_control() {
+            open.remove(&frame.producer_id());
+        } else if open.contains(&frame.producer_id()) {
+            last_offsets.insert(frame.producer_id(), frame.last_offset());
+        }
+        if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    // Whatever the offsets say, records without a marker never show.
+    last_offsets.retain(|producer_id, _| !open.contains(producer_id));
+    Ok(last_offsets)
+}
+
+/// Visits the headers of the transactional batches and markers that end between an offset and the high watermark.
+fn visit_transactional(
+    view: &LogView,
+    from: Offset,
+    mut visit: impl FnMut(&BatchFrame<'_>) -> ControlFlow<()>,
+) -> Result<(), Error> {
+    let end = view.offsets().high_watermark;
+    if from >= end {
+        return Ok(());
+    }
+    let last = view.segment_number(end);
+    for number in view.segment_number(from)..=last {
+        let segment = &view.pinned_segments()[number];
+        let start = segment.position_of_limit(from.max(segment.base_offset()))?;
+        let len = if number == last { segment.position_of_limit(end)? } else { segment.size() };
+        let bytes = segment.first_bytes(len)?;
+        let mut walk = segment.walk_at(&bytes, start);
+        while let Some(found) = walk.next()? {
+            if let Frame::Batch(frame) = found.frame
+                && frame.is_transactional()
+                && visit(&frame).is_break()
+            {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! The index of one range of a log.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::location::{Location, Lowest};
+use super::stored_slots::StoredSlots;
+use crate::error::Error;
+use crate::key_index::{Found, Shape, StoredTable, Table};
+use crate::machine::cpu::CpuKind;
+use crate::machine::sync::Mutex;
+use crate::types::Offset;
+
+/// Reading this many bytes of a stored index in sequence takes about as long as one random read, even on a fast disk.
+const BYTES_PER_RANDOM_READ: usize = 32 << 10;
+
+#[derive(Debug)]
+pub(super) enum Slots {
+    Built(Table),
+    /// In a checkpoint.
+    Stored(StoredSlots),
+}
+
+/// The location of the latest record in a range of the log, for each key there. It never changes.
+#[derive(Debug)]
+pub(super) struct Layer {
+    pub(super) slots: Slots,
+    /// The number of keys, including deleted ones.
+    pub(super) entries: usize,
+    pub(super) tombstones: usize,
+    /// All its records have lower offsets.
+    pub(super) end_offset: Offset,
+    /// Found on first use. A merge of the layers below does not change it.
+    pub(super) shadowed: OnceLock<Shadowed>,
+    /// The last result of [`added_values`](Self::added_values) for a later point than the start.
+    added_values: Mutex<Option<(Lowest, isize)>>,
+    /// Whether a merge has claimed it.
+    pub(super) is_claimed: AtomicBool,
+}
+
+/// The records that a layer supersedes: for each of its keys, the latest record in the layers below, if there is one.
+#[derive(Debug, Default)]
+pub(super) struct Shadowed {
+    pub(super) locations: Vec<Location>,
+    /// How many of them are not tombstones.
+    pub(super) values: usize,
+}
+
+impl Layer {
+    pub(super) fn new(slots: Slots, entries: usize, tombstones: usize, end_offset: Offset) -> Self {
+        Self {
+            slots,
+            entries,
+            tombstones,
+            end_offset,
+            shadowed: OnceLock::new(),
+            added_values: Mutex::default(),
+            is_claimed: AtomicBool::new(false),
+        }
+    }
+
+    /// By how much it changes the number of keys with a value after `lowest`, given what it supersedes.
+    pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> Result<isize, Error> {
+        if lowest == Lowest::START {
+            return Ok((self.entries - self.tombstones) as isize - shadowed.values as isize);
+        }
+        let mut last = self.added_values.lock();
+        if let Some((_, added)) = last.filter(|(point, _)| *point == lowest) {
+            return Ok(added);
+        }
+        let values = |locations: &[Location]| {
+            locations.iter().filter(|location| !location.is_tombstone() && lowest.admits(**location)).count()
+        };
+        let mut locations = Vec::new();
+        self.push_locations(&mut locations)?;
+        let added = values(&locations) as isize - values(&shadowed.locations) as isize;
+        *last = Some((lowest, added));
+        Ok(added)
+    }
+
+    /// The first location that matches a hash and that `is_key` accepts. It may offer a location twice.
+    #[inline]
+    pub(super) fn find(
+        &self,
+        cpu: CpuKind,
+        hash: u64,
+        mut is_key: impl FnMut(Location) -> bool,
+    ) -> Result<Option<Location>, Error> {
+        let is_key: &mut dyn FnMut(Found) -> bool = &mut |slot| is_key(Location(slot.content()));
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => match slots.read(|table| table.find(cpu, hash, is_key)) {
+                Some(found) => return Ok(found.map(|slot| Location(slot.content()))),
+                None => slots.rebuilt()?,
+            },
+        };
+        Ok(table.find(cpu, hash, is_key).map(|slot| Location(slot.content())))
+    }
+
+    /// Reads a stored index in sequence, if that is faster than the random reads of so many searches.
+    pub(super) fn prepare_searches(&self, count: usize) {
+        if let Slots::Stored(slots) = &self.slots
+            && count >= slots.bytes() / BYTES_PER_RANDOM_READ
+        {
+            slots.read(|table| table.visit_lines(|_| {}));
+        }
+    }
+
+    /// Appends the locations of all entries, in no order.
+    pub(super) fn push_locations(&self, locations: &mut Vec<Location>) -> Result<(), Error> {
+        let len_before = locations.len();
+        locations.reserve(self.entries);
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => {
+                let push = |content| {
+                    if content != 0 {
+                        locations.push(Location(content));
+                    }
+                };
+                if slots.read(|table| table.visit_contents(push)).is_some() {
+                    return Ok(());
+                }
+                locations.truncate(len_before);
+                slots.rebuilt()?
+            }
+        };
+        locations.extend(table.contents().filter(|content| *content != 0).map(Location));
+        Ok(())
+    }
+
+    /// The locations of all entries. Those of each kind are in log order.
+    pub(super) fn sorted_locations(&self) -> Result<Vec<Location>, Error> {
+        let mut locations = Vec::new();
+        self.push_locations(&mut locations)?;
+        locations.sort_unstable();
+        Ok(locations)
+    }
+
+    /// A copy of its table, in the one that `allocate` gives for a shape.
+    pub(super) fn copy(&self, allocate: impl Fn(Shape) -> Result<Table, Error>) -> Result<Table, Error> {
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => {
+                let copy = allocate(slots.shape())?;
+                if slots.read(|table| table.copy_into(&copy)).is_some() {
+                    return Ok(copy);
+                }
+                slots.rebuilt()?
+            }
+        };
+        let copy = allocate(table.shape())?;
+        for (word, slot) in table.lines().flat().iter().zip(copy.lines().flat()) {
+            slot.store(word.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
+        Ok(copy)
+    }
+
+    /// Its lines as a checkpoint stores them, with capacity for `extra_bytes` more.
+    pub(super) fn encode(&self, extra_bytes: usize) -> Result<(Shape, Vec<u8>), Error> {
+        let mut lines = Vec::new();
+        let table = match &self.slots {
+            Slots::Built(table) => table,
+            Slots::Stored(slots) => {
+                let copy = |table: &StoredTable| {
+                    lines.reserve_exact(table.bytes() + extra_bytes);
+                    table.visit_lines(|piece| lines.extend_from_slice(piece)).map(|()| table.shape())
+                };
+                if let Some(shape) = slots.read(copy) {
+                    return Ok((shape, lines));
+                }
+                lines.clear();
+                slots.rebuilt()?
+            }
+        };
+        lines.reserve_exact(table.bytes() + extra_bytes);
+        StoredTable::encode(table, &mut lines);
+        Ok((table.shape(), lines))
+    }
+
+    /// Memory use in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        let slots = match &self.slots {
+            Slots::Built(table) => table.bytes(),
+            Slots::Stored(slots) => slots.bytes(),
+        };
+        let shadowed = self.shadowed.get().map_or(0, |shadowed| size_of_val(&shadowed.locations[..]));
+        (slots + shadowed) as u64
+    }
+}

@@ -1,0 +1,148 @@
+//! The state from which a load starts: that of a checkpoint, or an empty one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::batches::BatchCache;
+use super::checkpoint::{self, Resumed, StoredIndex};
+use super::checks::{Checks, Coverage};
+use super::counts::TableCounts;
+use super::layer::{Layer, Slots};
+use super::location::Lowest;
+use super::segments::Segments;
+use super::settings::TableSettings;
+use super::state::{End, Lineage, RecentCache, Scanned, State, visible_end};
+use super::stored_slots::StoredSlots;
+use super::tail::scan_layer;
+use crate::checkpoint::Mismatch;
+use crate::error::Error;
+use crate::hash::{IdHasher, Seed};
+use crate::log::{Log, LogView};
+use crate::machine::cpu::CpuKind;
+use crate::scan::checkpoint::CheckpointStatus;
+use crate::segment::SegmentFileKind;
+use crate::types::Offset;
+
+/// A state with what the checkpoint has, if there is one. See [`checkpoint::read`] for `may_start_earlier`.
+pub(super) fn start_load(
+    log: &Log,
+    settings: &TableSettings,
+    may_start_earlier: bool,
+) -> Result<State, Error> {
+    let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
+    let view = log.view();
+    let partition = log.topic_partition();
+    let mut segments =
+        Segments::new(partition, &view, visible_end(&view.offsets(), settings.isolation), None)?;
+
+    let read =
+        |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage(), may_start_earlier);
+    let resumed = match settings.checkpoint.as_ref().map(read) {
+        Some(Ok(resumed)) => resumed,
+        Some(Err(reason)) => {
+            if !matches!(reason, Mismatch::Absent) {
+                tracing::info!(target: "redrive::replay::table", %partition, %reason, "cannot use the table's checkpoint; reading the log");
+            }
+            from_the_start(&view, &segments, Some(reason.to_string()))?
+        }
+        None => from_the_start(&view, &segments, None)?,
+    };
+    let Resumed { counts, end, .. } = resumed;
+    let record_bytes = counts.record_bytes / counts.records.max(1);
+    segments.checks = Arc::new(Checks::new(partition, resumed.coverage, record_bytes));
+
+    let lineage = Arc::new(Lineage {
+        settings: settings.clone(),
+        partition: partition.clone(),
+        storage: log.storage(),
+        log_start_offset: resumed.log_start_offset,
+        hasher: Arc::new(IdHasher::with_seed(resumed.seed, cpu)),
+        cache: Arc::new(BatchCache::new(settings.cache_bytes)),
+        checkpoint: resumed.status,
+        checkpoint_needs_rewrite: resumed.needs_rewrite,
+        // The directory may have been renamed.
+        checkpointed_placement: resumed
+            .placement
+            .filter(|(number, _)| *number == partition.partition)
+            .map(|(_, placement)| placement),
+    });
+    let mut state = without_layers(lineage, view, segments, end);
+    state.scanned.counts = counts;
+    if let Some(index) = resumed.index {
+        state.scanned.layers.push(Arc::new(stored_layer(&state, index)));
+    }
+    let log_start = state.view.offsets().log_start_offset;
+    if log_start != resumed.log_start_offset {
+        state.lowest = state.segments.exact_lowest_from(log_start)?;
+    }
+    Ok(state)
+}
+
+fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end: End) -> State {
+    State {
+        lineage,
+        view,
+        segments: Arc::new(segments),
+        scanned: Scanned { layers: Vec::new(), counts: TableCounts::default(), end },
+        scanned_bytes: 0,
+        lowest: Lowest::START,
+        divided: BTreeSet::new(),
+        stable_segments: None,
+        recent: RecentCache::default(),
+    }
+}
+
+/// The start of a load without a checkpoint.
+fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>) -> Result<Resumed, Error> {
+    let log_start_offset = view.offsets().log_start_offset;
+    Ok(Resumed {
+        seed: Seed::random(),
+        log_start_offset,
+        index: None,
+        counts: TableCounts::default(),
+        end: first_batch(segments, log_start_offset)?,
+        coverage: Coverage::default(),
+        status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },
+        needs_rewrite: false,
+        placement: None,
+    })
+}
+
+/// The point before the batch that holds a log start offset.
+fn first_batch(segments: &Segments, log_start: Offset) -> Result<End, Error> {
+    let first = &segments.parts()[0];
+    let base_offset = first.segment.base_offset();
+    let mut position = 0;
+    if log_start > base_offset {
+        position = first.segment.position_of_limit(log_start)?;
+    }
+    Ok(End { part: 0, position: position.min(first.len), next_offset: base_offset })
+}
+
+/// The layer of the checkpoint that a state starts from.
+fn stored_layer(state: &State, index: StoredIndex) -> Layer {
+    let StoredIndex { table, entries, tombstones } = index;
+    let end_offset = state.lineage.checkpoint.end_offset;
+    let lineage = Arc::clone(&state.lineage);
+    // A later view may lack aborted transactions whose records are still in these segments.
+    let view = state.view.clone();
+    let rebuild = move || {
+        let segments = Segments::new(&lineage.partition, &view, end_offset, None)?;
+        let path = segments.parts()[0].segment.path(SegmentFileKind::Log);
+        let start = first_batch(&segments, lineage.log_start_offset)?;
+        let covered = without_layers(Arc::clone(&lineage), view.clone(), segments, start);
+        let (built, _) = scan_layer(&covered, lineage.settings.memory_budget, None)?;
+        match built.layer.slots {
+            Slots::Built(table) if table.len() == entries && built.layer.tombstones == tombstones => {
+                Ok(table)
+            }
+            _ => {
+                let reason = "the log has other keys than the table's checkpoint; delete the checkpoint and load \
+                              the table again";
+                Err(Error::Changed { path, position: start.position, reason: reason.to_owned() })
+            }
+        }
+    };
+    let slots = StoredSlots::new(table, Arc::clone(&state.segments.checks), Box::new(rebuild));
+    Layer::new(Slots::Stored(slots), entries, tombstones, end_offset)
+}

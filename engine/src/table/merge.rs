@@ -1,0 +1,221 @@
+//! Merges the layers of a table. It reads keys in log order, however long their range of the log is.
+//!
+//! The later layers are applied to a copy of the first, so of that layer's keys only the updated ones are read. If the copy
+//! becomes full, all keys are read into a new table.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::batches::Cursor;
+use super::candidates::{Candidate, KeyCandidates};
+use super::filler::{Filler, Step};
+use super::layer::Layer;
+use super::shadows::shadowed_by;
+use super::state::State;
+use crate::error::Error;
+use crate::machine::mapping::Pattern;
+use crate::pieces::Threads;
+use crate::scan::{Budget, Candidates, Charge};
+use crate::threshold::Threshold;
+
+/// Each layer has more than this many times the entries of all layers above it. So 100 million keys take at most 12 layers,
+/// and an entry is merged a few times for each of them.
+const RATIO: usize = 4;
+/// The candidates that are applied together.
+const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
+/// The most memory that a table takes for each entry of its capacity.
+const ENTRY_BYTES_MAX: u64 = 20;
+/// With more updates of a copied layer, sorting them costs less than their random reads would outside the page cache.
+const UNSORTED_UPDATES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 3]);
+/// If the keys to read are further apart than this, read-ahead would mostly bring pages without one.
+const READ_AHEAD_DISTANCE_MAX: Threshold<u64> = Threshold::new(64 << 10, &[100]);
+
+/// Merges the newest layers, until [`RATIO`] holds again.
+pub(super) fn merge_top_layers(state: &mut State, budget: &Budget) -> Result<(), Error> {
+    let due = due_layers(&state.scanned.layers, usize::MAX);
+    if !due.is_empty() {
+        let merged = merge(state, &state.scanned.layers[due.clone()], budget)?;
+        state.scanned.layers.splice(due, [Arc::new(merged)]);
+    }
+    Ok(())
+}
+
+/// The newest layers whose merge restores [`RATIO`], as far as they are unclaimed and have at most so many entries.
+pub(super) fn due_layers(layers: &[Arc<Layer>], entries_max: usize) -> Range<usize> {
+    let mut first = layers.len();
+    let mut entries_above = 0;
+    for (number, layer) in layers.iter().enumerate().rev() {
+        if layer.is_claimed.load(Ordering::Relaxed) || entries_above + layer.entries > entries_max {
+            break;
+        }
+        if layer.entries <= RATIO * entries_above {
+            first = number;
+        }
+        entries_above += layer.entries;
+    }
+    first..layers.len()
+}
+
+/// A claim on consecutive layers. Until it is dropped, other merges leave them alone, so that later snapshots still have them.
+#[derive(Debug)]
+pub(crate) struct Merge {
+    state: Arc<State>,
+    numbers: Range<usize>,
+}
+
+/// A layer, with the claim on those that it replaces.
+#[derive(Debug)]
+pub(crate) struct Merged {
+    claim: Merge,
+    layer: Arc<Layer>,
+}
+
+impl Merge {
+    /// `None` for less than two layers, or if one is claimed.
+    pub(super) fn claim(state: &Arc<State>, numbers: Range<usize>) -> Option<Self> {
+        let layers = &state.stable_layers()[numbers.clone()];
+        if layers.len() < 2 || layers.iter().any(|layer| layer.is_claimed.load(Ordering::Relaxed)) {
+            return None;
+        }
+        for layer in layers {
+            let was_claimed = layer.is_claimed.swap(true, Ordering::Relaxed);
+            debug_assert!(!was_claimed, "one thread at a time claims layers");
+        }
+        Some(Self { state: Arc::clone(state), numbers })
+    }
+
+    /// Merges the layers, with at most `memory_budget` bytes for the new one.
+    pub(crate) fn run(self, memory_budget: Option<u64>) -> Result<Merged, Error> {
+        let layer = Arc::new(merge(&self.state, self.layers(), &Budget::new(memory_budget))?);
+        let merged = Merged { claim: self, layer };
+        let claim = &merged.claim;
+        // The table is being counted, and the next count would have to look up all these keys.
+        if claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some())
+            && let Some(state) = merged.applied_to(&claim.state)
+        {
+            shadowed_by(&state, claim.numbers.start)?;
+        }
+        Ok(merged)
+    }
+
+    fn layers(&self) -> &[Arc<Layer>] {
+        &self.state.scanned.layers[self.numbers.clone()]
+    }
+}
+
+impl Drop for Merge {
+    fn drop(&mut self) {
+        self.layers().iter().for_each(|layer| layer.is_claimed.store(false, Ordering::Relaxed));
+    }
+}
+
+impl Merged {
+    /// A copy of a state with the new layer. `None` if the state is from another load.
+    pub(super) fn applied_to(&self, state: &State) -> Option<State> {
+        let old = self.claim.layers();
+        let first = state.stable_layers().iter().position(|layer| Arc::ptr_eq(layer, &old[0]))?;
+        let numbers = first..first + old.len();
+        let found = &state.stable_layers()[numbers.clone()];
+        assert!(
+            found.iter().map(Arc::as_ptr).eq(old.iter().map(Arc::as_ptr)),
+            "claimed layers stay together"
+        );
+        let mut state = State { scanned_bytes: 0, ..state.clone() };
+        state.scanned.layers.splice(numbers, [Arc::clone(&self.layer)]);
+        Some(state)
+    }
+}
+
+/// One layer with the latest entry of each key in some consecutive layers.
+pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Result<Layer, Error> {
+    let charge = Charge::new(budget, &state.lineage.partition, Threads::One);
+    let filler = match apply_to_copy(state, layers, &charge)? {
+        Some(filler) => filler,
+        None => apply_to_new_table(state, layers, &charge)?,
+    };
+    let mut merged = filler.finish(&charge)?;
+    merged.end_offset = layers.last().map_or(merged.end_offset, |last| last.end_offset);
+    debug_assert!(layers.iter().all(|layer| layer.entries <= merged.entries), "a merge loses no key");
+    Ok(merged)
+}
+
+/// `None` if the keys do not fit into a copy of the first layer.
+fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Option<Filler>, Error> {
+    let [first, later @ ..] = layers else { return Ok(None) };
+    if later.iter().any(|layer| layer.entries > first.entries) {
+        return Ok(None);
+    }
+    let updates_max: usize = later.iter().map(|layer| layer.entries).sum();
+    let last_part = state.segments.last();
+    let bytes_per_entry = (last_part.address + last_part.len) / state.entries() as u64;
+    let distance = bytes_per_entry.saturating_mul((first.entries / updates_max.max(1)) as u64);
+    let pattern = if distance > READ_AHEAD_DISTANCE_MAX.get() { Pattern::Lookup } else { Pattern::Scan };
+
+    let filler = Filler::copy_of(first, state.source(), pattern, charge)?;
+    if updates_max > UNSORTED_UPDATES_MAX.get() {
+        filler.defer_all_updates();
+    }
+    match apply_layers(state, later, &filler, charge) {
+        Err(_) if filler.has_overflowed() => Ok(None),
+        Err(error) => Err(error),
+        Ok(()) => Ok(Some(filler)),
+    }
+}
+
+fn apply_to_new_table(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Filler, Error> {
+    charge.release();
+    let entries = layers.iter().map(|layer| layer.entries);
+    let mut capacity: usize = entries.clone().sum();
+    if capacity as u64 > charge.budget.free() / ENTRY_BYTES_MAX {
+        // That is enough if the other layers only update its keys. Otherwise the table grows.
+        capacity = entries.max().unwrap_or(0);
+    }
+    let filler = Filler::new(state.source(), capacity, charge)?;
+    apply_layers(state, layers, &filler, charge)?;
+    Ok(filler)
+}
+
+/// Applies every entry of some layers, which are later than those that the filler has.
+fn apply_layers(
+    state: &State,
+    layers: &[Arc<Layer>],
+    filler: &Filler,
+    charge: &Charge<'_>,
+) -> Result<(), Error> {
+    let mut found = KeyCandidates::default();
+    let mut cursor = Cursor::default();
+    let apply = |found: &mut KeyCandidates| {
+        let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
+        // Layers usually share keys, so those of packed records are copied from the start.
+        if has_packed {
+            filler.copy_keys(charge)?;
+            // Between a plain and a packed record, only the order in which they are applied decides here.
+            filler.apply_deferred(charge)?;
+        }
+        filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, charge, &|_| 0)?;
+        found.clear();
+        Ok::<(), Error>(())
+    };
+    for layer in layers {
+        for location in layer.sorted_locations()? {
+            let (bytes, span) = cursor.fields(&state.segments, Some(&state.lineage.cache), location)?;
+            if found.len() >= STEP.get() || found.is_full() || !found.has_room(span.key_len) {
+                apply(&mut found)?;
+            }
+            let from_key = &bytes[span.key_at..];
+            let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
+            let key_at = found.copy_key(from_key, span.key_len);
+            // The layers come in log order and have each key once, so a candidate is later than any entry of its key.
+            found.list.push(Candidate {
+                hash,
+                location,
+                rank: u64::MAX,
+                key_at,
+                key_len: span.key_len as u32,
+            });
+        }
+        apply(&mut found)?;
+    }
+    filler.apply_deferred(charge)
+}

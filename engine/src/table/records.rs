@@ -1,0 +1,222 @@
+//! Iteration over a table in offset order.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::vec;
+
+use super::batches::{Cursor, NEAR_BYTES};
+use super::location::Location;
+use super::part::Target;
+use super::record::TableRecord;
+use super::shadows::shadowed_by;
+use super::state::State;
+use crate::batch::{BatchFrame, HEADER_LEN, has_valid_crc, record_span};
+use crate::error::Error;
+use crate::key_index::radix_sort;
+use crate::machine::cpu::{Cpu, Work, loops};
+use crate::machine::mapping::Pattern;
+use crate::machine::prefetch::prefetch_far;
+use crate::producer_state::RecordSink;
+use crate::types::Offset;
+
+/// The most bytes of log between the first and last record of a run.
+const RUN_BYTES_MAX: u64 = 64 << 10;
+/// How many records ahead the log is prefetched, and the cache lines for each: a small commit with its marker.
+const PREFETCHED_RECORDS: usize = 64;
+const PREFETCHED_LINES: usize = 4;
+
+/// Records of a table's snapshot, in offset order. It ends after an error.
+///
+/// It holds 8 bytes per key, and up to three times that while it is created. It reads only batches with such a record, each once, and checks their CRCs.
+#[derive(Debug)]
+pub struct TableRecords {
+    state: Arc<State>,
+    /// Records below this offset are skipped.
+    from: Offset,
+    /// Locations of different kinds have no order, so their records are merged by offset.
+    plain: Run,
+    packed: Run,
+    /// The addresses of the last batch that the fast path has checked.
+    checked: Range<u64>,
+}
+
+/// The records of one kind.
+#[derive(Debug, Default)]
+struct Run {
+    locations: vec::IntoIter<Location>,
+    cursor: Cursor,
+    next: Option<TableRecord>,
+}
+
+impl Run {
+    fn new(locations: Vec<Location>) -> Self {
+        Self { locations: locations.into_iter(), ..Self::default() }
+    }
+
+    /// Reads the next record, unless it has been read.
+    fn fill(&mut self, state: &State, from: Offset) -> Result<(), Error> {
+        while self.next.is_none()
+            && let Some(location) = self.locations.next()
+        {
+            let record = TableRecord::new(self.cursor.read(&state.segments, None, location)?);
+            self.next = Some(record).filter(|record| record.offset() >= from);
+        }
+        Ok(())
+    }
+}
+
+impl TableRecords {
+    /// The latest record of each key with a value.
+    pub(super) fn live(state: &Arc<State>) -> Result<Self, Error> {
+        let mut locations = Vec::new();
+        let mut superseded = Vec::new();
+        for (number, layer) in state.scanned.layers.iter().enumerate() {
+            layer.push_locations(&mut locations)?;
+            superseded.extend_from_slice(&shadowed_by(state, number)?.locations);
+        }
+        radix_sort(&mut locations, Location::rank);
+        radix_sort(&mut superseded, Location::rank);
+        let mut superseded = superseded.into_iter().peekable();
+        locations.retain(|location| superseded.next_if_eq(location).is_none() && !location.is_tombstone());
+        locations.retain(|location| state.lowest.admits(*location));
+        Ok(Self::new(state, locations, Offset(0)))
+    }
+
+    /// The entries of all layers from an offset on.
+    pub(super) fn changes(state: &Arc<State>, from: Offset) -> Result<Self, Error> {
+        Ok(Self::new(state, state.locations_from(from)?, from))
+    }
+
+    /// The entries of all layers that are tombstones.
+    pub(super) fn tombstones(state: &Arc<State>) -> Result<Self, Error> {
+        let mut locations = Vec::new();
+        for layer in state.scanned.layers.iter().filter(|layer| layer.tombstones > 0) {
+            layer.push_locations(&mut locations)?;
+        }
+        locations.retain(|location| location.is_tombstone() && state.lowest.admits(*location));
+        locations.sort_unstable();
+        Ok(Self::new(state, locations, Offset(0)))
+    }
+
+    /// The locations must be sorted.
+    fn new(state: &Arc<State>, mut locations: Vec<Location>, from: Offset) -> Self {
+        let mut packed: Vec<Location> = locations.extract_if(.., |location| location.is_packed()).collect();
+        packed.shrink_to_fit();
+        locations.shrink_to_fit();
+        Self {
+            state: Arc::clone(state),
+            from,
+            plain: Run::new(locations),
+            packed: Run::new(packed),
+            checked: 0..0,
+        }
+    }
+
+    /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only at the end. The records before an error
+    /// were passed.
+    pub(crate) fn take_run(&mut self, count_max: usize, sink: &mut impl RecordSink) -> Result<usize, Error> {
+        let needs_merge =
+            self.plain.next.is_some() || self.packed.next.is_some() || self.packed.locations.len() > 0;
+        if !needs_merge && self.from == Offset(0) {
+            let cpu = self.state.lineage.hasher.cpu();
+            return cpu.run(TakePlain { records: self, count_max, sink });
+        }
+        let Some(record) = self.next().transpose()? else { return Ok(0) };
+        sink.set_segment(record.bytes());
+        sink.push(&record.frame(), record.bytes(), record.span());
+        Ok(1)
+    }
+}
+
+impl Iterator for TableRecords {
+    type Item = Result<TableRecord, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Err(error) =
+            self.plain.fill(&self.state, self.from).and_then(|()| self.packed.fill(&self.state, self.from))
+        {
+            self.plain = Run::default();
+            self.packed = Run::default();
+            return Some(Err(error));
+        }
+        let run = match (&self.plain.next, &self.packed.next) {
+            (Some(plain), Some(packed)) if packed.offset() < plain.offset() => &mut self.packed,
+            (Some(_), _) => &mut self.plain,
+            (None, _) => &mut self.packed,
+        };
+        run.next.take().map(Ok)
+    }
+}
+
+/// The fast path of [`TableRecords::take_run`]: plain records of one segment, without an allocation for each batch.
+struct TakePlain<'a, S> {
+    records: &'a mut TableRecords,
+    count_max: usize,
+    sink: &'a mut S,
+}
+
+impl<S: RecordSink> Work for TakePlain<'_, S> {
+    type Output = Result<usize, Error>;
+    type Loop = loops::IterateTable;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { records: TableRecords { state, plain, checked, .. }, count_max, sink } = self;
+        let locations = plain.locations.as_slice();
+        let Some(first) = locations.first() else { return Ok(0) };
+        let part = state.segments.part_at(first.number());
+        let bytes = part.bytes(Pattern::Scan)?;
+        sink.set_segment(bytes);
+        let end = (part.address + part.len).min(first.number() + RUN_BYTES_MAX);
+        let position_of = |address: u64| address.saturating_sub(part.address) as usize;
+        let mut batch = position_of(checked.start)..position_of(checked.end);
+        let mut count = 0;
+        for location in locations.iter().take(count_max) {
+            if count > 0 && location.number() >= end {
+                break;
+            }
+            if let Some(later) = locations.get(count + PREFETCHED_RECORDS) {
+                prefetch_far(bytes, position_of(later.number()).saturating_sub(HEADER_LEN), PREFETCHED_LINES);
+            }
+            let position = position_of(location.number());
+            if position >= batch.end {
+                batch = match batch_near(cpu, bytes, batch.end, position) {
+                    Some(batch) => batch,
+                    None => {
+                        let found =
+                            part.find_batch(Target::Position(position as u64), None, Pattern::Scan)?;
+                        found.position as usize..(found.position + found.size) as usize
+                    }
+                };
+                state.segments.checks.check_base_offset(part, batch.start as u64, Pattern::Scan)?;
+            }
+            let stored = &bytes[batch.clone()];
+            let changed = || part.changed(batch.start as u64);
+            let start = position.checked_sub(batch.start + HEADER_LEN).ok_or_else(changed)?;
+            let records = &stored[HEADER_LEN..];
+            let span = record_span(records, start).ok_or_else(changed)?;
+            sink.push(&BatchFrame::already_parsed(stored), records, &span);
+            count += 1;
+        }
+        *checked = part.address + batch.start as u64..part.address + batch.end as u64;
+        plain.locations.nth(count - 1);
+        Ok(count)
+    }
+}
+
+/// The bytes of the batch that holds `position`, if that is shortly after the batch at `from`, and its CRC is right. `None` decides
+/// nothing.
+#[inline(always)]
+fn batch_near(cpu: impl Cpu, bytes: &[u8], mut from: usize, position: usize) -> Option<Range<usize>> {
+    if (position - from) as u64 >= NEAR_BYTES.get() {
+        return None;
+    }
+    loop {
+        let batch = BatchFrame::unchecked_fields(&bytes[from..]).ok()?.bytes();
+        let end = from + batch.len();
+        if position < end {
+            return has_valid_crc(batch, cpu).then_some(from..end);
+        }
+        from = end;
+    }
+}

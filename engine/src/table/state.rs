@@ -1,0 +1,230 @@
+//! The contents of a snapshot.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::batches::{BatchCache, Cursor};
+use super::counts::TableCounts;
+use super::filler::Source;
+use super::layer::Layer;
+use super::location::{Location, Lowest};
+use super::placement::Placement;
+use super::segments::Segments;
+use super::settings::TableSettings;
+use crate::error::Error;
+use crate::hash::IdHasher;
+use crate::io::{Region, Storage};
+use crate::log::{LogChange, LogOffsets, LogView};
+use crate::machine::sync::ArcSwapOption;
+use crate::producer_state::Isolation;
+use crate::scan::checkpoint::CheckpointStatus;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// What the snapshots that follow from one load have in common. Their logs start with the same bytes.
+#[derive(Debug)]
+pub(super) struct Lineage {
+    pub(super) settings: TableSettings,
+    pub(super) partition: TopicPartition,
+    /// That of the log.
+    pub(super) storage: Arc<dyn Storage>,
+    /// No entry is below it. The log may start later by now.
+    pub(super) log_start_offset: Offset,
+    pub(super) hasher: Arc<IdHasher>,
+    pub(super) cache: Arc<BatchCache>,
+    pub(super) checkpoint: CheckpointStatus,
+    pub(super) checkpointed_placement: Option<Placement>,
+    /// Whether a new checkpoint of the same records would let a load and its lookups read less.
+    pub(super) checkpoint_needs_rewrite: bool,
+}
+
+/// The point up to which a log has been scanned.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct End {
+    /// The number of a part, and a batch boundary in it.
+    pub(super) part: usize,
+    pub(super) position: u64,
+    /// No batch before it has a higher offset, and no later one a lower.
+    pub(super) next_offset: Offset,
+}
+
+/// The result of scanning a log up to some point.
+#[derive(Clone, Debug)]
+pub(super) struct Scanned {
+    /// In log order. None is empty.
+    pub(super) layers: Vec<Arc<Layer>>,
+    pub(super) counts: TableCounts,
+    pub(super) end: End,
+}
+
+/// The [recent](super::recent) records after the layers of a state.
+#[derive(Debug)]
+pub(crate) struct RecentRecords {
+    /// The offset after their last batch.
+    pub(crate) end: Offset,
+    /// The active segment up to that offset.
+    pub(super) bytes: Region,
+    /// In log order.
+    pub(super) records: Vec<RecentRecord>,
+}
+
+/// A record with a key. Its positions are in [`RecentRecords::bytes`].
+#[derive(Clone, Debug)]
+pub(super) struct RecentRecord {
+    pub(super) hash: u64,
+    pub(super) offset: Offset,
+    pub(super) key: Range<u32>,
+    pub(super) value: Option<Range<u32>>,
+}
+
+/// The last list of recent records that a reader has made. A copy starts empty, because its state may get further layers.
+#[derive(Debug, Default)]
+pub(super) struct RecentCache(pub(super) ArcSwapOption<RecentRecords>);
+
+impl Clone for RecentCache {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct State {
+    pub(super) lineage: Arc<Lineage>,
+    /// It pins the later segments too, since their markers decide which records count.
+    pub(super) view: LogView,
+    pub(super) segments: Arc<Segments>,
+    pub(super) scanned: Scanned,
+    /// The bytes of log that were read to make this state.
+    pub(super) scanned_bytes: u64,
+    /// Entries before it are below the log start offset, and do not count.
+    pub(super) lowest: Lowest,
+    /// The producers whose transactions its offset [divides](super::interleaved), if they were looked for.
+    pub(super) divided: BTreeSet<ProducerId>,
+    /// The segments up to its offset, if `segments` and the last layer go on with the rest of those transactions.
+    pub(super) stable_segments: Option<Arc<Segments>>,
+    pub(super) recent: RecentCache,
+}
+
+/// The offset up to which an isolation level shows a log.
+pub(super) fn visible_end(offsets: &LogOffsets, isolation: Isolation) -> Offset {
+    let end = match isolation {
+        Isolation::ReadCommitted => offsets.last_stable_offset,
+        Isolation::ReadUncommitted => offsets.high_watermark,
+    };
+    end.max(offsets.log_start_offset)
+}
+
+impl State {
+    pub(super) fn offset(&self) -> Offset {
+        visible_end(&self.view.offsets(), self.lineage.settings.isolation)
+    }
+
+    /// The layers up to its offset.
+    pub(super) fn stable_layers(&self) -> &[Arc<Layer>] {
+        let layers = &self.scanned.layers;
+        &layers[..layers.len() - usize::from(self.stable_segments.is_some())]
+    }
+
+    /// A copy without any record at or above its offset.
+    pub(super) fn stable(&self) -> Self {
+        let mut state = self.clone();
+        if let Some(segments) = state.stable_segments.take() {
+            state.segments = segments;
+            state.scanned.layers.pop();
+        }
+        state
+    }
+
+    /// Whether a later view has the same segments from the end of the scanned batches on, and starts before that end.
+    pub(super) fn can_follow(&self, view: &LogView) -> bool {
+        let change = view.version().change_since(&self.view.version(), self.offset());
+        let unscanned_base =
+            self.view.pinned_segments()[self.view.segment_number(self.offset())].base_offset();
+        if !change.keeps_segments_from(unscanned_base) {
+            return false;
+        }
+        if let LogChange::Rewritten { log_start: Some(log_start), .. } = change
+            && !(self.view.offsets().log_start_offset..self.offset()).contains(&log_start)
+        {
+            return false;
+        }
+        let offsets = view.offsets();
+        // If every record was deleted, a roll puts the log start into the new segment.
+        view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned_base)
+            && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset()
+    }
+
+    /// A copy with the segments of a view that it [can follow](Self::can_follow). Their new batches are yet to be scanned.
+    pub(super) fn extended(&self, view: LogView) -> Result<Self, Error> {
+        debug_assert!(self.can_follow(&view));
+        let mut state = self.stable();
+        let end = visible_end(&view.offsets(), self.lineage.settings.isolation);
+        state.segments = Arc::new(Segments::new(&self.lineage.partition, &view, end, Some(&state.segments))?);
+        let log_start = view.offsets().log_start_offset;
+        if log_start != self.view.offsets().log_start_offset {
+            state.lowest = state.segments.exact_lowest_from(log_start)?;
+        }
+        state.view = view;
+        Ok(state)
+    }
+
+    /// The batches of the view's active segment that end below an offset. `None` if the layers end in an earlier segment, or if
+    /// a scan has an error to report.
+    pub(super) fn active_segment_below(&self, end: Offset) -> Option<Region> {
+        let segment = &self.segments.parts()[self.scanned.end.part].segment;
+        if !Arc::ptr_eq(segment, self.view.pinned_segments().last()?) {
+            return None;
+        }
+        segment.first_bytes(segment.position_of_limit(end).ok()?).ok()
+    }
+
+    /// The sorted entries of all layers, from the batch that holds an offset on.
+    pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<Location>, Error> {
+        let mut locations = Vec::new();
+        for layer in self.scanned.layers.iter().filter(|layer| layer.end_offset > from) {
+            layer.push_locations(&mut locations)?;
+        }
+        let lowest = self.segments.lowest_from(from)?;
+        locations.retain(|location| lowest.admits(*location) && self.lowest.admits(*location));
+        locations.sort_unstable();
+        Ok(locations)
+    }
+
+    pub(super) fn entries(&self) -> usize {
+        self.scanned.layers.iter().map(|layer| layer.entries).sum()
+    }
+
+    pub(super) fn source(&self) -> Source {
+        let Lineage { hasher, cache, .. } = &*self.lineage;
+        Source { segments: Arc::clone(&self.segments), cache: Arc::clone(cache), cpu: hasher.cpu() }
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.scanned.layers.iter().map(|layer| layer.bytes()).sum()
+    }
+
+    /// The latest record of a key, which may be a tombstone. `cursor` holds its batch afterwards, if it is packed.
+    #[inline]
+    pub(super) fn find(&self, key: &[u8], cursor: &mut Cursor) -> Result<Option<Location>, Error> {
+        let Lineage { hasher, cache, .. } = &*self.lineage;
+        let hash = hasher.hash(key);
+        for layer in self.scanned.layers.iter().rev() {
+            let mut read = Ok(());
+            let found = layer.find(hasher.cpu(), hash, |location| {
+                match cursor.key(&self.segments, Some(cache), location) {
+                    Ok(stored) => stored == key,
+                    Err(error) => {
+                        read = Err(error);
+                        false
+                    }
+                }
+            })?;
+            // A layer has each key once, so a match shows that an unreadable record has another key.
+            if found.is_some() {
+                return Ok(found.filter(|location| self.lowest.admits(*location)));
+            }
+            read?;
+        }
+        Ok(None)
+    }
+}

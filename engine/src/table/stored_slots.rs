@@ -1,0 +1,86 @@
+//! The index in a checkpoint. A snapshot never changes, so if the checkpoint turns out to be damaged, its index is rebuilt in place.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use super::checks::Checks;
+use crate::checkpoint::Mismatch;
+use crate::error::Error;
+use crate::key_index::{Shape, StoredTable, Table};
+use crate::machine::sync::Mutex;
+
+/// Scans the records that a checkpoint covers, into a table with the same hash function and the same entries.
+pub(super) type Rebuild = Box<dyn Fn() -> Result<Table, Error> + Send + Sync>;
+
+pub(super) struct StoredSlots {
+    stored: StoredTable,
+    checks: Arc<Checks>,
+    /// Locked while it runs.
+    rebuild: Mutex<Rebuild>,
+    rebuilt: OnceLock<Table>,
+    is_checked: AtomicBool,
+}
+
+impl StoredSlots {
+    pub(super) fn new(stored: StoredTable, checks: Arc<Checks>, rebuild: Rebuild) -> Self {
+        Self {
+            stored,
+            checks,
+            rebuild: Mutex::new(rebuild),
+            rebuilt: OnceLock::new(),
+            is_checked: AtomicBool::new(false),
+        }
+    }
+
+    /// Calls `read` with the stored table. `None` if that meets damage or has been replaced, and the caller must start over with
+    /// the [rebuilt](Self::rebuilt) one.
+    #[inline]
+    pub(super) fn read<T>(&self, read: impl FnOnce(&StoredTable) -> Result<T, Mismatch>) -> Option<T> {
+        if self.rebuilt.get().is_some() {
+            return None;
+        }
+        read(&self.stored).inspect_err(|reason| self.checks.reject(reason)).ok()
+    }
+
+    /// Checks the whole table, and rebuilds it if necessary, so that no later read needs a rebuild. Only the first call reads.
+    pub(super) fn check_all(&self) -> Result<(), Error> {
+        if !self.is_checked.load(Ordering::Relaxed) {
+            if self.read(|table| table.visit_lines(|_| {})).is_none() {
+                self.rebuilt()?;
+            }
+            self.is_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// The first call scans the log, and concurrent ones wait for it. After an error, the next call tries again.
+    #[cold]
+    pub(super) fn rebuilt(&self) -> Result<&Table, Error> {
+        if let Some(table) = self.rebuilt.get() {
+            return Ok(table);
+        }
+        let rebuild = self.rebuild.lock();
+        if let Some(table) = self.rebuilt.get() {
+            return Ok(table);
+        }
+        let table = rebuild()?;
+        Ok(self.rebuilt.get_or_init(|| table))
+    }
+
+    /// The shape of the stored table.
+    pub(super) fn shape(&self) -> Shape {
+        self.stored.shape()
+    }
+
+    /// The size of the table in use.
+    pub(super) fn bytes(&self) -> usize {
+        self.rebuilt.get().map_or(self.stored.bytes(), Table::bytes)
+    }
+}
+
+impl fmt::Debug for StoredSlots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredSlots").field("stored", &self.stored).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,111 @@
+//! Scans the part of a log that a table does not cover yet.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use super::builder::{Aborted, Built, LayerBuilder, ScannedRange};
+use super::state::{End, Lineage, State};
+use crate::error::Error;
+use crate::io::Cache;
+use crate::log::{Addresses, LogListing, RecoveryState};
+use crate::pieces::Threads;
+use crate::producer_state::Isolation;
+use crate::scan::CHUNK_BYTES_MIN;
+use crate::scan::{
+    Budget, Cancel, Charge, Context, LogRange, ScanConfig, Start, Totals, io_mode, scan_partition_in_parallel,
+};
+use crate::types::{Offset, ProducerId};
+
+/// Extends a state's layers to the end of its segments. `memory_budget` is for all its layers.
+pub(super) fn scan_tail(state: &mut State, memory_budget: Option<u64>) -> Result<(), Error> {
+    let part = state.segments.parts().len() - 1;
+    let mut end = End { part, position: state.segments.last().len, ..state.scanned.end };
+    state.scanned_bytes = unscanned_bytes(state);
+    if state.scanned_bytes > 0 {
+        let (Built { layer, counts }, next_offset) = scan_layer(state, memory_budget, None)?;
+        end.next_offset = next_offset;
+        state.scanned.counts.add(&counts);
+        if layer.entries > 0 {
+            state.scanned.layers.push(Arc::new(layer));
+        }
+    } else {
+        // A checkpoint alone can exceed it.
+        budget_after(state, memory_budget)?;
+    }
+    debug_assert!(state.scanned.layers.is_sorted_by_key(|layer| layer.end_offset), "layers are in log order");
+    state.scanned.end = end;
+    Ok(())
+}
+
+/// A budget that the state's layers are charged to.
+pub(super) fn budget_after(state: &State, limit: Option<u64>) -> Result<Budget, Error> {
+    let budget = Budget::new(limit);
+    let charge = Charge::new(&budget, &state.lineage.partition, Threads::One);
+    charge.add(state.memory_bytes(), state.entries())?;
+    charge.detach();
+    drop(charge);
+    Ok(budget)
+}
+
+fn unscanned_bytes(state: &State) -> u64 {
+    let from = state.scanned.end;
+    let last = state.segments.last();
+    last.address + last.len - state.segments.parts()[from.part].address - from.position
+}
+
+/// Returns a layer of the unscanned batches, and the offset after the last. See [`ScannedRange`] for `only`.
+pub(super) fn scan_layer(
+    state: &State,
+    memory_budget: Option<u64>,
+    only: Option<BTreeMap<ProducerId, Offset>>,
+) -> Result<(Built, Offset), Error> {
+    let Lineage { settings, partition, storage, hasher, .. } = &*state.lineage;
+    let budget = &budget_after(state, memory_budget)?;
+    let end_offset = state.segments.end_offset;
+    let from = state.scanned.end;
+    let (files, segments) = state.segments.files(from.part, Arc::clone(storage));
+    let log = Arc::new(LogListing {
+        topic_partition: partition.clone(),
+        directory: segments[0].path.parent().map(Into::into).unwrap_or_default(),
+        segments,
+        log_start_checkpoint: Some(state.lineage.log_start_offset),
+        // An open log was recovered, so it has no torn tail.
+        recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
+    });
+    let start = Start { position: from.position, last_batch_end: Some(from.next_offset), ..Start::default() };
+
+    let aborted = match settings.isolation {
+        Isolation::ReadCommitted => state.view.aborted_between(from.next_offset, end_offset)?,
+        Isolation::ReadUncommitted => Vec::new(),
+    };
+    let input = ScannedRange {
+        source: state.source(),
+        address: state.segments.parts()[from.part].address,
+        offsets: end_offset.0.abs_diff(from.next_offset.0),
+        aborted: Arc::new(Aborted::new(aborted)),
+        only,
+    };
+
+    let chunk_bytes = settings.chunk_bytes.max(CHUNK_BYTES_MIN);
+    let chunks = usize::try_from(unscanned_bytes(state) / chunk_bytes as u64).unwrap_or(usize::MAX);
+    let threads = settings.threads.get().min(chunks).max(1);
+    let paths = log.segments.iter().map(|segment| segment.path.as_path());
+    let context = Context {
+        storage: &files,
+        io: io_mode::choose(settings.io, Cache::Warm, false, &files, paths, threads)?,
+        rules: ScanConfig::strict(state.segments.limits.clone(), hasher.cpu()),
+        hasher,
+        threads,
+        segments: log.segments.len(),
+        bytes: log.bytes(),
+        chunk_bytes,
+        budget,
+        cancel: &Cancel::new(),
+        is_abandoned: &AtomicBool::new(false),
+        totals: &Totals::default(),
+    };
+    let range = LogRange { snapshot: &log, addresses: &Addresses::of(&log)?, start: &start };
+    let finished = scan_partition_in_parallel::<LayerBuilder>(range, &input, &context)?;
+    Ok((finished.built, finished.last_batch_end.unwrap_or(from.next_offset)))
+}
