@@ -43,9 +43,8 @@ pub use crate::table::{
 };
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{
-    Change as GroupChange, CommittedGroups, GroupTree, GroupedMap, Mergeable, OffsetRef, OffsetsCheckpoint,
-    PACKED_OFFSET_BYTES, SortedOffsets, StoredOffset, StoredPending, Wanted, awaits_marker,
-    check_offsets_record, replaces_group,
+    CommittedGroups, GroupedMap, HEAD_BYTES, OffsetRef, SortedOffsets, SplitValue, StoredOffset,
+    StoredPending, Wanted, awaits_marker, check_offsets_record, replaces_group,
 };
 pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,

@@ -26,13 +26,13 @@ const UNITS: usize = 24;
 const VALUE: usize = 28;
 
 const FULL: u8 = 0;
-pub(super) const HEAD_BYTES: usize = 24;
+pub(crate) const HEAD_BYTES: usize = 24;
 pub(super) const TAIL_BYTES: usize = 18;
 pub(super) const COMPACT_BYTES_MAX: usize = HEAD_BYTES + TAIL_BYTES;
 
 const _: () = assert!(FORM + HEAD_BYTES == UNIT && VALUE <= UNIT);
 
-pub(super) type Head = [u8; HEAD_BYTES];
+pub(crate) type Head = [u8; HEAD_BYTES];
 pub(super) type Tail = [u8; TAIL_BYTES];
 
 /// Space in which the value of a compact cell is put together.

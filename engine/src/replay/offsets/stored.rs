@@ -34,15 +34,15 @@ pub(crate) struct StoredPending {
 
 /// A value as its [head](super::cell) and the rest, which the partitions of a topic usually share.
 #[derive(Clone, Copy)]
-pub(super) struct SplitValue<'a> {
+pub(crate) struct SplitValue<'a> {
     /// Padded with zeros after `head_len` bytes. Only a value of an old version can be that short.
-    pub(super) head: Head,
-    pub(super) head_len: u8,
-    pub(super) rest: &'a [u8],
+    pub(crate) head: Head,
+    pub(crate) head_len: u8,
+    pub(crate) rest: &'a [u8],
 }
 
 impl<'a> SplitValue<'a> {
-    pub(super) fn new(value: &'a [u8]) -> Self {
+    pub(crate) fn new(value: &'a [u8]) -> Self {
         let (first, rest) = value.split_at(value.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES];
         head[..first.len()].copy_from_slice(first);
@@ -57,7 +57,7 @@ pub(crate) struct OffsetRef<'a> {
     pub(crate) topic: &'a [u8],
     pub(crate) partition: i32,
     pub(crate) log_offset: Offset,
-    pub(super) value: SplitValue<'a>,
+    pub(crate) value: SplitValue<'a>,
 }
 
 impl OffsetRef<'_> {

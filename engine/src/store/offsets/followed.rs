@@ -12,12 +12,13 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::cooldown::Cooldown;
 use super::groups::Groups;
+use super::tree::{GroupTree, OffsetsCheckpoint};
 use crate::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::producer_state::{ConsumeOptions, Isolation};
-use crate::replay::{CommittedGroups, GroupTree, GroupedMap, OffsetsCheckpoint, Wanted, load_offsets};
+use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets};
 use crate::scan::checkpoint::Anchor;
 use crate::segment::Frame;
 use crate::store::context::Context;

@@ -6,14 +6,15 @@ use std::sync::Arc;
 
 use super::layer::{Layer, OFFSET_BYTES};
 use super::topic_groups::TopicGroups;
+use super::tree::Mergeable;
 use super::user_records::is_untyped;
 use crate::batch::ControlRecord;
 use crate::cold::ColdCollect;
 use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
 use crate::producer_state::ConsumedRecord;
 use crate::replay::{
-    CommittedGroups, Mergeable, OffsetRef, StoredOffset, StoredPending, Wanted, awaits_marker,
-    check_offsets_record, replaces_group,
+    CommittedGroups, OffsetRef, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record,
+    replaces_group,
 };
 use crate::threshold::Threshold;
 use crate::transaction_log::decode_utf8;

@@ -4,12 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::iter;
 use std::sync::Arc;
 
+use super::tree::{GroupChange, GroupTree, Mergeable, PACKED_OFFSET_BYTES};
 use crate::checkpoint::{BLOCK_BYTES, Mismatch};
 use crate::cold::ColdSort;
-use crate::replay::{
-    CommittedGroups, GroupChange, GroupTree, Mergeable, OffsetRef, PACKED_OFFSET_BYTES, SortedOffsets,
-    StoredOffset, Wanted,
-};
+use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, StoredOffset, Wanted};
 use crate::throttle::Pacer;
 use crate::types::TopicPartition;
 

@@ -16,10 +16,10 @@ use std::time::Duration;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::followed::{Applied, Followed};
+use super::tree::{GroupTree, Mergeable, OffsetsCheckpoint};
 use crate::checkpoint::{BLOCK_BYTES, Placement};
 use crate::error::Error;
 use crate::log::LogChange;
-use crate::replay::{GroupTree, Mergeable, OffsetsCheckpoint};
 use crate::scan::checkpoint::Anchor;
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::topic::catalog::TopicState;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::grouped::GroupedMap;
+use super::key::{FirstKey, Key, Place};
 use super::packed::{ENTRY_BYTES, PackedGroups, PackedWriter};
-use super::stored::{CommittedGroups, OffsetRef, StoredOffset};
 use super::tree::{Block, GroupTree, content};
-use super::tree_key::{FirstKey, Key, Place};
 use crate::checkpoint::{BLOCK_BYTES, Blocks, Content, Mismatch};
+use crate::replay::GroupedMap;
+use crate::replay::{CommittedGroups, OffsetRef, StoredOffset};
 use crate::throttle::{Pacer, pace_or_cancel};
 use crate::types::TopicPartition;
 

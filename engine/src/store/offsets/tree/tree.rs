@@ -6,12 +6,12 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::key::{FirstKey, Key, Place};
 use super::packed::{ENTRY_BYTES, PackedGroups};
-use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
-use super::tree_key::{FirstKey, Key, Place};
 use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Leaf, Mismatch, TreeBlock};
 use crate::cold::ColdSort;
 use crate::io::Region;
+use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
 use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
 use crate::types::TopicPartition;
 

@@ -15,9 +15,9 @@
 
 use bytes::{Buf, BufMut};
 
-use super::cell::HEAD_BYTES;
-use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue};
 use crate::io::Region;
+use crate::replay::HEAD_BYTES;
+use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue};
 use crate::types::{Offset, TopicPartition};
 
 const SHARED_POSITION_BYTES: usize = 5;

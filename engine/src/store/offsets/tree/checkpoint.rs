@@ -20,7 +20,6 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 
 use super::packed::{put_sized, take_sized};
-use super::stored::{CommittedGroups, StoredOffset, StoredPending};
 use super::tree::{Block, GroupTree, TreeSource};
 use crate::checkpoint::{
     BlockSource, Checkpoint, Damage, HeaderBytes, LINK_BYTES, Mismatch, PlacedTree, Placement,
@@ -29,6 +28,7 @@ use crate::checkpoint::{
 use crate::error::Error;
 use crate::io::Region;
 use crate::log::Log;
+use crate::replay::{CommittedGroups, StoredOffset, StoredPending};
 use crate::scan::checkpoint::{Anchor, CoveredSegment};
 use crate::threshold::Threshold;
 use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
@@ -112,7 +112,7 @@ impl OffsetsCheckpoint {
             let blocks = slices(&blocks).concat();
             pace_or_cancel(pace, blocks.len())?;
             file.append(&*open, &blocks, &self.header(&groups)).map_err(Error::io("write", &path))?;
-            tracing::debug!(partition = %log.topic_partition(), "updated the offsets checkpoint");
+            tracing::debug!(target: "redrive::replay::offsets", partition = %log.topic_partition(), "updated the offsets checkpoint");
             return Ok((groups, file, Placement::Unwritten));
         }
         let groups = self.groups.clone().fully_loaded(pace).map_err(|_| Error::Cancelled)?;
