@@ -114,6 +114,8 @@ mod scheduler;
 
 mod state_record;
 
+mod read_committed;
+
 pub mod producer_state;
 
 pub mod durability;

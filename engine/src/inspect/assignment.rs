@@ -30,7 +30,7 @@ use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{LogDir, PartitionDir};
 use crate::offsets_log::FormatError;
 use crate::offsets_log::wire::Reader;
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::types::{Offset, TopicPartition};
 
 pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";

@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
-use crate::producer_state::large_batches::LargeBatches;
+use crate::read_committed::large_batches::LargeBatches;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};

@@ -6,7 +6,8 @@ use super::log::Log;
 use super::view::{LogRead, LogView, ReadUpTo};
 use crate::error::Error;
 use crate::io::Region;
-use crate::producer_state::{AbortedTransaction, CommittedRecords, Isolation};
+use crate::producer_state::AbortedTransaction;
+use crate::read_committed::{CommittedRecords, Isolation};
 use crate::types::Offset;
 
 /// Size limits for a fetch.

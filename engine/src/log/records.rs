@@ -7,7 +7,7 @@ use super::view::{LogView, ReadUpTo};
 use crate::batch::{FrameError, RecordsError};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Region;
-use crate::producer_state::{
+use crate::read_committed::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation, RecordSink,
 };
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};

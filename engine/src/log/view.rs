@@ -9,7 +9,7 @@ use super::offsets::LogOffsets;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Region;
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::segment::TimestampedRecord;
 use crate::segment::segment::{Segment, SegmentRead};
 use crate::types::Offset;

@@ -20,16 +20,12 @@
 //! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later
 //! transaction, so a lookup in its index can miss an abort.
 
-mod aborted;
 pub(crate) mod append;
 mod blocks;
-mod committed;
 mod compat;
-mod consumed;
 pub(crate) mod entry;
 mod hash;
 mod idle;
-pub(crate) mod large_batches;
 mod manager;
 mod markers;
 mod page;
@@ -41,10 +37,10 @@ mod table;
 pub(crate) mod transactions;
 pub(crate) mod verification;
 
+pub use crate::read_committed::{
+    CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
+};
 pub(crate) use blocks::{Bounds, PageSource, Pages, StoredLeaves};
-pub use committed::CommittedRecords;
-pub(crate) use committed::RecordSink;
-pub use consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation};
 pub use entry::{BATCHES_RETAINED, ProducerStateEntry};
 pub(crate) use hash::ProducerHash;
 pub(crate) use idle::IdleProducers;

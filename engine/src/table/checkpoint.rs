@@ -37,7 +37,7 @@ use crate::hash::Seed;
 use crate::io::{Region, Storage, StorageFile};
 use crate::key_index::StoredTable;
 use crate::log::{LogView, SegmentInfo};
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::scan::Budget;
 use crate::scan::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::threshold::Threshold;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::batches::ReadBatch;
 use crate::batch::{BatchFrame, RecordSpan, Records};
 use crate::io::Region;
-use crate::producer_state::ConsumedRecord;
+use crate::read_committed::ConsumedRecord;
 use crate::types::Offset;
 
 /// The latest record of a key. It shares its batch, mapped or decompressed, and may outlive its snapshot.

@@ -16,7 +16,7 @@ use crate::key_index::radix_sort;
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::mapping::Pattern;
 use crate::machine::prefetch::prefetch_far;
-use crate::producer_state::RecordSink;
+use crate::read_committed::RecordSink;
 use crate::types::Offset;
 
 /// The most bytes of log between the first and last record of a run.

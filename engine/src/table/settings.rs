@@ -7,7 +7,7 @@ use std::thread;
 
 use crate::io::Storage;
 use crate::machine::cpu::CpuPath;
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::scan::CHUNK_BYTES;
 use crate::scan::IoChoice;
 use crate::threshold::Threshold;

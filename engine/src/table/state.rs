@@ -17,7 +17,7 @@ use crate::hash::IdHasher;
 use crate::io::{Region, Storage};
 use crate::log::{LogChange, LogOffsets, LogView};
 use crate::machine::sync::ArcSwapOption;
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::scan::checkpoint::CheckpointStatus;
 use crate::types::{Offset, ProducerId, TopicPartition};
 

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::io::Cache;
 use crate::log::{Addresses, LogListing, RecoveryState};
 use crate::pieces::Threads;
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::scan::CHUNK_BYTES_MIN;
 use crate::scan::{
     Budget, Cancel, Charge, Context, LogRange, ScanConfig, Start, Totals, io_mode, scan_partition_in_parallel,

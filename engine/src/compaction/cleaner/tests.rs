@@ -6,7 +6,7 @@ use super::*;
 use crate::io::memory::MemoryStorage;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{CleanupPolicy, LogState};
-use crate::producer_state::Isolation;
+use crate::read_committed::Isolation;
 use crate::types::TopicPartition;
 
 const NOW: i64 = 1_700_000_000_000;

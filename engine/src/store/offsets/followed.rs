@@ -17,7 +17,7 @@ use crate::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
-use crate::producer_state::{ConsumeOptions, Isolation};
+use crate::read_committed::{ConsumeOptions, Isolation};
 use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets};
 use crate::scan::checkpoint::Anchor;
 use crate::segment::Frame;

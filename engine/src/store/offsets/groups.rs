@@ -11,7 +11,7 @@ use super::user_records::is_untyped;
 use crate::batch::ControlRecord;
 use crate::cold::ColdCollect;
 use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
-use crate::producer_state::ConsumedRecord;
+use crate::read_committed::ConsumedRecord;
 use crate::replay::{
     CommittedGroups, OffsetRef, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record,
     replaces_group,

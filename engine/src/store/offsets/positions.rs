@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{FetchedOffset, Offsets};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
-use crate::producer_state::Isolation::ReadUncommitted;
+use crate::read_committed::Isolation::ReadUncommitted;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::{Position, Transaction};

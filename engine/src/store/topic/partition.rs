@@ -15,7 +15,8 @@ use crate::log::{
 };
 use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::producer_state::{Isolation, VerificationGuard};
+use crate::producer_state::VerificationGuard;
+use crate::read_committed::Isolation;
 use crate::scheduler::Due;
 use crate::store::context::{Context, next_tick};
 use crate::store::error::{Result, StoreError};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::batch::{BatchFrame, RecordSpan, Records};
 use crate::io::Region;
-use crate::producer_state::RecordSink;
+use crate::read_committed::RecordSink;
 use crate::threshold::Threshold;
 
 /// A committed record. It refers to the mapped segment without copying, unless its batch is compressed, and stays

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::record::{DecodedRecords, Record};
 use crate::log::LogRecords;
-use crate::producer_state::RecordSink;
+use crate::read_committed::RecordSink;
 use crate::store::error::{Result, StoreError};
 use crate::types::Offset;
 

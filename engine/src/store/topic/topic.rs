@@ -9,7 +9,7 @@ use super::partition::Partition;
 use super::partitioner::partition_for;
 use super::records::Records;
 use crate::log_dir::files::Uuid;
-use crate::producer_state::Isolation::ReadCommitted;
+use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::commit::admission::{Access, Topics};
 use crate::store::config::TopicConfig;
 use crate::store::engine::SharedEngine;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::partition::Partition;
 use super::topic::Topic;
 use crate::machine::sync::Mutex;
-use crate::producer_state::Isolation::ReadCommitted;
+use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::Result;
 use crate::store::store::Store;
 use crate::store::task::block_for;
