@@ -37,8 +37,8 @@ pub use crate::producer_state::reload::{Reload, ReplayRange, gets_snapshot_on_re
 pub use crate::producer_state::rules::ProducerAppendOrigin;
 pub use crate::producer_state::transactions::CompletedTransaction;
 pub use crate::producer_state::verification::VerificationStateEntry;
-pub use crate::replay::transactions::floor::check_crcs;
-pub use crate::replay::transactions::walk::{LogWalk, WalkedRecord};
+pub use crate::replay::transactions::batches::floor::check_crcs;
+pub use crate::replay::transactions::loaded::walk::{LogWalk, WalkedRecord};
 pub use crate::segment::config::SegmentConfig;
 pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use crate::segment::recover::{Recovered, RecoveryError};

@@ -165,7 +165,7 @@ impl Log {
         self.offsets().high_watermark
     }
 
-    /// The limit for [`ReadCommitted`](crate::read_committed::Isolation::ReadCommitted) readers: every transaction
+    /// The limit for [`ReadCommitted`](crate::Isolation::ReadCommitted) readers: every transaction
     /// below it is decided, and its marker is replicated. It is between the log start offset and the high watermark.
     pub fn last_stable_offset(&self) -> Offset {
         self.offsets().last_stable_offset

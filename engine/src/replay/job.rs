@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::transactions::checkpoint::Image;
-use super::transactions::id_offsets::IdOffsets;
-use super::transactions::incremental::{Base, OpenCheckpoint};
-use super::transactions::partition_map::PartitionMap;
+use super::transactions::loaded::partition_map::PartitionMap;
 use super::transactions::query::{LogAccess, LogRecords};
+use super::transactions::resume::checkpoint::Image;
+use super::transactions::resume::id_offsets::IdOffsets;
+use super::transactions::resume::{Base, OpenCheckpoint};
 use crate::batch::Limits;
 use crate::checkpoint::Mismatch;
 use crate::error::{Error, Reason};

@@ -52,11 +52,11 @@ pub use offsets::{
 };
 pub use replay::{Replay, load_offsets, replay};
 pub use settings::Order;
-pub(crate) use transactions::id_offsets::{IdOffsetsWriter, remove_id_offsets};
-pub use transactions::partition_map::PartitionMap;
+pub use transactions::loaded::partition_map::PartitionMap;
+pub use transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 pub(crate) use transactions::query::canonical;
 pub use transactions::query::{EntryRef, SortedEntries, TransactionEntry};
-pub use transactions::replayed_partition::{Identity, Loaded, ReplayedPartition};
+pub(crate) use transactions::resume::id_offsets::{IdOffsetsWriter, remove_id_offsets};
 
 #[doc(hidden)]
 pub use compat::*;

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::transactions::replayed_partition::ReplayedPartition;
+use super::transactions::loaded::replayed_partition::ReplayedPartition;
 use crate::io::Cache;
 
 /// The progress of a load.

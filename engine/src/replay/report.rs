@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::execute::Executed;
 use super::offsets::{LoadedOffsets, OffsetsPartition};
 use super::plan::Plan;
-use super::transactions::replayed_partition::{Identity, Loaded, ReplayedPartition};
+use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::error::Error;
 use crate::io::Cache;
 use crate::log_dir::{LogDir, Notice};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use super::transactions::replayed_partition::{Identity, ReplayedPartition};
+use super::transactions::loaded::replayed_partition::{Identity, ReplayedPartition};
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;

@@ -12,7 +12,7 @@
 //!          n × segment
 //! ```
 //!
-//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::checkpoint). The
+//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::resume::checkpoint). The
 //! contents are [checked when they are used](CheckedBlocks), and [vouch for the log](super::log_blocks).
 
 use std::ops::Range;

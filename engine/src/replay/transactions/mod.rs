@@ -1,38 +1,18 @@
-//! The parts of replay that serve only `__transaction_state`: reading its records, the index of its ids, and queries.
+//! The load of `__transaction_state`. An id's state is that of its record with the highest address (its byte position in the log), so
+//! threads can apply the chunks of a partition in any order.
 //!
-//! An id's state is that of its record with the highest address, so the chunks can be applied in any order.
+//! The directories follow the data:
 //!
-//! `candidates` reads any batch. `fast_path` reads runs of the batches that coordinators write, which `layout` draws, and
-//! `tombstones` those that id expiry writes. `builder` applies the candidates to the index, which grows through `memory`
-//! and compares ids through `keys_in_log`. `sizes` keeps what a count of the live bytes needs.
-//!
-//! `kind` turns the scanned index into a `partition_map`, which answers through `query`. `incremental` continues a load
-//! from a `checkpoint` or from an earlier load. `pending` reads the pending completions of all maps.
+//! 1. `batches` checks the batches of a chunk, and lists the id and address of each record.
+//! 2. `fill` applies those lists to the index, from all threads.
+//! 3. `index` is the hash table from an id to the address of its newest record.
+//! 4. `loaded` publishes the finished index as a map.
+//! 5. `query` looks an id up, and reads its value back from the log.
+//! 6. `resume` lets a later load continue from a checkpoint or from this map.
 
-mod builder;
-mod candidates;
-pub(super) mod checkpoint;
-mod checksums;
-mod compaction;
-mod fast_path;
-pub(crate) mod floor;
-mod framing;
-pub(super) mod id_offsets;
-pub(super) mod incremental;
+pub(crate) mod batches;
+mod fill;
 mod index;
-mod keys_in_log;
-pub(super) mod kind;
-mod layout;
-mod memory;
-pub(super) mod partition_map;
-mod pending;
+pub(crate) mod loaded;
 pub(super) mod query;
-mod recent;
-pub(super) mod replayed_partition;
-pub(super) mod sizes;
-mod tag_patterns;
-mod tombstones;
-mod values;
-pub(crate) mod walk;
-
-use builder::IndexBuilder;
+pub(super) mod resume;

@@ -1,8 +1,8 @@
 //! Tells a sequential reader of a log which records are the entries of its map, without hashing their ids.
 
 use crate::batch::HEADER_LEN;
-use crate::replay::transactions::checkpoint::Location;
 use crate::replay::transactions::index::{Index, Mark};
+use crate::replay::transactions::resume::checkpoint::Location;
 use crate::transaction_log::TransactionState;
 
 /// The bytes of log for each bit.

@@ -1,7 +1,7 @@
 //! Lets the index compare an id with the key of an older record in the mapped log.
 
-use super::index::{BatchHead, Keys};
 use crate::batch::{HEADER_LEN, read_varint, read_varlong};
+use crate::replay::transactions::index::{BatchHead, Keys};
 use crate::scan::Mappings;
 use crate::transaction_log::{Key, decode_utf8};
 

@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 use super::partition_map::PartitionMap;
-use super::query::LogRecords;
 use super::replayed_partition::ReplayedPartition;
 use crate::compaction::{Cleaner, CleaningReport};
 use crate::error::Error;
 use crate::log::{Addresses, Log, LogListing, SegmentInfo};
+use crate::replay::transactions::query::LogRecords;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::Offset;

@@ -2,9 +2,9 @@
 //!
 //! The index has no space for sizes, and reading them from the log again costs a cache miss for each id.
 
-use super::index::Index;
-use super::query::LiveRecords;
 use crate::batch::HEADER_LEN;
+use crate::replay::transactions::index::Index;
+use crate::replay::transactions::query::LiveRecords;
 use crate::scan::Budget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
@@ -38,7 +38,7 @@ impl BatchSizes {
     }
 
     /// Adds adjacent batches, of which the first is at `address`.
-    pub(super) fn push(&mut self, address: u64, sizes: impl Iterator<Item = u16>) {
+    pub(crate) fn push(&mut self, address: u64, sizes: impl Iterator<Item = u16>) {
         if !self.has_given_up {
             let sizes: Box<[u16]> = sizes.collect();
             self.batches += sizes.len();
@@ -52,7 +52,7 @@ impl BatchSizes {
     }
 
     /// Takes the sizes that a thread has found in a partition with this many ids so far, or tells it to keep no more.
-    pub(super) fn take_from(&mut self, found: &mut Self, ids: usize) {
+    pub(crate) fn take_from(&mut self, found: &mut Self, ids: usize) {
         self.runs.append(&mut found.runs);
         self.batches += std::mem::take(&mut found.batches);
         // The slow path makes a run of each batch, which takes far more memory than `fit` assumes.
@@ -65,7 +65,7 @@ impl BatchSizes {
 
     /// The total size of the live records of an index with this many ids. `None` if a size is missing, as for a batch that is
     /// compressed or very large, or has several records.
-    pub(super) fn live_bytes(mut self, index: &Index, ids: usize, log_bytes: u64) -> Option<u64> {
+    pub(crate) fn live_bytes(mut self, index: &Index, ids: usize, log_bytes: u64) -> Option<u64> {
         if self.runs.is_empty() {
             return None;
         }

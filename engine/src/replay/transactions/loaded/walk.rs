@@ -2,17 +2,17 @@
 
 use std::hint::select_unpredictable;
 
-use super::fast_path::Scratch;
-use super::framing::Single;
-use super::layout::{LEAD, LENGTH_AT, View, bytes};
 use super::partition_map::PartitionMap;
-use super::query::{EntryRef, Layer, LiveRecords, REPLACED, canonical};
-use super::recent::hash_text;
 use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, LOG_OVERHEAD, single_timestamp};
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
+use crate::replay::transactions::batches::fast_path::Scratch;
+use crate::replay::transactions::batches::framing::Single;
+use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, View, bytes};
+use crate::replay::transactions::batches::recent::hash_text;
+use crate::replay::transactions::query::{EntryRef, Layer, LiveRecords, REPLACED, canonical};
 use crate::scan::{Cancel, IoUsed, ReadBuffer, Window};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::value::status_code;

@@ -3,15 +3,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::incremental::base_checkpoint;
 use super::partition_map::PartitionMap;
 use super::pending;
-use super::query::{LogAccess, TransactionEntry};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
+use crate::replay::transactions::query::{LogAccess, TransactionEntry};
+use crate::replay::transactions::resume::base_checkpoint;
 use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
 use crate::scan::stats::PartitionStats;
 use crate::scan::{IoUsed, Mappings};

@@ -9,12 +9,12 @@
 
 use super::fast_path::Input;
 use super::framing::id_len;
-use super::index::{Mark, Newest};
 use super::layout::ID_IN_KEY_AT;
 use super::recent::hash_text;
 use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
+use crate::replay::transactions::index::{Mark, Newest};
 
 /// The bits that may be set in a zigzag-encoded length that is not negative and has at most two bytes of seven bits.
 const SHORT_LENGTH_BITS: usize = (1 << 14) - 2;

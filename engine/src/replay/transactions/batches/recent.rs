@@ -8,11 +8,11 @@
 //! is made by the index.
 
 use super::framing::Single;
-use super::index::{Candidate, CandidateList, Newest};
 use super::layout::{Ahead, PRODUCER_ID_AT, View, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::cpu::{cold_path, loops};
+use crate::replay::transactions::index::{Candidate, CandidateList, Newest};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
 const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;
@@ -47,12 +47,12 @@ impl Default for RecentIds {
 /// The valid records of a run.
 #[derive(Clone, Copy)]
 pub(super) struct Records<'a> {
-    pub(super) view: &'a View,
+    pub(crate) view: &'a View,
     /// The address of the view.
-    pub(super) address: u64,
-    pub(super) singles: &'a [Single],
-    pub(super) hasher: &'a IdHasher,
-    pub(super) ahead: Ahead,
+    pub(crate) address: u64,
+    pub(crate) singles: &'a [Single],
+    pub(crate) hasher: &'a IdHasher,
+    pub(crate) ahead: Ahead,
 }
 
 impl RecentIds {
@@ -251,7 +251,7 @@ fn hash_all(cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [Candidate], long
 
 /// The hash of the first `len` bytes. `None` for invalid UTF-8.
 #[inline(always)]
-pub(super) fn hash_text(cpu: impl Cpu, hasher: &IdHasher, bytes: &[u8], len: usize) -> Option<u64> {
+pub(crate) fn hash_text(cpu: impl Cpu, hasher: &IdHasher, bytes: &[u8], len: usize) -> Option<u64> {
     #[cold]
     fn is_utf8(bytes: &[u8], len: usize) -> bool {
         str::from_utf8(&bytes[..len]).is_ok()

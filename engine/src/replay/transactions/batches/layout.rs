@@ -50,7 +50,7 @@ use crate::machine::prefetch::prefetch_far;
 use crate::scan::{WINDOW_LEAD, WINDOW_SLACK};
 
 /// Positions in the common batch.
-pub(super) const LENGTH_AT: usize = 8;
+pub(crate) const LENGTH_AT: usize = 8;
 pub(super) const RECORD_LENGTH_AT: usize = HEADER_LEN;
 pub(super) const RECORD_BODY_AT: usize = RECORD_LENGTH_AT + 2;
 /// After the attributes, both deltas and the key length.
@@ -69,7 +69,7 @@ pub(super) const TOPIC_COUNT_AT: usize = STATUS_AT + 1;
 const _: () = assert!(COMMON_ID_AT == 71 && STATUS_AT == 16 && LENGTH_AT + 4 == LOG_OVERHEAD);
 
 /// The position of a run's first batch in its view. The CRC may load the bytes before it as padding.
-pub(super) const LEAD: usize = 16;
+pub(crate) const LEAD: usize = 16;
 /// No batch of a run starts at or after this position, so that a run stays in an L1 cache of 32 KiB.
 pub(super) const RUN_BYTES: usize = 28 << 10;
 /// The length field of a batch on the fast path is below this.
@@ -84,7 +84,7 @@ const REACH_MAX: usize = 16 << 10;
 
 /// The bytes of a run, with arbitrary ones before and after it. The size is fixed, so that the compiler can see that a 16-bit
 /// position plus a few one-byte lengths needs no bounds check.
-pub(super) type View = [u8; POSITIONS + REACH_MAX];
+pub(crate) type View = [u8; POSITIONS + REACH_MAX];
 
 /// Whether a view has `reach` bytes from every 16-bit position on.
 pub(super) const fn is_in_view(reach: usize) -> bool {
@@ -101,14 +101,14 @@ pub(super) type Span = [u16; 2];
 
 /// The `N` bytes at a position. The bounds are checked, unless the compiler can prove them.
 #[inline(always)]
-pub(super) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
+pub(crate) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
     &view[at..at + N].as_chunks().0[0]
 }
 
 /// Prefetches the next run into the L2 cache, a little in every turn of the main loops. In ascending order, this is a sixth
 /// faster than prefetching at a distance from each batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ahead {
+pub(crate) struct Ahead {
     at: usize,
     step: usize,
 }
@@ -121,12 +121,12 @@ impl Ahead {
 
     /// For batches of about `size` bytes, so that the steps for one batch advance by its size. A step fetches one cache line, so
     /// it must not be longer. The loop over the CRCs takes more steps for larger batches.
-    pub(super) fn new(size: usize) -> Self {
+    pub(crate) fn new(size: usize) -> Self {
         Self { at: Self::FIRST, step: size.div_ceil(Self::LOOPS).min(BLOCK) }
     }
 
     #[inline(always)]
-    pub(super) fn step(&mut self, view: &View) {
+    pub(crate) fn step(&mut self, view: &View) {
         prefetch_far(view, self.at, 1);
         self.at += self.step;
     }

@@ -7,7 +7,6 @@
 
 use std::hint::black_box;
 
-use super::index::{Mark, Newest};
 use super::layout::{
     Ahead, COMMON_ID_AT, ID_IN_KEY_AT, LEAD, LENGTH_AT, LENGTH_LIMIT, RECORD_BODY_AT, RECORD_LENGTH_AT,
     RUN_BYTES, SPAN, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view,
@@ -15,6 +14,7 @@ use super::layout::{
 use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::prefetch::prefetch_at;
+use crate::replay::transactions::index::{Mark, Newest};
 
 /// The most batches in a run: about as many as [`RUN_BYTES`] holds of the smallest with values.
 const BATCHES: usize = 256;
@@ -57,18 +57,18 @@ const _: () = assert!(is_in_view(TOPIC_COUNT_AT + 1));
 /// Where the fields of a batch are in its [`View`].
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
-pub(super) struct Single {
+pub(crate) struct Single {
     /// The start of the batch and its status, as [`Newest::relative`] packs them.
-    pub(super) newest: u32,
-    pub(super) id_at: u16,
-    pub(super) id_len: u16,
+    pub(crate) newest: u32,
+    pub(crate) id_at: u16,
+    pub(crate) id_len: u16,
     /// The start of the batch for a tombstone.
-    pub(super) value_at: u16,
+    pub(crate) value_at: u16,
 }
 
 impl Single {
     /// The position of the batch in its view.
-    pub(super) fn start(&self) -> usize {
+    pub(crate) fn start(&self) -> usize {
         Newest::position_of(self.newest) as usize
     }
 }
@@ -211,7 +211,7 @@ static EXPECTED: Expected = {
 
 impl Batches {
     #[inline(always)]
-    pub(super) fn singles(&self) -> &[Single] {
+    pub(crate) fn singles(&self) -> &[Single] {
         &self.singles[..self.len]
     }
 
@@ -335,7 +335,7 @@ fn common_record(expected: &Expected, view: &View, start: usize, size: usize) ->
 
 /// The length of the id in a key that has version 0 and nothing after the id.
 #[inline(always)]
-pub(super) fn id_len(bytes: &[u8], key_at: usize, key_len: usize) -> Option<usize> {
+pub(crate) fn id_len(bytes: &[u8], key_at: usize, key_len: usize) -> Option<usize> {
     // Read as one number, another version makes the length too large for a key on the fast path.
     let len = u32::from_be_bytes(*bytes.get(key_at..key_at + ID_IN_KEY_AT)?.first_chunk()?) as usize;
     (len + ID_IN_KEY_AT == key_len).then_some(len)

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::fast_path::{Input, ReadRun, RunResult, Scratch};
-use super::index::{CandidateList, Mark, Newest, Side, SideRecord};
 use super::sizes::BatchSizes;
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
 use crate::key_index::Extent;
+use crate::replay::transactions::index::{CandidateList, Mark, Newest, Side, SideRecord};
 use crate::scan::stats::UnknownKind;
 use crate::scan::{
     BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanError, SegmentContext, Window,
@@ -30,10 +30,10 @@ type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
 /// The records that may be the newest of their transactional ids.
 #[derive(Debug, Default)]
 pub(crate) struct IdCandidates {
-    pub(super) list: CandidateList,
+    pub(crate) list: CandidateList,
     /// This thread's part of the index's arena.
-    pub(super) extent: Extent,
-    pub(super) sizes: BatchSizes,
+    pub(crate) extent: Extent,
+    pub(crate) sizes: BatchSizes,
     side: Vec<SideBatch>,
     tombstone_batches: Vec<u64>,
     /// Allocated on first use, since a load from checkpoints may have nothing to scan.
@@ -42,7 +42,7 @@ pub(crate) struct IdCandidates {
 
 impl IdCandidates {
     /// Moves the side entries to `side`, and returns whether there were any. Call it before applying their candidates.
-    pub(super) fn flush_side_entries(&mut self, side: &Side) -> bool {
+    pub(crate) fn flush_side_entries(&mut self, side: &Side) -> bool {
         let has_any = !self.side.is_empty();
         for (batch, records, ids) in self.side.drain(..) {
             side.add(batch, records, ids);

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use arc_swap::Guard;
 
-use super::checkpoint::{Location, is_final};
-use super::incremental::{Stack, Unfinished};
-use super::query::{
-    Cursor, EntryRef, LogAccess, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
-    map_on_callers_pool,
-};
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::{ArcSwap, Mutex};
+use crate::replay::transactions::query::{
+    Cursor, EntryRef, LogAccess, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
+    map_on_callers_pool,
+};
+use crate::replay::transactions::resume::checkpoint::{Location, is_final};
+use crate::replay::transactions::resume::{Stack, Unfinished};
 use crate::scan::stats::StateCounts;
 use crate::transaction_log::TransactionState;
 

@@ -11,13 +11,13 @@ use std::sync::{Arc, OnceLock};
 
 use super::base_checkpoint::OpenCheckpoint;
 use super::changed_ids::{ChangedIds, check_collision};
+use super::checkpoint::{StoredRecord, StoredRecords};
+use super::id_offsets::IdOffsets;
 use crate::checkpoint::{Checkpoint, Mismatch};
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::replay::transactions::IndexBuilder;
-use crate::replay::transactions::checkpoint::{StoredRecord, StoredRecords};
-use crate::replay::transactions::id_offsets::IdOffsets;
+use crate::replay::transactions::fill::IndexBuilder;
 use crate::replay::transactions::query::{
     Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
 };

@@ -52,7 +52,6 @@
 use std::ops::{Range, RangeInclusive};
 
 use super::framing::{Batches, Single};
-use super::index::CandidateList;
 use super::layout::{Ahead, LEAD, SPAN, View, bytes};
 use super::recent::{RecentIds, Records};
 use super::tag_patterns::TagPatterns;
@@ -61,6 +60,7 @@ use crate::batch::single_header_on;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::fault_ahead;
+use crate::replay::transactions::index::CandidateList;
 use crate::scan::Window;
 
 /// Bytes of a segment, and where their records go.
@@ -94,7 +94,7 @@ impl Scratch {
     /// Only the first two loops, for the run at `at` in a window of a log that was loaded. Its first batch is at [`LEAD`] in
     /// the view. `None` if another kind of batch is there, or a CRC is wrong. The caller prefetches for the other loops.
     #[inline(always)]
-    pub(super) fn frame<'a>(
+    pub(crate) fn frame<'a>(
         &'a mut self,
         cpu: impl Cpu,
         window: Window<'a>,
@@ -293,8 +293,8 @@ mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
     use crate::machine::cpu::{BLOCK, CpuKind};
+    use crate::replay::transactions::batches::tombstones::ReadTombstones;
     use crate::replay::transactions::index::Mark;
-    use crate::replay::transactions::tombstones::ReadTombstones;
     use crate::transaction_log::{
         Key, TaggedField, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion,
         encode_key,

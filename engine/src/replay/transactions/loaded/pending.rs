@@ -4,9 +4,9 @@
 //! thread, that part of the load window would not shrink with more cores.
 
 use super::partition_map::{Entries, PartitionMap};
-use super::query::TransactionEntry;
 use crate::error::Error;
 use crate::pool::map_on_threads;
+use crate::replay::transactions::query::TransactionEntry;
 use crate::scan::stats::PartitionStats;
 use crate::transaction_log::TransactionState;
 

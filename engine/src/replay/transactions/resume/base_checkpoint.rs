@@ -3,11 +3,11 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::checkpoint::{Image, ImageWriter, StoredRecord};
 use crate::checkpoint::{Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::{LogListing, SegmentInfo};
-use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
 use crate::replay::transactions::query::{Cursor, EntryRef, Layer, canonical};
 use crate::scan::Start;
 use crate::scan::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};

@@ -2,15 +2,15 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use super::candidates::IdCandidates;
-use super::index::{ApplyContext, CandidateList, Form, Index, Side};
 use super::memory;
-use super::sizes::BatchSizes;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::key_index::{Access, Growing};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
+use crate::replay::transactions::batches::candidates::IdCandidates;
+use crate::replay::transactions::batches::sizes::BatchSizes;
+use crate::replay::transactions::index::{ApplyContext, CandidateList, Form, Index, Side};
 use crate::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
 /// The initial table has capacity for one id per this many bytes of log.
@@ -41,9 +41,9 @@ pub(crate) struct IndexBuilder {
 
 /// A completely applied partition.
 pub(crate) struct BuiltIndex {
-    pub(super) index: Index,
-    pub(super) side: Side,
-    pub(super) sizes: BatchSizes,
+    pub(crate) index: Index,
+    pub(crate) side: Side,
+    pub(crate) sizes: BatchSizes,
 }
 
 impl MapBuilder for IndexBuilder {

@@ -7,9 +7,9 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use super::checkpoint::{Image, Location};
 use crate::checkpoint::Mismatch;
 use crate::error::Error;
-use crate::replay::transactions::checkpoint::{Image, Location};
 use crate::replay::transactions::query::{Cursor, EntryRef, Layer, LogAccess, REPLACED, canonical};
 
 /// A list of canonical ids, which may repeat.

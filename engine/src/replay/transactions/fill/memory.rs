@@ -4,10 +4,10 @@
 
 use std::io;
 
-use super::index::{Form, Index, Side};
 use crate::error::Error;
 use crate::key_index::Arena;
 use crate::machine::lines::{Line, Lines};
+use crate::replay::transactions::index::{Form, Index, Side};
 use crate::scan::Charge;
 
 fn bytes_of(lines: usize) -> u64 {

@@ -2,16 +2,16 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::IndexBuilder;
-use super::builder::BuiltIndex;
-use super::incremental::Stack;
 use super::partition_map::PartitionMap;
-use super::query::Layer;
 use super::replayed_partition::{Decoded, ReplayedPartition};
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::replay::job::{Job, Origin};
 use crate::replay::log_kind::{LogKind, Summary};
+use crate::replay::transactions::fill::IndexBuilder;
+use crate::replay::transactions::fill::builder::BuiltIndex;
+use crate::replay::transactions::query::Layer;
+use crate::replay::transactions::resume::Stack;
 use crate::scan::stats::PartitionStats;
 use crate::scan::{Cancel, Context, Finished, Mappings};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;

@@ -1,0 +1,14 @@
+//! Loads that continue from a checkpoint or from an earlier load, and so scan only the rest of the log.
+//!
+//! `base` decides what a load can skip. `stack` answers queries from that base and the newly scanned layer above it, and `changed_ids`
+//! corrects the base's counts. `base_checkpoint` opens and writes the index checkpoint, whose format is in `checkpoint`. `id_offsets` is
+//! a smaller checkpoint, which compaction does not invalidate.
+
+pub(in crate::replay) mod base_checkpoint;
+mod changed_ids;
+pub(in crate::replay) mod checkpoint;
+pub(in crate::replay) mod id_offsets;
+mod stack;
+
+pub(in crate::replay) use base_checkpoint::OpenCheckpoint;
+pub(in crate::replay) use stack::{Base, Stack, Unfinished};
