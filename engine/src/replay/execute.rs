@@ -47,7 +47,7 @@ pub(super) struct Executed<O> {
 /// [`Error::Cancelled`].
 pub(super) fn execute<K: LogKind>(
     kind: &K,
-    plan: &Plan<'_>,
+    plan: &Plan<'_, K>,
     mut callbacks: Callbacks<'_, K::Outcome>,
     cancel: &Cancel,
     preparing: EnteredSpan,
@@ -71,7 +71,7 @@ enum Workers {
 fn execute_on<K: LogKind>(
     workers: Workers,
     kind: &K,
-    plan: &Plan<'_>,
+    plan: &Plan<'_, K>,
     callbacks: &mut Callbacks<'_, K::Outcome>,
     cancel: &Cancel,
 ) -> Result<Executed<K::Outcome>, Error> {
@@ -139,7 +139,7 @@ fn execute_on<K: LogKind>(
 
 /// The calling thread's part of a load.
 struct Collector<'a, 's, 'c, K: LogKind> {
-    plan: &'a Plan<'a>,
+    plan: &'a Plan<'a, K>,
     context: &'a Context<'a>,
     scheduler: &'a Scheduler<'s, K>,
     callbacks: &'a mut Callbacks<'c, K::Outcome>,

@@ -1,27 +1,18 @@
 //! One partition to load: its replica and its listed segments.
 
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::transactions::loaded::partition_map::PartitionMap;
-use super::transactions::query::{LogAccess, LogRecords};
-use super::transactions::resume::checkpoint::Image;
-use super::transactions::resume::id_offsets::IdOffsets;
-use super::transactions::resume::{Base, OpenCheckpoint};
-use crate::batch::Limits;
-use crate::checkpoint::Mismatch;
 use crate::error::{Error, Reason};
 use crate::io::Storage;
 use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::log_dir::{Lengths, LogDir, Notice, PartitionDir};
 use crate::machine::sync::Mutex;
-use crate::scan::checkpoint::Checkpoints;
 use crate::scan::open_log::OpenLog;
 use crate::scan::stats::{PartitionStats, Skipped, SkippedRange};
-use crate::scan::{Context, IoUsed, LogRange};
+use crate::scan::{Context, IoUsed, LogRange, Start};
 use crate::segment::{Access, Next, SegmentReader};
-use crate::throttle::Pacer;
 use crate::types::{Offset, TopicPartition};
 
 /// Where a partition's segments come from.
@@ -37,14 +28,30 @@ pub(super) enum Origin<'a> {
     Open(&'a OpenLog),
 }
 
+/// The part of a log that a load need not scan, because a checkpoint or an earlier load has its state. The default covers nothing.
+pub(super) trait Covered: Default + Send + Sync {
+    /// Where the scan continues.
+    fn end(&self) -> &Start;
+
+    /// The replacement for this value when the partition is scanned again from its start, for `reason`. It covers nothing.
+    fn rejected(&self, _reason: &str) -> Self {
+        Self::default()
+    }
+}
+
+/// For a kind of log that keeps no state from before its scan.
+impl Covered for Start {
+    fn end(&self) -> &Start {
+        self
+    }
+}
+
 /// One partition to be loaded.
-pub(super) struct Job<'a> {
+pub(super) struct Job<'a, C> {
     pub(super) origin: Origin<'a>,
     /// Opens only the files that were listed.
-    storage: Arc<dyn Storage>,
-    pub(super) base: Base,
-    /// How the load may read the records that a checkpoint covers.
-    pub(super) covered_access: LogAccess,
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) covered: C,
     pub(super) topic_partition: TopicPartition,
     pub(super) directory: PathBuf,
     pub(super) notices: Vec<Notice>,
@@ -66,7 +73,7 @@ impl Origin<'_> {
     }
 }
 
-impl<'a> Job<'a> {
+impl<'a, C: Covered> Job<'a, C> {
     /// Lists the segments of the chosen replica, unless choosing one failed.
     pub(super) fn list(
         origin: Origin<'a>,
@@ -102,8 +109,7 @@ impl<'a> Job<'a> {
         Self {
             origin,
             storage,
-            base: Base::default(),
-            covered_access: LogAccess::Positioned,
+            covered: C::default(),
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
             notices,
@@ -114,90 +120,14 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// What an earlier map of the same open log covers. The log has had only appends since.
-    pub(super) fn base_after(&self, earlier: &PartitionMap) -> Option<Base> {
-        let (Origin::Open(_), Some(log)) = (self.origin, &self.snapshot) else { return None };
-        earlier.stack().base_for(log)
-    }
-
-    /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
-    pub(super) fn resume_checkpoint(
-        &mut self,
-        checkpoints: &Checkpoints,
-        may_map: bool,
-        lenient: bool,
-        pace: Pacer<'_>,
-    ) {
-        let Some((log, path)) = self.snapshot.as_ref().and_then(|log| Some((log, checkpoints.path(log)?)))
-        else {
-            return;
-        };
-        let begun = Instant::now();
-        let image = match lenient {
-            true => Err(Mismatch::Unsuitable("a lenient load reads the whole log")),
-            false => Image::open(&*self.origin.storage(), &path, may_map),
-        };
-        match image.and_then(|image| OpenCheckpoint::new(image, &*self.storage, log, pace)) {
-            Ok(checkpoint) => {
-                self.base.end = checkpoint.end();
-                self.base.checkpoint = Some(Arc::new(checkpoint));
-                // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
-                if may_map && matches!(self.origin, Origin::Directory { log_dir, .. } if !log_dir.is_held()) {
-                    self.covered_access = LogAccess::MayMap;
-                }
-            }
-            Err(reason) => {
-                match reason {
-                    Mismatch::Absent => {}
-                    // Every compaction pass causes this.
-                    Mismatch::Segment(..) if matches!(self.origin, Origin::Open(_)) => {
-                        tracing::info!(?path, %reason, "the checkpoint is outdated; replaying the log");
-                    }
-                    _ => tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log"),
-                }
-                self.base.rejected = Some(reason.to_string());
-            }
-        }
-        self.open += begun.elapsed();
-    }
-
-    /// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
-    pub(super) fn resume_id_offsets(&mut self, saved_bytes_min: u64) {
-        let (Origin::Open(_), Some(log)) = (self.origin, &self.snapshot) else { return };
-        let Some(tail_bytes_max) = self.bytes().checked_sub(saved_bytes_min) else { return };
-        let begun = Instant::now();
-        match IdOffsets::open(&*self.storage, log) {
-            Ok((id_offsets, end)) if end.remaining(log) <= tail_bytes_max => {
-                tracing::debug!(partition = %self.topic_partition, "loading from the id offsets");
-                self.base = Base { id_offsets: Some(Arc::new(id_offsets)), end, ..Base::default() };
-            }
-            Ok(_) | Err(Mismatch::Absent) => {}
-            Err(reason) => {
-                tracing::info!(partition = %self.topic_partition, %reason, "cannot use the id offsets")
-            }
-        }
-        self.open += begun.elapsed();
-    }
-
     /// The bytes to replay.
     pub(super) fn bytes(&self) -> u64 {
-        self.snapshot.as_ref().map_or(0, |log| self.base.end.remaining(log))
-    }
-
-    /// The reader of the loaded records.
-    pub(super) fn records(&self, snapshot: &Arc<LogListing>, limits: Limits) -> LogRecords {
-        let (storage, pinned) = match self.origin {
-            Origin::Directory { .. } => (Arc::clone(&self.storage), OnceLock::new()),
-            Origin::Open(log) => (self.origin.storage(), OnceLock::from(log.files.segments.clone())),
-        };
-        let snapshot = Arc::clone(snapshot);
-        let addresses = self.addresses.clone();
-        LogRecords { storage, snapshot, addresses, limits, pinned }
+        self.snapshot.as_ref().map_or(0, |log| self.covered.end().remaining(log))
     }
 
     pub(super) fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {
         // Mapping and direct I/O pay off only for whole segments.
-        let io = if self.base.end.is_resumed() { IoUsed::Pread } else { shared.io };
+        let io = if self.covered.end().is_resumed() { IoUsed::Pread } else { shared.io };
         Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
     }
 
@@ -208,7 +138,9 @@ impl<'a> Job<'a> {
     pub(super) fn take_range(&self, context: &Context<'_>) -> Result<LogRange<'_>, Error> {
         match &self.snapshot {
             Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(snapshot) => Ok(LogRange { snapshot, addresses: &self.addresses, start: &self.base.end }),
+            Some(snapshot) => {
+                Ok(LogRange { snapshot, addresses: &self.addresses, start: self.covered.end() })
+            }
             None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
         }
     }
@@ -255,7 +187,7 @@ impl<'a> Job<'a> {
 
     /// The non-empty segments, if all of them are read.
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
-        let snapshot = self.snapshot.as_ref().filter(|_| !self.base.end.is_resumed());
+        let snapshot = self.snapshot.as_ref().filter(|_| !self.covered.end().is_resumed());
         snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
     }
 }

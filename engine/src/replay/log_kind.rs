@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 
-use super::job::Job;
+use super::job::{Covered, Job};
+use super::settings::Settings;
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::scan::stats::PartitionStats;
-use crate::scan::{Context, Finished, MapBuilder};
+use crate::scan::{Cancel, Context, Finished, MapBuilder};
 use crate::types::TopicPartition;
 
 /// A kind of log, with the settings that only it has.
 pub(super) trait LogKind: Sync {
     /// Fills the map during the scan.
     type Builder: MapBuilder<Input = ()>;
+    /// The state that a load can continue from.
+    type Covered: Covered;
     /// The map as it is queried.
     type Map;
     /// A loaded or refused partition, as the caller gets it.
@@ -21,16 +24,23 @@ pub(super) trait LogKind: Sync {
     /// The topic that is loaded by default.
     const TOPIC: &str;
 
+    /// Lets a job skip the part of its log that is already covered. By default, the whole log is scanned.
+    fn resume(_settings: &Settings, _job: &mut Job<'_, Self::Covered>, _cancel: &Cancel) {}
+
     /// Makes a scan's result ready for queries.
     fn map(
         &self,
         finished: Finished<<Self::Builder as MapBuilder>::Built>,
-        job: &Job<'_>,
+        job: &Job<'_, Self::Covered>,
         log: &Arc<LogListing>,
         context: &Context<'_>,
     ) -> Result<(Self::Map, PartitionStats), Error>;
 
-    fn outcome(&self, job: &Job<'_>, result: Result<(Self::Map, PartitionStats), Error>) -> Self::Outcome;
+    fn outcome(
+        &self,
+        job: &Job<'_, Self::Covered>,
+        result: Result<(Self::Map, PartitionStats), Error>,
+    ) -> Self::Outcome;
 
     fn summary(outcome: &Self::Outcome) -> Summary<'_>;
 }

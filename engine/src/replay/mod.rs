@@ -17,6 +17,8 @@
 //! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`], and
 //! [`TableSnapshot::load`] a partition of any keyed topic.
 
+// Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both logs through
+// `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are lower modules of the crate.
 mod compat;
 mod execute;
 mod job;

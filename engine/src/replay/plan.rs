@@ -1,10 +1,10 @@
 //! The first step of a load: which partitions to scan, from where, in which order, and how. It reads no batch, except to
 //! check a checkpoint or to find the durable end of a log.
 
-use std::ops::ControlFlow;
 use std::time::Instant;
 
-use super::job::{Job, Origin};
+use super::job::{Covered, Job, Origin};
+use super::log_kind::LogKind;
 use super::settings::{Order, Settings};
 use crate::cold::ColdSort;
 use crate::error::Error;
@@ -18,12 +18,12 @@ use crate::scan::{Cancel, IoChoice, IoUsed, io_mode};
 use crate::types::TopicPartition;
 
 /// Everything that is decided before the scan.
-pub(super) struct Plan<'a> {
+pub(super) struct Plan<'a, K: LogKind> {
     pub(super) settings: &'a Settings,
     pub(super) topic: &'a str,
     pub(super) directories: &'a [LogDir],
     /// In the order in which they are started.
-    pub(super) jobs: Vec<Job<'a>>,
+    pub(super) jobs: Vec<Job<'a, K::Covered>>,
     pub(super) cpu: CpuKind,
     pub(super) cache: Cache,
     pub(super) io: IoUsed,
@@ -35,7 +35,7 @@ pub(super) struct Plan<'a> {
     pub(super) started: Instant,
 }
 
-impl<'a> Plan<'a> {
+impl<'a, K: LogKind> Plan<'a, K> {
     pub(super) fn new(
         settings: &'a Settings,
         topic: &'a str,
@@ -51,14 +51,14 @@ impl<'a> Plan<'a> {
         let is_locked = locked.is_some();
 
         let mut jobs = match &settings.open_log {
-            Some(log) => vec![list_open_log(settings, log, started, cancel)],
-            None => list_partitions(settings, topic, directories, cancel)?,
+            Some(log) => vec![list_open_log::<K>(settings, log, started, cancel)],
+            None => list_partitions::<K>(settings, topic, directories, cancel)?,
         };
         sort(&mut jobs, settings);
         let cache = sample_cache(&*settings.storage, &mut jobs);
 
         let bytes_to_scan: u64 = jobs.iter().map(Job::bytes).sum();
-        let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.base.end.is_resumed());
+        let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
         // At most one thread per chunk. Each partition can end with a partial one.
         let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
         let chunks = whole_chunks.saturating_add(jobs.len());
@@ -92,21 +92,26 @@ impl<'a> Plan<'a> {
     }
 }
 
-fn list_open_log<'a>(settings: &Settings, log: &'a OpenLog, started: Instant, cancel: &Cancel) -> Job<'a> {
+fn list_open_log<'a, K: LogKind>(
+    settings: &Settings,
+    log: &'a OpenLog,
+    started: Instant,
+    cancel: &Cancel,
+) -> Job<'a, K::Covered> {
     let LogListing { topic_partition, directory, .. } = log.whole();
     let partition = PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
     let mut job = Job::list(Origin::Open(log), &partition, Ok(Vec::new()), started);
-    resume(settings, &mut job, cancel);
+    K::resume(settings, &mut job, cancel);
     job
 }
 
 /// The requested partitions of a topic, by number.
-fn list_partitions<'a>(
+fn list_partitions<'a, K: LogKind>(
     settings: &Settings,
     topic: &str,
     directories: &'a [LogDir],
     cancel: &Cancel,
-) -> Result<Vec<Job<'a>>, Error> {
+) -> Result<Vec<Job<'a, K::Covered>>, Error> {
     let cluster = Cluster::new(directories)?;
     let requested = settings.partitions.as_ref();
     let is_wanted = |name: &&TopicPartition| {
@@ -134,29 +139,14 @@ fn list_partitions<'a>(
             until: settings.until.get(&name.partition).copied(),
         };
         let mut job = Job::list(origin, partition, notices, begun);
-        resume(settings, &mut job, cancel);
+        K::resume(settings, &mut job, cancel);
         job
     };
     Ok(map_on_threads(&found, settings.listing_threads(found.len()), |name| list(*name)))
 }
 
-/// Lets a job skip what an earlier load or else a checkpoint covers.
-fn resume(settings: &Settings, job: &mut Job<'_>, cancel: &Cancel) {
-    let earlier = settings.earlier.as_ref().and_then(|earlier| earlier.map());
-    if let Some(base) = earlier.and_then(|map| job.base_after(map)) {
-        job.base = base;
-        return;
-    }
-    let pace = |_| if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-    let may_map = matches!(settings.io, IoChoice::Auto | IoChoice::Mmap);
-    job.resume_checkpoint(&settings.checkpoints, may_map, settings.lenient, &pace);
-    if let Some(saved_bytes_min) = settings.id_offsets_saving_min {
-        job.resume_id_offsets(saved_bytes_min);
-    }
-}
-
 /// Puts the jobs in the order in which they are to start. Ties go by partition number.
-fn sort(jobs: &mut [Job<'_>], settings: &Settings) {
+fn sort(jobs: &mut [Job<'_, impl Covered>], settings: &Settings) {
     jobs.cold_sort_by_key(|job| {
         let number = job.topic_partition.partition;
         let rank = match (settings.order, &settings.partitions) {
@@ -172,7 +162,7 @@ fn sort(jobs: &mut [Job<'_>], settings: &Settings) {
 }
 
 /// Samples page cache residency, and charges the time to the sampled partitions.
-fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_>]) -> Cache {
+fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_, impl Covered>]) -> Cache {
     let mut files: Vec<(usize, SegmentInfo)> = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
         files.extend(job.segments().map(|segment| (number, segment.clone())));
@@ -192,7 +182,7 @@ fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_>]) -> Cache {
     match found {
         Some(cache) => cache,
         // The tail of a resumed partition is not sampled.
-        None if jobs.iter().any(|job| job.base.end.is_resumed()) => Cache::Mixed,
+        None if jobs.iter().any(|job| job.covered.end().is_resumed()) => Cache::Mixed,
         None => Cache::Warm,
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::execute::Executed;
+use super::log_kind::LogKind;
 use super::offsets::{LoadedOffsets, OffsetsPartition};
 use super::plan::Plan;
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
@@ -31,7 +32,7 @@ pub(super) struct Report<O> {
 }
 
 impl<O> Report<O> {
-    pub(super) fn new(plan: &Plan<'_>, executed: Executed<O>) -> Result<Self, Error> {
+    pub(super) fn new(plan: &Plan<'_, impl LogKind>, executed: Executed<O>) -> Result<Self, Error> {
         Ok(Self {
             topic: plan.topic.to_owned(),
             partitions: executed.outcomes,
@@ -51,7 +52,7 @@ impl<O> Report<O> {
 }
 
 /// Whether another process held a directory when the load began, or holds one now.
-fn is_moving(plan: &Plan<'_>) -> Result<bool, Error> {
+fn is_moving(plan: &Plan<'_, impl LogKind>) -> Result<bool, Error> {
     if plan.is_locked || plan.settings.is_own {
         return Ok(plan.is_locked);
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use crossbeam::channel::Sender;
 
-use super::job::Job;
+use super::job::{Covered, Job};
 use super::log_kind::LogKind;
 use crate::error::Error;
 use crate::log::{LogListing, retry_if_changed};
@@ -40,7 +40,7 @@ struct Started<'a, B: MapBuilder> {
 /// The work queue of a load.
 pub(super) struct Scheduler<'a, K: LogKind> {
     kind: &'a K,
-    jobs: &'a [Job<'a>],
+    jobs: &'a [Job<'a, K::Covered>],
     /// By job; `None` if the partition was refused before its scan.
     scans: Vec<OnceLock<Option<Started<'a, K::Builder>>>>,
     /// The first unclaimed job.
@@ -54,7 +54,7 @@ pub(super) struct Scheduler<'a, K: LogKind> {
 impl<'a, K: LogKind> Scheduler<'a, K> {
     pub(super) fn new(
         kind: &'a K,
-        jobs: &'a [Job<'a>],
+        jobs: &'a [Job<'a, K::Covered>],
         context: &'a Context<'a>,
         job_contexts: &'a [Context<'a>],
         started: Instant,
@@ -136,7 +136,8 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let mut result = scan.finish(|finished| self.build_map(job, log, finished, *begun));
 
         // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
-        let is_doubtful = |error: &Error| job.base.end.is_resumed() && matches!(error, Error::Corrupt(_));
+        let is_doubtful =
+            |error: &Error| job.covered.end().is_resumed() && matches!(error, Error::Corrupt(_));
         let reason_to_reload = match &result {
             Err(error) if job.is_outdated(error) || is_doubtful(error) => Some(error.to_string()),
             _ => None,
@@ -153,13 +154,18 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
     }
 
     /// Lists a partition again and loads all of it on this thread.
-    fn reload(&self, job: &Job<'_>, reason: &str, begun: Instant) -> Result<(K::Map, PartitionStats), Error> {
+    fn reload(
+        &self,
+        job: &Job<'_, K::Covered>,
+        reason: &str,
+        begun: Instant,
+    ) -> Result<(K::Map, PartitionStats), Error> {
         tracing::info!(partition = %job.topic_partition, reason, "reloading the whole log");
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
-        let rejected = job.base.checkpoint.as_ref().map(|_| reason.to_owned()).or(job.base.rejected.clone());
+        let covered = job.covered.rejected(reason);
         let mut job = Job::list(job.origin, &partition, Ok(Vec::new()), Instant::now());
-        job.base.rejected = rejected;
+        job.covered = covered;
         // The first attempt has already counted as progress.
         let totals = Totals::default();
         let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
@@ -172,7 +178,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
     /// Checks that no segment is missing, makes the map ready for queries, and completes the times.
     fn build_map(
         &self,
-        job: &Job<'_>,
+        job: &Job<'_, K::Covered>,
         log: &Arc<LogListing>,
         mut finished: Finished<<K::Builder as MapBuilder>::Built>,
         begun: Instant,

@@ -15,7 +15,7 @@ use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::job::Job;
 use crate::replay::log_kind::{LogKind, Summary};
 use crate::scan::stats::PartitionStats;
-use crate::scan::{Context, Finished, IoUsed};
+use crate::scan::{Context, Finished, IoUsed, Start};
 use crate::types::TopicPartition;
 
 /// The result of loading one partition of `__consumer_offsets`.
@@ -54,6 +54,7 @@ pub(in crate::replay) struct OffsetsLog;
 
 impl LogKind for OffsetsLog {
     type Builder = OffsetsBuilder;
+    type Covered = Start;
     type Map = OffsetMap;
     type Outcome = OffsetsPartition;
 
@@ -62,7 +63,7 @@ impl LogKind for OffsetsLog {
     fn map(
         &self,
         Finished { built, stats, .. }: Finished<Built>,
-        _: &Job<'_>,
+        _: &Job<'_, Start>,
         _: &Arc<LogListing>,
         context: &Context<'_>,
     ) -> Result<(OffsetMap, PartitionStats), Error> {
@@ -70,7 +71,11 @@ impl LogKind for OffsetsLog {
         Ok((OffsetMap::new(built, Arc::clone(context.hasher)), stats))
     }
 
-    fn outcome(&self, job: &Job<'_>, result: Result<(OffsetMap, PartitionStats), Error>) -> OffsetsPartition {
+    fn outcome(
+        &self,
+        job: &Job<'_, Start>,
+        result: Result<(OffsetMap, PartitionStats), Error>,
+    ) -> OffsetsPartition {
         OffsetsPartition {
             topic_partition: job.topic_partition.clone(),
             directory: job.directory.clone(),

@@ -4,11 +4,12 @@
 //! corrects the base's counts. `base_checkpoint` opens and writes the index checkpoint, whose format is in `checkpoint`. `id_offsets` is
 //! a smaller checkpoint, which compaction does not invalidate.
 
+mod base;
 pub(in crate::replay) mod base_checkpoint;
 mod changed_ids;
-pub(in crate::replay) mod checkpoint;
+pub(super) mod checkpoint;
 pub(in crate::replay) mod id_offsets;
 mod stack;
 
-pub(in crate::replay) use base_checkpoint::OpenCheckpoint;
-pub(in crate::replay) use stack::{Base, Stack, Unfinished};
+pub(in crate::replay) use base::{Resumed, resume};
+pub(in crate::replay) use stack::{Stack, Unfinished};

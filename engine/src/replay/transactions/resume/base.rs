@@ -1,0 +1,124 @@
+//! Decides which part of a partition a load can skip: the part that an earlier load, the index checkpoint or the id offsets cover.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::base_checkpoint::OpenCheckpoint;
+use super::checkpoint::Image;
+use super::id_offsets::IdOffsets;
+use super::stack::Base;
+use crate::checkpoint::Mismatch;
+use crate::replay::job::{Covered, Job, Origin};
+use crate::replay::settings::Settings;
+use crate::replay::transactions::loaded::partition_map::PartitionMap;
+use crate::replay::transactions::query::LogAccess;
+use crate::scan::checkpoint::Checkpoints;
+use crate::scan::{Cancel, IoChoice, Start};
+use crate::throttle::Pacer;
+
+/// The state from which a load of the transaction log continues.
+pub(in crate::replay) struct Resumed {
+    pub(in crate::replay) base: Base,
+    /// How the load may read the records that a checkpoint covers.
+    pub(in crate::replay) access: LogAccess,
+}
+
+impl Default for Resumed {
+    fn default() -> Self {
+        Self { base: Base::default(), access: LogAccess::Positioned }
+    }
+}
+
+impl Covered for Resumed {
+    fn end(&self) -> &Start {
+        &self.base.end
+    }
+
+    fn rejected(&self, reason: &str) -> Self {
+        let rejected = match self.base.checkpoint {
+            Some(_) => Some(reason.to_owned()),
+            None => self.base.rejected.clone(),
+        };
+        Self { base: Base { rejected, ..Base::default() }, ..Self::default() }
+    }
+}
+
+/// Lets a job skip what an earlier load or else a checkpoint covers.
+pub(in crate::replay) fn resume(settings: &Settings, job: &mut Job<'_, Resumed>, cancel: &Cancel) {
+    let earlier = settings.earlier.as_ref().and_then(|earlier| earlier.map());
+    if let Some(base) = earlier.and_then(|map| base_after(job, map)) {
+        job.covered.base = base;
+        return;
+    }
+    let pace = |_| if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+    let may_map = matches!(settings.io, IoChoice::Auto | IoChoice::Mmap);
+    resume_checkpoint(job, &settings.checkpoints, may_map, settings.lenient, &pace);
+    if let Some(saved_bytes_min) = settings.id_offsets_saving_min {
+        resume_id_offsets(job, saved_bytes_min);
+    }
+}
+
+/// What an earlier map of the same open log covers. The log has had only appends since.
+fn base_after(job: &Job<'_, Resumed>, earlier: &PartitionMap) -> Option<Base> {
+    let (Origin::Open(_), Some(log)) = (job.origin, &job.snapshot) else { return None };
+    earlier.stack().base_for(log)
+}
+
+/// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
+fn resume_checkpoint(
+    job: &mut Job<'_, Resumed>,
+    checkpoints: &Checkpoints,
+    may_map: bool,
+    lenient: bool,
+    pace: Pacer<'_>,
+) {
+    let Some((log, path)) = job.snapshot.as_ref().and_then(|log| Some((log, checkpoints.path(log)?))) else {
+        return;
+    };
+    let begun = Instant::now();
+    let image = match lenient {
+        true => Err(Mismatch::Unsuitable("a lenient load reads the whole log")),
+        false => Image::open(&*job.origin.storage(), &path, may_map),
+    };
+    match image.and_then(|image| OpenCheckpoint::new(image, &*job.storage, log, pace)) {
+        Ok(checkpoint) => {
+            job.covered.base.end = checkpoint.end();
+            job.covered.base.checkpoint = Some(Arc::new(checkpoint));
+            // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
+            if may_map && matches!(job.origin, Origin::Directory { log_dir, .. } if !log_dir.is_held()) {
+                job.covered.access = LogAccess::MayMap;
+            }
+        }
+        Err(reason) => {
+            match reason {
+                Mismatch::Absent => {}
+                // Every compaction pass causes this.
+                Mismatch::Segment(..) if matches!(job.origin, Origin::Open(_)) => {
+                    tracing::info!(?path, %reason, "the checkpoint is outdated; replaying the log");
+                }
+                _ => tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log"),
+            }
+            job.covered.base.rejected = Some(reason.to_string());
+        }
+    }
+    job.open += begun.elapsed();
+}
+
+/// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
+fn resume_id_offsets(job: &mut Job<'_, Resumed>, saved_bytes_min: u64) {
+    let (Origin::Open(_), Some(log)) = (job.origin, &job.snapshot) else { return };
+    let Some(tail_bytes_max) = job.bytes().checked_sub(saved_bytes_min) else { return };
+    let begun = Instant::now();
+    match IdOffsets::open(&*job.storage, log) {
+        Ok((id_offsets, end)) if end.remaining(log) <= tail_bytes_max => {
+            tracing::debug!(partition = %job.topic_partition, "loading from the id offsets");
+            job.covered.base = Base { id_offsets: Some(Arc::new(id_offsets)), end, ..Base::default() };
+        }
+        Ok(_) | Err(Mismatch::Absent) => {}
+        Err(reason) => {
+            tracing::info!(partition = %job.topic_partition, %reason, "cannot use the id offsets")
+        }
+    }
+    job.open += begun.elapsed();
+}
