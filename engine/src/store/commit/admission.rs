@@ -1,8 +1,11 @@
-//! Keeps apart the commits on one topic that a batch alone cannot order.
+//! Admission control: a fair lock on sets of topics, for the commits that must not overlap.
 //!
-//! A small commit appends all its records in one batch, but a large one appends them over time. A transaction that has read
-//! must come wholly before or after each other commit, so it never overlaps a large one. Commits are admitted in their order
-//! of arrival, so none starves. A small commit that has read nothing comes here only while some claim is exclusive.
+//! A small commit appends all its records at once, so the commit queue alone orders it. A large commit appends its
+//! records over time. A transaction that has read must come wholly before or after each other commit, so it must not
+//! overlap a large commit on the same topic.
+//!
+//! Such commits first take a [`Claim`] on their topics. Claims are admitted in their order of arrival, so none starves.
+//! The usual commit, which is small and has read nothing, needs a claim only while an exclusive claim exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -12,7 +15,7 @@ use std::task::{Poll, Waker};
 
 use crate::machine::sync::{AtomicUsize, Mutex};
 
-/// The serial numbers of topics.
+/// A set of topics, each named by the serial number that the store has given it.
 pub(crate) type Topics = BTreeSet<usize>;
 
 /// How a commit uses the topics that it reads or writes.
@@ -22,7 +25,7 @@ pub(crate) enum Access {
     Small,
     /// A large commit that has read nothing, or a deletion of records.
     Large,
-    /// A small commit that has read.
+    /// A small commit that has read, and whose reads must therefore be checked.
     Checked,
     /// A large commit that has read, or a retry with priority.
     Exclusive,
@@ -45,6 +48,7 @@ impl Access {
     }
 }
 
+/// The claims of one store.
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     claims: Mutex<Claims>,
@@ -55,8 +59,10 @@ pub(crate) struct Admission {
 /// The claims that are admitted or waiting, by their number of arrival.
 #[derive(Debug, Default)]
 struct Claims {
-    /// The large and exclusive claims are kept apart, so that the many short claims need not be compared with each other.
+    /// The large and exclusive claims. They have their own map, so that the many short claims need not be compared with
+    /// each other.
     long: BTreeMap<u64, Entry>,
+    /// All other claims.
     short: BTreeMap<u64, Entry>,
     /// The claims that are not admitted, each with the waker of its task.
     waiting: BTreeMap<u64, Waker>,
@@ -74,7 +80,10 @@ impl Claims {
         if access.is_large_or_exclusive() { &mut self.long } else { &mut self.short }
     }
 
-    /// Whether a claim is excluded by an earlier one, or by a later one that was admitted before this one was [widened](Claim::widen).
+    /// Whether a claim must wait for a *rival*: a claim that excludes it and shares a topic with it.
+    ///
+    /// Every earlier claim can be a rival. A later claim counts only if it is admitted, which can happen before the
+    /// claim `number` is [widened](Claim::widen).
     fn has_rival(&self, number: u64) -> bool {
         let Entry { access, topics } = self.long.get(&number).unwrap_or_else(|| &self.short[&number]);
         let is_rival = |(other_number, other): (&u64, &Entry)| {
@@ -83,6 +92,7 @@ impl Claims {
                 && (*other_number < number
                     || *other_number > number && !self.waiting.contains_key(other_number))
         };
+
         self.long.iter().any(is_rival) || access.is_large_or_exclusive() && self.short.iter().any(is_rival)
     }
 
@@ -103,7 +113,7 @@ pub(crate) struct Claim {
 }
 
 impl Admission {
-    /// Waits until no earlier claim on one of the topics excludes this one. The caller must hold no other claim.
+    /// Returns a claim on the topics, once no earlier claim excludes it. The caller must hold no other claim.
     pub(crate) async fn claim(self: &Arc<Self>, access: Access, topics: Topics) -> Claim {
         let claim = self.enqueue(access, topics);
         claim.admitted().await;
@@ -121,20 +131,25 @@ impl Admission {
         let number = claims.next_number;
         claims.next_number += 1;
         claims.map_for(access).insert(number, Entry { access, topics });
+
         if claims.has_rival(number) {
+            // The first poll in `Claim::admitted` replaces this waker.
             claims.waiting.insert(number, Waker::noop().clone());
         }
         if access == Access::Exclusive {
             self.exclusive_count.fetch_add(1, Ordering::AcqRel);
         }
+
         Claim { admission: Arc::clone(self), number, access }
     }
 }
 
 impl Claim {
-    /// Adds topics to an admitted claim, and waits for its rivals there. The later claims on its old topics keep waiting.
+    /// Adds topics to an admitted claim, and waits for its rivals on those topics. Later claims on its old topics keep
+    /// waiting.
     ///
-    /// The claim counts as waiting again, so of two claims that need each other's topics, the earlier one goes on.
+    /// The claim counts as waiting again. So if two claims need each other's topics, the earlier claim proceeds, and
+    /// they cannot deadlock.
     pub(crate) async fn widen(self, topics: Topics) -> Self {
         let wakers = {
             let mut claims = self.admission.claims.lock();
@@ -143,10 +158,12 @@ impl Claim {
                 drop(claims);
                 return self;
             }
+
             entry.topics.extend(topics);
             claims.waiting.insert(self.number, Waker::noop().clone());
             claims.admit()
         };
+
         tracing::trace!("widened a claim");
         wakers.into_iter().for_each(Waker::wake);
         self.admitted().await;
@@ -173,6 +190,7 @@ impl Drop for Claim {
         claims.waiting.remove(&self.number);
         let wakers = claims.admit();
         drop(claims);
+
         if self.access == Access::Exclusive {
             admission.exclusive_count.fetch_sub(1, Ordering::AcqRel);
         }

@@ -1,4 +1,7 @@
-//! Step 2 of a large or replicated commit: appends its records, and waits until no later step can overtake them.
+//! Appends the records of a large or replicated commit, which is step 2 of a [commit](super::commit).
+//!
+//! The next step, PrepareCommit, must never survive a crash that loses one of the records. So this step ends only when
+//! every record batch is durable or has its place in the journal.
 
 use std::collections::VecDeque;
 
@@ -13,7 +16,8 @@ use crate::store::topic::partition::{Ack, FirstOffset, Partition, Role};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The bytes that a transaction appends ahead of their acknowledgement. Other syncs may queue behind that many.
+/// The most bytes that a transaction appends before it waits for an acknowledgement. This bounds how long it can delay
+/// the syncs of other writers.
 const UNACKNOWLEDGED_BYTES_MAX: Threshold<usize> = Threshold::new(4 << 20, &[0, 300]);
 
 /// Who syncs the records.
@@ -21,12 +25,12 @@ const UNACKNOWLEDGED_BYTES_MAX: Threshold<usize> = Threshold::new(4 << 20, &[0, 
 pub(crate) enum SyncBy {
     /// Each batch asks for a sync, and is acknowledged by the high watermark.
     GroupCommit,
-    /// One sync of a segment covers several batches, and those in the journal need none before step 3. It needs a journal and
-    /// [`Verified::Exclusive`].
+    /// The committing thread syncs. One sync of a segment covers several batches, and batches in the journal need no
+    /// sync before step 3. This mode needs a journal and [`Verified::Exclusive`].
     ThisThread,
 }
 
-/// A batch that a later step could still overtake.
+/// A batch that was appended, but that a crash could still lose while keeping a later step.
 enum Pending {
     Ack(Ack),
     Unsynced(Partition, AppendInfo),
@@ -34,7 +38,8 @@ enum Pending {
 
 impl Pending {
     fn append(partition: &Partition, batch: &mut [u8], verified: Verified, sync_by: SyncBy) -> Result<Self> {
-        // Every read of an offset waits until the high watermark has reached the end of its log.
+        // Committed offsets always ask for a sync, because their readers wait until the high watermark has reached the
+        // end of the log.
         if sync_by == SyncBy::GroupCommit || partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
             return partition.append_built(batch, verified).map(Self::Ack);
         }
@@ -58,13 +63,13 @@ impl Pending {
 /// The result of [`append_records`].
 pub(crate) struct AppendedRecords {
     pub(crate) placed: Placed,
-    /// Hold these until the markers are visible.
+    /// The caller must hold these until the commit's markers are visible.
     pub(crate) written: Vec<Written>,
     /// `Ok` only if every batch was appended, and is durable or in the journal. Otherwise the transaction must abort.
     pub(crate) result: Result<()>,
 }
 
-/// Appends and frees the batches, and waits for each as `sync_by` says, also after an error.
+/// Appends and frees the record batches. Waits for each appended batch as `sync_by` says, also after an error.
 pub(crate) async fn append_records(
     producer: ProducerIdAndEpoch,
     writes: impl Iterator<Item = (&mut Write, Verified)>,
@@ -75,6 +80,7 @@ pub(crate) async fn append_records(
     let mut result = Ok(());
     let mut acks = VecDeque::<Pending>::new();
     let mut unacknowledged = 0;
+
     for (write, verified) in writes {
         let partition = write.partition.clone();
         let mut presence = None;
@@ -83,13 +89,16 @@ pub(crate) async fn append_records(
             if result.is_err() {
                 break;
             }
+
             let batch = write.seal(index, producer, sequence);
             sequence = increment_sequence(sequence, batch.count);
-            // Before the append, which starts to hide later records.
+
+            // Register in the partition first, because the append starts to hide later records from readers.
             let presence = presence.get_or_insert_with(|| Written::new(&partition));
             let append =
                 || Pending::append(&partition, &mut std::mem::take(&mut batch.bytes), verified, sync_by);
-            // Here, because unwinding drops `presence`, which wakes the commits that this one hides.
+            // A panic must stop the store before unwinding drops `presence`, which wakes the commits that wait for this
+            // commit.
             let appended = partition.0.context.stop_on_panic(append);
             match appended {
                 Ok(ack) => {
@@ -101,8 +110,9 @@ pub(crate) async fn append_records(
                 }
                 Err(error) => result = Err(error),
             }
+
             let bytes_max = match UNACKNOWLEDGED_BYTES_MAX.get() {
-                // One sync covers all batches of a segment, so all are waited for at once.
+                // One sync covers all batches of a segment, so wait for all of them at once.
                 limit if sync_by == SyncBy::ThisThread && unacknowledged > limit => 0,
                 limit => limit,
             };
@@ -114,16 +124,20 @@ pub(crate) async fn append_records(
             }
             yield_now().await;
         }
+
         written.extend(presence);
         write.batches.clear();
     }
+
     for ack in acks {
         result = result.and(ack.wait().await);
     }
     AppendedRecords { placed, written, result }
 }
 
-/// A commit's presence in one partition, for which later commits there wait.
+/// Registers a commit in a partition to which it is appending.
+///
+/// Its open transaction hides the records of later commits, so those commits wait until this value is dropped.
 pub(crate) struct Written {
     pub(crate) partition: Partition,
     pub(crate) role: Role,
@@ -139,6 +153,7 @@ impl Written {
         Self { partition: partition.clone(), role: partition.role(), first, last: Offset(-1) }
     }
 
+    /// Notes an appended batch. The first batch tells the exact offset at which the commit starts.
     fn extend(&mut self, batch: &AppendInfo) {
         self.last = batch.last_offset;
         if let FirstOffset::AtLeast(_) = self.first {
@@ -146,6 +161,7 @@ impl Written {
         }
     }
 
+    /// Replaces this commit's entry in the partition's list of open commits. `None` removes the entry.
     fn replace(&mut self, first: Option<FirstOffset>) {
         let mut committing = self.partition.0.committing.lock();
         if let Some(index) = committing.iter().position(|other| *other == self.first) {

@@ -1,5 +1,9 @@
-//! Takes commits through their five steps together, so that each step costs one write per log and all of them one
-//! sync. The [`commit`](crate::store::commit) module says why the order of the steps makes a commit atomic.
+//! Takes a group of commits through their five steps together, so that each step costs one write per log, and the whole
+//! group costs one sync.
+//!
+//! The steps are: 1. Ongoing, 2. the records, 3. PrepareCommit, 4. the markers, 5. CompleteCommit. The
+//! [`commit`](crate::store::commit) module says why their order makes a commit atomic. Here, *batch* means the group of
+//! commits, and Kafka's batches are called *record batches*.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +31,7 @@ use crate::types::Offset;
 pub(crate) struct NewCommit {
     pub(crate) id: Arc<[u8]>,
     pub(crate) producer: ProducerIdAndEpoch,
-    /// One for each partition.
+    /// The records, with one entry for each partition.
     pub(crate) writes: Vec<Write>,
     pub(crate) reads: Option<Box<Reads>>,
 }
@@ -39,7 +43,7 @@ pub(crate) struct BegunCommit {
     reads: Option<Box<Reads>>,
     /// The number of record batches in the transaction.
     batch_count: usize,
-    /// Those that are in their logs.
+    /// The record batches that are already in their logs.
     pub(crate) placed: Placed,
     /// An error aborts the transaction.
     pub(crate) result: Result<()>,
@@ -49,23 +53,25 @@ pub(crate) struct BegunCommit {
 
 /// A commit that waits for a batch.
 pub(crate) enum Submission {
-    /// It needs all steps. Its batches are [sealed](NewCommit::seal), and have at most `bytes`.
+    /// A commit that needs all five steps. Its record batches are [sealed](NewCommit::seal), and their size is at most
+    /// `bytes`.
     Small { commit: NewCommit, bytes: usize, has_claim: bool },
-    /// It has taken steps 1 and 2.
+    /// A commit that has already taken steps 1 and 2.
     Large(Box<BegunCommit>),
-    /// It takes no step, and only has its reads checked.
+    /// A request to check reads, which writes nothing.
     Check(Box<Reads>),
 }
 
 /// The result of a batch for one commit.
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum Verdict {
-    /// All steps are durable. Its `result` says whether it was committed or aborted.
+    /// All steps are durable. The commit's `result` says whether it was committed or aborted.
     Ended(BegunCommit),
     Refused(Box<Refusal>),
-    /// The answer to [`Submission::Check`]. All that precedes it is durable.
+    /// The answer to [`Submission::Check`]. All commits that precede the check are durable.
     Checked(Box<Reads>, Result<()>),
-    /// The queue has returned a commit without a claim, because another is exclusive.
+    /// The commit must take an [admission claim](super::admission) and be submitted again, because an exclusive claim
+    /// exists.
     NeedsClaim(Box<NewCommit>),
 }
 
@@ -83,7 +89,7 @@ pub(crate) struct CommitBatch<'a> {
     now_ms: i64,
 }
 
-/// The verdicts for the submissions that take no step, each with its index among all.
+/// The verdicts for the submissions that take no step, each with the index of its submission.
 type EarlyVerdicts = Vec<(usize, Verdict)>;
 
 /// Refers to `commits[commit].writes[write]`. Sorts by partition, and then by arrival.
@@ -112,19 +118,22 @@ impl<'a> CommitBatch<'a> {
 
     /// Returns a verdict for each commit, in order.
     ///
-    /// The order depends on no sync between the steps. Each adds its appends to the journal's queue, and after any crash
-    /// the logs are recovered to [a prefix of that queue](crate::journal). So a step cannot be durable without all of
-    /// the previous one. That also holds if another thread flushes the journal in the middle of a step.
+    /// The steps need no sync between them. Each step adds its appends to the journal's queue, and after any crash the
+    /// logs are recovered to [a prefix of that queue](crate::journal). So a step cannot be durable without all of the
+    /// previous step, even if another thread flushes the journal in the middle of a step.
     ///
     /// # Errors
     /// The store has stopped.
     pub(crate) fn run(self, submitted: Vec<Submission>) -> Result<Vec<Verdict>> {
         self.stop_on_error(|| {
             let started = Instant::now();
-            // No partition is deleted or closed between the steps, and nothing is appended after the check of a commit's reads.
+
+            // Holding the `roles` lock keeps partitions from being deleted or closed between the steps. Holding it
+            // exclusively also keeps out other appends, which could invalidate the check of a commit's reads.
             let has_reads = submitted.iter().any(|submission| submission.reads().is_some());
             let exclusive_roles = has_reads.then(|| self.context.roles.write());
             let shared_roles = (!has_reads).then(|| self.context.roles.read());
+
             let (mut commits, early) = self.queue_ongoing(submitted)?; // step 1
             if commits.is_empty() {
                 return Ok(verdicts(commits, early));
@@ -133,24 +142,26 @@ impl<'a> CommitBatch<'a> {
             self.queue_records(&mut commits, &writes)?; // step 2
             let markings = begin_markings(&commits);
             let markers = self.queue_prepare(&mut commits)?; // step 3
-            // A failure stops the store while `roles` is held, before a snapshot can find only some of the markers.
+            // A failure must stop the store while `roles` is held. Otherwise a snapshot could see only some of a
+            // commit's markers.
             let marker_ends = self.stop_on_error(|| self.queue_markers(&mut commits, &writes, &markers))?; // step 4
             let state_ends = self.queue_complete(&mut commits)?; // step 5
             drop(exclusive_roles);
             drop(shared_roles);
 
-            // Until this returns, the batch raises no high watermark and answers no caller.
+            // Until this sync returns, the batch raises no high watermark and answers no caller.
             self.journal.flush()?;
             let elapsed = started.elapsed();
             self.context.state_appends.lock().record(elapsed);
             self.context.marker_appends.lock().record(elapsed);
+
             self.publish(&mut commits, &marker_ends, &state_ends);
             markings.into_iter().for_each(Marking::end);
             Ok(verdicts(commits, early))
         })
     }
 
-    /// Step 1 for a large commit.
+    /// Takes step 1 for a large commit. The outer error means that the store has stopped.
     pub(crate) fn queue_ongoing_alone(self, commit: NewCommit) -> Result<Result<BegunCommit, Box<Refusal>>> {
         self.stop_on_error(|| {
             let mut begun = self.begin(commit);
@@ -161,17 +172,20 @@ impl<'a> CommitBatch<'a> {
 
     /// Step 1: Ongoing. It lists the partitions, so that recovery can abort whatever part of the records exists.
     ///
-    /// A commit whose reads have changed is refused instead, or aborted if it has taken this step before.
+    /// This step also checks reads. A small commit whose reads have changed is refused. A large commit has written its
+    /// Ongoing record already, so it is aborted.
     fn queue_ongoing(&self, submitted: Vec<Submission>) -> Result<(Vec<BegunCommit>, EarlyVerdicts)> {
         let mut commits = Vec::with_capacity(submitted.len());
         let mut early = EarlyVerdicts::new();
         let last_reader = submitted.iter().rposition(|submission| submission.reads().is_some());
         let mut checker = last_reader.map(|_| Checker::new(submitted.iter().filter_map(Submission::reads)));
+
         for (index, submission) in submitted.into_iter().enumerate() {
             let checked = match (&checker, submission.reads()) {
                 (Some(checker), Some(reads)) => checker.check(reads, submission.placed()),
                 _ => Ok(()),
             };
+
             match submission {
                 Submission::Small { commit, .. } => {
                     let begun = match checked {
@@ -195,20 +209,21 @@ impl<'a> CommitBatch<'a> {
                 Submission::Check(reads) => early.push((index, Verdict::Checked(reads, checked))),
             }
         }
+
         self.queue_states(commits.iter_mut().filter(|commit| commit.transaction.queued_state().is_none()))?;
         Ok((commits, early))
     }
 
-    /// Step 2: the records. A large commit has none left.
+    /// Step 2: the records. A large commit has appended its records already.
     fn queue_records(&self, commits: &mut [BegunCommit], writes: &[WriteIndex]) -> Result<()> {
         for index in writes {
             let commit = &mut commits[index.commit];
-            // A record without Ongoing would never get a marker, and would hide all later ones for ever.
+            // A record without Ongoing would never get a marker, and would hide all later records for ever.
             assert_eq!(commit.transaction.queued_state(), Some(Ongoing));
             if commit.result.is_ok() {
                 commit.result = queue_write(&mut commit.writes[index.write], &mut commit.placed, self.now_ms);
             }
-            // A rejected batch aborts only its own transaction, but a failed log has stopped the store.
+            // A rejected record batch aborts only its own transaction, but a failed log has stopped the store.
             if commit.result.is_err() {
                 self.context.check()?;
             }
@@ -225,6 +240,7 @@ impl<'a> CommitBatch<'a> {
             assert!(!is_committed || commit.placed.len() == commit.batch_count, "a record batch is missing");
             markers.push(commit.transaction.decide(is_committed, self.now_ms)?);
         }
+
         self.queue_states(commits.iter_mut())?;
         Ok(markers)
     }
@@ -249,11 +265,13 @@ impl<'a> CommitBatch<'a> {
                 partition_markers.push(marker);
                 commit.markers_due -= 1;
             }
+
             let partition = &commits[writes[0].commit].writes[writes[0].write].partition;
             if let Some(end) = self.queue_markers_in(partition, &partition_markers)? {
                 ends.push(QueuedEnd { partition: partition.clone(), end });
             }
         }
+
         Ok(ends)
     }
 
@@ -267,12 +285,13 @@ impl<'a> CommitBatch<'a> {
         self.queue_states(commits.iter_mut())
     }
 
-    /// Shows the durable transactions to readers, and then releases their ids.
+    /// Shows the durable transactions to readers, and then frees their transactional ids for the next commit.
     fn publish(&self, commits: &mut [BegunCommit], marker_ends: &[QueuedEnd], state_ends: &[QueuedEnd]) {
         for QueuedEnd { partition, end } in marker_ends {
             partition.confirm(*end);
             partition.notify();
         }
+
         let mut transactions = by_shard(commits.iter_mut());
         for (transactions, QueuedEnd { partition, end }) in
             transactions.chunk_by_mut(is_same_shard).zip(state_ends)
@@ -284,6 +303,7 @@ impl<'a> CommitBatch<'a> {
                     .iter()
                     .all(|one| matches!(one.queued_state(), Some(CompleteCommit | CompleteAbort)))
             );
+
             partition.confirm(*end);
             shard.finish_ordered(transactions, self.now_ms);
             partition.notify();
@@ -294,12 +314,12 @@ impl<'a> CommitBatch<'a> {
     fn stop_on_error<T>(&self, steps: impl FnOnce() -> Result<T>) -> Result<T> {
         steps().map_err(|error| {
             self.context.stopped.set(error.clone());
-            // An earlier error is the cause of this one.
+            // If an earlier error has stopped the store, it is the real cause, so report it instead.
             self.context.stopped.get().unwrap_or(error)
         })
     }
 
-    /// Reserves the commit's id in its shard, without writing anything.
+    /// Reserves the commit's transactional id in its coordinator shard, without writing anything.
     fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<Refusal>> {
         match self.begin_transaction(&commit) {
             Ok(transaction) => {
@@ -325,6 +345,7 @@ impl<'a> CommitBatch<'a> {
         for write in writes {
             write.partition.check_writable()?;
         }
+
         let Requests { coordinator, principal, .. } = self.requests;
         let count = self.context.settings.coordinator.partition_count;
         let shard = coordinator.shard(principal, Some(id));
@@ -333,15 +354,16 @@ impl<'a> CommitBatch<'a> {
         Ok(shard.begin_ordered(id, *producer, &partition_set(writes), bytes_max, self.now_ms)?)
     }
 
-    /// Returns the offset after the last marker. A partition that was deleted gets none.
+    /// Appends markers to one partition, and returns the offset after the last. A deleted partition gets no markers.
     fn queue_markers_in(&self, partition: &Partition, markers: &[MarkerRequest]) -> Result<Option<Offset>> {
         let Some(epoch) = partition.leader_epoch() else { return Ok(None) };
         let results = partition.watch(partition.log().queue_markers(markers, epoch, self.now_ms))?;
+
         let mut end = None;
         for (result, request) in results.into_iter().zip(markers) {
             match result {
                 Ok(offset) => end = Some(offset.next()),
-                // The partition has rejected the records too.
+                // An ABORT marker may be rejected, because the partition has then rejected the records too.
                 Err(_) if !request.marker.end.committed => {}
                 Err(rejection) => {
                     let name = partition.topic_partition();
@@ -354,7 +376,8 @@ impl<'a> CommitBatch<'a> {
         Ok(end)
     }
 
-    /// Queues the record of each commit's current state. Returns an end for each shard, in the order of [`by_shard`].
+    /// Queues a `__transaction_state` record with each commit's current state. Returns the new log end of each
+    /// coordinator shard, in the order of [`by_shard`].
     fn queue_states<'c>(&self, commits: impl Iterator<Item = &'c mut BegunCommit>) -> Result<Vec<QueuedEnd>> {
         let mut ends = Vec::new();
         for transactions in by_shard(commits).chunk_by_mut(is_same_shard) {
@@ -373,7 +396,8 @@ impl<'a> CommitBatch<'a> {
 }
 
 impl NewCommit {
-    /// Compresses and checksums the batches, which step 2 then only copies. Repeat it if `producer` changes.
+    /// Compresses and checksums the record batches, so that step 2 only copies them. Call it again if `producer`
+    /// changes.
     pub(crate) fn seal(&mut self) {
         for write in &mut self.writes {
             let mut sequence = 0;
@@ -386,7 +410,8 @@ impl NewCommit {
 }
 
 impl BegunCommit {
-    /// The identity of its records, or once it has ended, that for the next transaction.
+    /// The producer id and epoch of the commit's records. Once the commit has ended, they are those for the next
+    /// transaction.
     pub(crate) fn producer(&self) -> ProducerIdAndEpoch {
         self.transaction.producer()
     }
@@ -409,7 +434,7 @@ impl Submission {
         }
     }
 
-    /// Its batches that are in their logs already.
+    /// The submission's record batches that are already in their logs.
     fn placed(&self) -> &[(Partition, Range<i64>)] {
         match self {
             Self::Large(begun) => &begun.placed,
@@ -418,7 +443,8 @@ impl Submission {
     }
 }
 
-/// Consecutive appends to one log share a journal entry and a write, so steps 2 and 4 go partition by partition.
+/// Sorts all writes by partition. Consecutive appends to one log share a journal entry and a write, so steps 2 and 4 go
+/// partition by partition.
 fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
     let mut indexes = Vec::with_capacity(commits.len());
     for (commit, BegunCommit { writes, .. }) in commits.iter().enumerate() {
@@ -438,7 +464,8 @@ fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed
     Ok(())
 }
 
-/// Tells snapshots and transactions that read about the markers of the commits that have several partitions.
+/// Announces that the commits with several partitions are about to get their markers. Snapshots and reading
+/// transactions wait for the returned guards, so that they never see such a commit in only some partitions.
 fn begin_markings(commits: &[BegunCommit]) -> Vec<Marking> {
     let mut markings = Vec::new();
     for commit in commits.iter().filter(|commit| commit.writes.len() > 1) {
@@ -456,7 +483,7 @@ fn verdicts(commits: Vec<BegunCommit>, early: EarlyVerdicts) -> Vec<Verdict> {
     verdicts
 }
 
-/// The commits' transactions, by their partition of `__transaction_state`.
+/// The commits' transactions, sorted by their partition of `__transaction_state`.
 fn by_shard<'c>(commits: impl Iterator<Item = &'c mut BegunCommit>) -> Vec<&'c mut OrderedTransaction> {
     let mut transactions = Vec::from_iter(commits.map(|commit| &mut commit.transaction));
     transactions.sort_by_key(|transaction| transaction.shard.partition());

@@ -1,6 +1,7 @@
 //! The records of a transaction, encoded in place as the batches that the logs will store.
 //!
-//! Everything that a log could reject is checked here, when a record is added.
+//! Everything that a log could reject is checked here, when a record is added, so that a commit does not fail halfway.
+//! The batch headers are filled in last, which is called *sealing*.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,19 +25,20 @@ use crate::threshold::Threshold;
 const RECORD_OVERHEAD: usize = 36;
 /// The maximum encoded size of a header's two lengths.
 const HEADER_OVERHEAD: usize = 10;
+/// The bit of a batch's attributes that marks it as transactional.
 const TRANSACTIONAL: i16 = 0x10;
 /// An uncompressed batch ends once it has this size, because a reader of one record checks the CRC of its whole batch. The
 /// headers and index entries then add less than 1 %. Compressed batches stay large, since small ones compress worse.
 const BATCH_BYTES: Threshold<usize> = Threshold::new(8 << 10, &[1, 120]);
 
-/// The offsets of each run of batches that was appended.
+/// Where a commit's records were appended: a partition and an offset range for each [`BatchRun`].
 pub(crate) type Placed = Vec<(Partition, Range<i64>)>;
 
 /// The records for one partition.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) partition: Partition,
-    /// The settings when the first record was added.
+    /// The topic's settings at the time when the first record was added.
     config: Arc<LogConfig>,
     pub(crate) batches: Vec<BatchRun>,
 }
@@ -69,7 +71,7 @@ struct Batch {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordLocation {
     run: u32,
-    /// The batch limit fits in 31 bits.
+    /// The byte position in the run. The size limit of a batch fits in 31 bits.
     byte: u32,
 }
 
@@ -115,8 +117,10 @@ impl Write {
         Ok(())
     }
 
-    /// Adds a record whose size was checked, or changes nothing. A timestamp of 0 or less means now. The buffer grows by at most `spare` bytes,
-    /// or a sixteenth, more than it needs.
+    /// Adds a record that has passed [`check_size`](Self::check_size). An error changes nothing.
+    ///
+    /// A timestamp of 0 or less means now. When the buffer grows, it reserves at most `spare` bytes more than it needs,
+    /// or a sixteenth of its size if that is more.
     pub(crate) fn push(
         &mut self,
         record: &NewRecord<'_>,
@@ -129,12 +133,16 @@ impl Write {
         let mut needs_header = self.batches.last().is_some_and(starts_batch);
         let size = size_bound(record) + if needs_header { HEADER_LEN } else { 0 };
         let limit = self.config.batch_bytes_max();
+
         let has_timestamp = record.timestamp > 0;
         let now_ms = if has_timestamp { now_ms } else { self.partition.0.clock.at(now_ms) };
         let timestamp = if has_timestamp { record.timestamp } else { now_ms.max(0) };
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
+
+        // Start a new run if the record would make the last run too large for one append.
         if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
-            // Only if it frees much: glibc reuses a large block only if the freed ones were as large as the request.
+            // Shrink the full run only if that frees much: glibc reuses a freed block only for a request that is no
+            // larger.
             if let Some(BatchRun { bytes, .. }) = self.batches.last_mut() {
                 bytes.shrink_to(bytes.len() + bytes.len() / 16);
             }
@@ -144,17 +152,20 @@ impl Write {
             self.batches.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
             needs_header = false;
         }
+
         let index = self.batches.len() - 1;
         let run = &mut self.batches[index];
         let len = run.bytes.len();
         if len + size > run.bytes.capacity() {
             run.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
         }
+
         if needs_header {
             run.full.push(run.last);
             run.last = Batch::new(len, timestamp);
             run.bytes.resize(len + HEADER_LEN, 0);
         }
+
         let location = RecordLocation { run: index as u32, byte: run.bytes.len() as u32 };
         run.last.push(record, timestamp, &mut run.bytes);
         run.count += 1;
@@ -190,12 +201,14 @@ impl Write {
         }
     }
 
+    /// Applies the checks that the log would apply to a record with these properties.
     fn check(&self, has_key: bool, timestamp: i64, now_ms: i64) -> Result<(), AppendRejection> {
         let config = &*self.config;
         let codec = config.compression_type.target(Compression::None);
         if !codec.is_supported() {
             return Err(AppendRejection::UnsupportedCompression(codec));
         }
+
         let earliest = now_ms.saturating_sub(config.message_timestamp_before_max_ms);
         let latest = now_ms.saturating_add(config.message_timestamp_after_max_ms);
         let why = if config.cleanup_policy.compact && !has_key {
@@ -207,6 +220,7 @@ impl Write {
         } else {
             return Ok(());
         };
+
         let has_invalid_timestamp = why != RecordRejection::NullKey;
         Err(AppendRejection::Records {
             records: vec![RejectedRecord { index: 0, why }],
@@ -215,7 +229,8 @@ impl Write {
         })
     }
 
-    /// Completes a run of batches for `producer`, which may be none. It can be sealed again for another.
+    /// Compresses a run and writes its batch headers for `producer`, which may be `NONE`. The run can be sealed again
+    /// for another producer.
     pub(crate) fn seal(
         &mut self,
         index: usize,
@@ -226,6 +241,7 @@ impl Write {
         if run.codec.is_none() {
             run.compress(&self.config, self.partition.log().limits().decompressed_bytes_max);
         }
+
         let codec = run.codec.unwrap_or(Compression::None);
         let batches = run.full.iter().chain([&run.last]);
         let ends = batches.clone().skip(1).map(|next| next.start).chain([run.bytes.len()]);
@@ -262,6 +278,7 @@ impl BatchRun {
         if codec == Compression::None || records.len() > decompressed_max {
             return;
         }
+
         assert!(self.full.is_empty(), "the records of a compressed topic are not divided");
         let mut compressed = vec![0; HEADER_LEN];
         let result = codec.compress_at(config.compression_level(codec), records, &mut compressed);
@@ -277,6 +294,7 @@ impl Batch {
         Self { start, count: 0, base_timestamp: timestamp, max_timestamp: timestamp }
     }
 
+    /// Encodes a record in Kafka's format, and appends it to `out`.
     fn push(&mut self, record: &NewRecord<'_>, timestamp: i64, out: &mut Vec<u8>) {
         // All lengths are below the batch limit, which fits in 31 bits.
         let length = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i32);
@@ -285,6 +303,8 @@ impl Batch {
             write_varint(length(bytes), out);
             out.extend_from_slice(bytes.unwrap_or_default());
         };
+
+        // A record starts with the length of its body.
         let delta = timestamp - self.base_timestamp;
         let headers = record.headers;
         let zigzag = (delta << 1 ^ delta >> 63).cast_unsigned();
@@ -296,6 +316,7 @@ impl Batch {
             + field_len(record.value)
             + varint_len(headers.len() as i32)
             + headers.iter().map(|(name, value)| field_len(Some(name)) + field_len(*value)).sum::<usize>();
+
         write_varint(body as i32, out);
         out.push(0);
         write_varlong(delta, out);
@@ -307,11 +328,13 @@ impl Batch {
             write_field(Some(name), out);
             write_field(value, out);
         }
+
         self.count += 1;
         self.max_timestamp = self.max_timestamp.max(timestamp);
     }
 
-    /// The log assigns the offset and the leader epoch, which the CRC does not cover.
+    /// Writes Kafka's batch header to the start of `bytes`. The log later assigns the base offset and the leader epoch,
+    /// which the CRC does not cover.
     fn write_header(
         &self,
         bytes: &mut [u8],
@@ -322,6 +345,7 @@ impl Batch {
         let len = bytes.len();
         let is_transactional = producer.producer_id.is_some();
         let codec = i16::from(codec.id());
+
         let mut header = &mut bytes[..];
         header.put_i64(0);
         header.put_i32((len - LOG_OVERHEAD) as i32);
@@ -336,6 +360,7 @@ impl Batch {
         header.put_i16(producer.producer_epoch);
         header.put_i32(if is_transactional { sequence } else { -1 });
         header.put_i32(self.count);
+
         let crc = crc32c(&bytes[CRC_START..]);
         bytes[CRC_START - 4..CRC_START].copy_from_slice(&crc.to_be_bytes());
     }

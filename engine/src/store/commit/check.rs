@@ -1,17 +1,19 @@
 //! Decides whether what a transaction has read is still true at its place in the order of commits.
 //!
-//! The check runs in the commit's batch, which holds `roles` exclusively until the commit's records and markers are in their
-//! logs. So no append comes between the check and the commit. A record that precedes the commit is in one of these places:
+//! The check runs in the commit's [batch](super::batch), which holds the store's `roles` lock exclusively until the
+//! commit's records and markers are in their logs. So no append comes between the check and the commit. The check must
+//! find every record that precedes the commit:
 //!
 //! | the record | is found in |
 //! |---|---|
 //! | is visible | the table, which also shows what retention and `delete_records` have removed |
-//! | waits for its sync | the same, once the check has [flushed](Partition::flush_appends) it |
+//! | waits for its sync | the table, once the check has [flushed](Partition::flush_appends) the record |
 //! | is in or after an open transaction | the log after the last stable offset |
 //! | belongs to an earlier commit of this batch | that commit's buffers |
 //!
-//! A record of an open transaction counts, because it would take effect at its offset, before this commit. Only a broker's client
-//! can have one here, as [admission](super::admission) keeps large commits away.
+//! A record of an open transaction counts as a change, because it would take effect at its offset, before this commit.
+//! Only a broker's client can have a transaction open during the check, since [admission](super::admission) makes large
+//! commits wait.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::{ControlFlow, Range};
@@ -35,7 +37,7 @@ pub(super) struct Checker {
     topics: Topics,
     /// The keys that the commits so far have written to those topics, by the topic's serial number.
     written: BTreeMap<usize, HashSet<Box<[u8]>>>,
-    /// The serial numbers of the partitions of those records.
+    /// The serial numbers of the partitions to which those keys were written.
     written_partitions: BTreeSet<usize>,
     decompressor: Decompressor,
 }
@@ -56,6 +58,7 @@ impl Checker {
             if !self.topics.contains(&partition.0.topic_serial) {
                 continue;
             }
+
             self.written_partitions.insert(partition.0.serial);
             let written = self.written.entry(partition.0.topic_serial).or_default();
             for frame in batches.iter().flat_map(BatchRun::frames) {
@@ -69,12 +72,15 @@ impl Checker {
         }
     }
 
+    /// Checks that all of a transaction's reads still hold. The transaction's own records, `own`, are ignored.
+    ///
     /// # Errors
     /// A conflict, or the failure to read a table or log.
     pub(super) fn check(&self, reads: &Reads, own: &OwnBatches) -> Result<()> {
         if let Some(conflict) = &reads.conflict {
             return Err(conflict.clone());
         }
+
         for (topic, table_reads) in &reads.tables {
             self.check_table(*topic, table_reads, own)?;
         }
@@ -87,12 +93,15 @@ impl Checker {
         if table.is_deleted() {
             return Err(table.conflict(first_key));
         }
-        // Before the table, which then has all that precedes the hidden records.
+
+        // Search the hidden end of each log first. The table, which is read afterwards, then has every record before
+        // that end.
         for partition in &table.unsettled_partitions()? {
             partition.check_deletions_are_durable()?;
             partition.flush_appends()?;
             check_hidden_records(partition, reads, own)?;
         }
+
         for (key, version) in keys {
             let is_written = self.written.get(&topic).is_some_and(|written| written.contains(key));
             if is_written || !table.is_unchanged(key, version)? {
@@ -102,6 +111,7 @@ impl Checker {
         Ok(())
     }
 
+    /// Checks that a partition has no record of another commit at or after `end`.
     fn check_end(&self, partition: &Partition, end: Offset, own: &OwnBatches) -> Result<()> {
         let conflict =
             || StoreError::OffsetConflict { partition: partition.topic_partition().clone(), offset: end.0 };
@@ -109,10 +119,11 @@ impl Checker {
         if partition.is_deleted() || self.written_partitions.contains(&partition.0.serial) {
             return Err(conflict());
         }
+
         partition.check_deletions_are_durable()?;
         partition.flush_appends()?;
         let found = visit_records(partition, end, own, |_, _| ControlFlow::Break(()))?;
-        // Read last: the search cannot tell whether the offsets that were deleted before it had records.
+        // Check for lost offsets last, because records may have been deleted just before the search reached them.
         if found.is_break() || has_lost_offsets(partition, end, own)? {
             return Err(conflict());
         }
@@ -148,7 +159,8 @@ fn check_hidden_records(partition: &Partition, reads: &TableReads, own: &OwnBatc
     let number = partition.topic_partition().partition;
     let found = visit_records(partition, partition.log().last_stable_offset(), own, |offset, key| {
         match key.and_then(|key| reads.keys.get_key_value(key)) {
-            // A table shows the rest of a transaction that begins below the last stable offset.
+            // The read has already seen this record: a table shows all of a transaction that begins below the last
+            // stable offset.
             Some((_, version)) if version.covers(number, offset) => ControlFlow::Continue(()),
             Some((key, _)) => ControlFlow::Break(reads.table.conflict(key)),
             None => ControlFlow::Continue(()),
@@ -176,10 +188,12 @@ fn visit_records<B>(
     Ok(ControlFlow::Continue(()))
 }
 
-/// The offsets from `start` to the high watermark that are not in `own`. No range is empty.
+/// The offsets from `start` to the high watermark that are not in `own`, and so belong to other commits. No range is
+/// empty.
 fn ranges_of_others(partition: &Partition, start: Offset, own: &OwnBatches) -> Vec<Range<i64>> {
     let end = partition.log().high_watermark().0;
     let own = own.iter().filter(|(other, _)| other.0.serial == partition.0.serial);
+
     let mut ranges = Vec::new();
     let mut next = start.0;
     for skipped in own.map(|(_, offsets)| offsets).chain([&(end..end)]) {

@@ -6,7 +6,8 @@
 //! | [`commit_large`] | otherwise | the journal, and a sync of the records that bypass it |
 //! | [`commit_replicated`] | with replicas or a marker transport | each step waits for the previous one's acknowledgement |
 //!
-//! If the transaction has read, its batch [checks](super::check) the reads before step 1, or for a large commit before step 3.
+//! A [`CommitBatch`] is a group of concurrent commits that share one sync. If the transaction has read, the batch
+//! [checks](super::check) the reads before step 1, or for a large commit before step 3.
 //!
 //! # Why a crash never shows half of a commit
 //!
@@ -21,8 +22,9 @@
 //! | 5. CompleteCommit | `__transaction_state` | has nothing to do |
 //!
 //! Each row ends with all records visible or none, provided that **no step becomes durable before all of the previous
-//! one**. Then a COMMIT marker anywhere implies PrepareCommit, which implies every record. Each function below says how
-//! it keeps that order, and [`finish_transactions`](crate::store::recovery::finish_transactions) is the last column.
+//! step**. Then a COMMIT marker anywhere implies PrepareCommit, which implies every record. Each function below says
+//! how it keeps that order. [`finish_transactions`](crate::store::recovery::finish_transactions) implements the last
+//! column.
 //!
 //! `Durability::PageCache` syncs nothing, so only a process crash keeps the order. After a power loss,
 //! [`open_root`](crate::store::recovery::open_root) refuses a directory whose logs do not match its journal.
@@ -65,9 +67,10 @@ const LARGE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[150, 600]);
 #[derive(Debug, Default)]
 pub(crate) struct Buffered {
     pub(crate) writes: Writes,
-    /// An upper bound for the size of the records, including positions that are not in `writes` yet.
+    /// An upper bound for the size of the records, including the positions (consumer offsets) that are not in `writes`
+    /// yet.
     pub(crate) bytes: usize,
-    /// `None` until it reads.
+    /// `None` until the transaction reads.
     pub(crate) reads: Option<Box<Reads>>,
 }
 
@@ -82,8 +85,8 @@ impl Buffered {
         self.bytes >= LARGE_BYTES.get()
     }
 
-    /// The topics that it reads or writes, except for that of the positions. No transaction can read that one, and a claim on it
-    /// would hold up every commit with a position.
+    /// The topics that the transaction reads or writes, except for `__consumer_offsets`. No transaction can read that
+    /// topic, and a claim on it would hold up every commit that sets a position.
     pub(crate) fn topics(&self) -> Topics {
         let partitions = self.writes.values().map(|write| &write.partition);
         let written =
@@ -92,7 +95,8 @@ impl Buffered {
         written.map(|partition| partition.0.topic_serial).chain(read).collect()
     }
 
-    /// Waits for the commits that must come before this one. `None` if it needs no claim unless the queue asks for one.
+    /// Takes an [admission](super::admission) claim, which waits for the commits that must come first. Returns `None`
+    /// for a small commit without reads, which needs a claim only if the queue asks for one.
     async fn claim(&self, queue: &CommitQueue) -> Option<Claim> {
         let access = match (&self.reads, self.is_large()) {
             (None, false) => return None,
@@ -104,10 +108,11 @@ impl Buffered {
     }
 }
 
+/// How a commit has ended, for its caller and for the producer's next commit.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) result: Result<Placed>,
-    /// The identity for the next transaction, or why the producer cannot continue.
+    /// The producer id and epoch for the next transaction, or why the producer cannot continue.
     pub(crate) next: Result<ProducerIdAndEpoch>,
 }
 
@@ -116,17 +121,20 @@ impl Outcome {
         Self { result: Err(error.clone()), next: Err(error) }
     }
 
-    /// Nothing was written.
+    /// The outcome of a commit that has written nothing. The producer can continue, unless it is fenced.
     fn refused(error: StoreError, producer: ProducerIdAndEpoch) -> Self {
         if error.is_fenced() { Self::fatal(error) } else { Self { result: Err(error), next: Ok(producer) } }
     }
 }
 
-/// `passes` keep the topics whose positions the transaction sets from being deleted until those are in the log. `claim` is an
-/// exclusive one, if the transaction has had priority.
+/// Commits a transaction, by one of the three routes above.
+///
+/// While `passes` are held, no topic in which the transaction sets a position can be deleted. `claim` is the exclusive
+/// claim of a transaction that has run with priority.
 ///
 /// # Errors
-/// Here and below, only those after which the producer cannot continue.
+/// Only an error after which the producer cannot continue. Any other error is in the [`Outcome`]. The three routes do
+/// the same.
 pub(crate) async fn commit(
     queue: &Arc<CommitQueue>,
     holder: &Holder,
@@ -140,17 +148,19 @@ pub(crate) async fn commit(
         return Ok(Outcome { result: Ok(Vec::new()), next: Ok(producer) });
     }
     holder.check()?;
+
     let orders_commits = queue.requests.catalog.context.orders_commits();
     let claim = match claim {
         None if orders_commits => buffered.claim(queue).await,
         None => None,
         Some(claim) => Some(claim.widen(buffered.topics()).await),
     };
+
     let is_large = buffered.is_large();
     let Buffered { writes, bytes, mut reads } = buffered;
 
-    // A large commit is checked here too, so that it rarely writes its records in vain. That also waits for the small commits that
-    // were queued before its claim.
+    // Check the reads now if there is nothing to write. Check a large commit now too, so that it rarely writes its
+    // records in vain. The check also waits for the small commits that were queued before the claim.
     if let Some(unchecked) = reads.take_if(|_| writes.is_empty() || is_large) {
         match queue.check(unchecked, caller).await? {
             Ok(checked) => reads = Some(checked),
@@ -185,7 +195,7 @@ async fn commit_small(
     let mut attempts = 0;
     loop {
         let producer = commit.producer;
-        // Here, because the thread that runs the batch works for all commits.
+        // Seal on the caller's task, so that the thread that runs the batch for all commits does not have to.
         commit.seal();
         let submission = Submission::Small { commit, bytes, has_claim: claim.is_some() };
         let refusal = match queue.submit(submission, caller).await? {
@@ -199,6 +209,7 @@ async fn commit_small(
             }
             Verdict::Checked(..) => unreachable!("the commit has writes"),
         };
+
         attempts += 1;
         commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
             Ok(commit) => commit,
@@ -207,7 +218,7 @@ async fn commit_small(
     }
 }
 
-/// Takes steps 1 and 2 by itself, and the others in a batch.
+/// Takes steps 1 and 2 by itself, and steps 3 to 5 in a [`CommitBatch`].
 async fn commit_large(
     queue: &Arc<CommitQueue>,
     holder: &Holder,
@@ -250,7 +261,7 @@ async fn commit_large(
     let Verdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
         unreachable!("only step 1 refuses a commit");
     };
-    // Its markers are visible, so it no longer holds up later commits.
+    // The commit's markers are visible, so later commits need not wait for it any longer.
     drop(appended.written);
     Ok(wait_until_visible(ended).await)
 }
@@ -274,18 +285,20 @@ async fn commit_replicated(
 
     // Step 2.
     let appended = append_records(producer, commit.writes.iter_mut().zip(guards), SyncBy::GroupCommit).await;
-    // A deletion of their topic can find the positions now, and must not wait for the caller's marker transport.
+    // The positions are in the log, where a deletion of their topic finds them. That deletion must not wait for the
+    // caller's marker transport.
     drop(passes);
 
-    // Step 3. It commits only if every record was acknowledged.
+    // Step 3. The decision is to commit only if every record was acknowledged.
     let next = match decide(requests, id, producer, appended.result.is_ok()).await {
         Ok(next) => Some(next),
-        // The coordinator is aborting it. Later commits on these partitions must keep waiting for the markers.
+        // The coordinator is aborting the transaction. Later commits on these partitions must keep waiting for its
+        // markers.
         Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState)) => None,
         Err(error) => return Err(error),
     };
 
-    // Step 4 is the coordinator's, and so is step 5, which the caller need not wait for.
+    // The coordinator takes steps 4 and 5. The caller waits only for step 4.
     let markers = wait_for_markers(requests, id, &appended.written).await;
     match next {
         Some(next) => {
@@ -300,7 +313,7 @@ async fn commit_replicated(
     }
 }
 
-/// Removes the cause of a refusal, or returns it as the error.
+/// Removes the cause of a refusal, and returns the commit for another attempt. Fails if the cause cannot be removed.
 async fn prepare_retry(
     requests: &Requests,
     holder: &Holder,
@@ -311,7 +324,8 @@ async fn prepare_retry(
         // A producer that was fenced during the commit must learn that, and not repeat its transaction.
         error if error.is_conflict() => return holder.check().and(Err(error)),
         error if attempts > ATTEMPTS => return Err(error),
-        // The id has expired.
+
+        // The transactional id has expired.
         StoreError::Coordinator(InvalidProducerIdMapping) => {
             commit.producer = renew(requests, holder, commit.producer).await?;
         }
@@ -323,7 +337,8 @@ async fn prepare_retry(
     Ok(commit)
 }
 
-/// The markers are durable, but an earlier large commit that is still open in a partition hides the records there.
+/// Waits until readers see a commit whose markers are durable. An earlier large commit that is still open in a
+/// partition hides the records there.
 async fn wait_until_visible(ended: BegunCommit) -> Outcome {
     let next = Ok(ended.producer());
     let mut result = ended.result;
@@ -334,7 +349,8 @@ async fn wait_until_visible(ended: BegunCommit) -> Outcome {
     Outcome { result: result.map(|()| ended.placed), next }
 }
 
-/// Adds all partitions with one Ongoing record, and returns a guard for each. Takes the id back once if it was lost.
+/// Adds all partitions with one Ongoing record, and returns a verification guard (KIP-890) for each. If the producer
+/// has lost its transactional id, takes the id back and tries once more.
 async fn add_partitions(
     requests: &Requests,
     holder: &Holder,
@@ -352,6 +368,7 @@ async fn add_partitions(
 async fn try_add_partitions(requests: &Requests, commit: &NewCommit) -> Result<Vec<Verified>> {
     let ProducerIdAndEpoch { producer_id, producer_epoch } = commit.producer;
     let now_ms = requests.catalog.context.now_ms();
+
     // The guards come first. A marker that arrives later voids them, so no record can follow an abort.
     let mut guards = Vec::with_capacity(commit.writes.len());
     for Write { partition, .. } in &commit.writes {
@@ -359,12 +376,13 @@ async fn try_add_partitions(requests: &Requests, commit: &NewCommit) -> Result<V
         let guard = partition.log().start_verification(producer_id, 0, producer_epoch, true, now_ms);
         guards.push(Verified::By(guard.map_err(|_| ProducerFenced)?));
     }
+
     let partitions = partition_set(&commit.writes);
     patiently(requests, || requests.add(&commit.id, commit.producer, &partitions, V2)).await?;
     Ok(guards)
 }
 
-/// Writes PrepareCommit or PrepareAbort, and returns the identity for the next transaction.
+/// Writes PrepareCommit or PrepareAbort, and returns the producer id and epoch for the next transaction.
 async fn decide(
     requests: &Requests,
     id: &[u8],
@@ -375,6 +393,7 @@ async fn decide(
     if !is_committed && is_fenced(requests, id, producer) {
         return Err(ProducerFenced.into());
     }
+
     let may_be_written = AtomicBool::new(false);
     let end = || async {
         let answer = requests.end(id, producer, is_committed, V2).await;
@@ -383,9 +402,10 @@ async fn decide(
         }
         answer
     };
+
     match patiently(requests, end).await {
-        // An attempt that timed out may have committed, and a newer producer taken the id before the next attempt. These
-        // errors would tell the caller that nothing was committed.
+        // An attempt that timed out may have committed, and a newer producer may have taken the id before the next
+        // attempt. These errors would wrongly tell the caller that nothing was committed.
         Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState | TransactionAbortable))
             if is_committed && may_be_written.load(Ordering::Relaxed) =>
         {

@@ -1,4 +1,6 @@
-//! Keeps the commits that set positions in a topic apart from its deletion.
+//! Orders the deletion of a topic against the commits that set positions (consumer offsets) in it.
+//!
+//! A deletion also removes the topic's positions, so no commit may write one afterwards.
 
 use std::sync::Arc;
 
@@ -9,6 +11,7 @@ use crate::store::task::until;
 #[derive(Debug, Default)]
 pub(crate) struct CommitGate {
     state: Mutex<Passes>,
+    /// Signalled when a commit leaves a closed gate.
     left: Event,
 }
 
@@ -18,7 +21,7 @@ struct Passes {
     held: usize,
 }
 
-/// Held until the positions of a commit are in the log.
+/// Makes the topic's deletion wait. A commit holds it until its positions are in the log.
 #[derive(Debug)]
 pub(crate) struct Pass(Arc<CommitGate>);
 

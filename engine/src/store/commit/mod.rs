@@ -1,5 +1,13 @@
-//! Commits: from the buffered records of a transaction to its markers. `commit` explains the order of the steps, and `check`
-//! how a transaction that has read is kept serializable.
+//! Commits: from the buffered records of a transaction to its markers.
+//!
+//! Start with `commit`, which explains the five steps of a commit and why a crash never shows half of one. Then read,
+//! in the order of the data:
+//!
+//! 1. `buffer` encodes the records that a transaction sends. `reads` and `own_writes` serve its reads.
+//! 2. `gate` orders a commit against the deletion of a topic, and `admission` against other commits.
+//! 3. `queue` groups concurrent commits, and `batch` takes each group through the steps.
+//! 4. `check` keeps a transaction that has read serializable.
+//! 5. `append` writes the records of a large or replicated commit, outside any group.
 
 pub(super) mod admission;
 mod append;

@@ -1,4 +1,6 @@
-//! Finds a transaction's own records by key. It is built at the first read of a topic, so other transactions do not pay for it.
+//! Finds a transaction's buffered records by key, so that the transaction can read its own writes.
+//!
+//! The index is built at the first read of a topic, so a transaction that only writes does not pay for it.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -41,10 +43,11 @@ impl OwnWrites {
         own
     }
 
-    /// Indexes a record that is later than all others of its partition.
+    /// Indexes a record, which replaces any earlier record of its key in its partition.
     pub(crate) fn add(&mut self, writes: &Writes, partition_serial: usize, position: RecordLocation) {
         let new = Entry { partition_serial, position };
         let Some(key) = new.record(writes).key else { return };
+
         let hash = |entry: &Entry| self.hasher.hash_one(entry.record(writes).key.unwrap_or_default());
         let is_replaced =
             |old: &Entry| old.partition_serial == partition_serial && old.record(writes).key == Some(key);

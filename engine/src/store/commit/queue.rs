@@ -1,7 +1,7 @@
 //! Commit batching: which commits share a [`CommitBatch`], and which thread runs it.
 //!
-//! One batch runs at a time. A blocking commit that finds none running runs alone, on its own thread. All others wait
-//! here, and the store's `commit` thread runs them together as the next batch.
+//! One batch runs at a time. A blocking commit that finds no batch running runs alone, on its own thread. All other
+//! commits wait here, and the store's `commit` thread runs them together as the next batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ pub(crate) enum Caller {
     Async,
 }
 
+/// The queue through which all commits of a store pass.
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
     pub(crate) admission: Arc<Admission>,
@@ -61,13 +62,15 @@ impl CommitQueue {
     pub(crate) async fn submit(self: &Arc<Self>, commit: Submission, caller: Caller) -> Result<Verdict> {
         let receiver = {
             let mut waiting = self.waiting.lock();
-            // Under the lock, so that a commit without a claim is queued before all that an exclusive claim submits.
+            // Test this under the lock. A commit without a claim is then either sent back, or queued before everything
+            // that the holder of an exclusive claim submits.
             let commit = match commit {
                 Submission::Small { commit, has_claim: false, .. } if self.admission.has_exclusive() => {
                     return Ok(Verdict::NeedsClaim(Box::new(commit)));
                 }
                 commit => commit,
             };
+
             let was_idle = !waiting.is_busy;
             waiting.is_busy = true;
             if was_idle && caller == Caller::Blocking {
@@ -75,6 +78,7 @@ impl CommitQueue {
                 let _guard = BatchGuard(self);
                 return Ok(self.run(vec![commit])?.pop().expect("each commit has a verdict"));
             }
+
             let (sender, receiver) = oneshot();
             waiting.commits.push_back((commit, sender));
             drop(waiting);
@@ -83,11 +87,13 @@ impl CommitQueue {
             }
             receiver
         };
+
         let stopped = &self.requests.catalog.context.stopped;
         receiver.await.ok_or_else(|| stopped.get().unwrap_or(StoreError::Closed))
     }
 
-    /// Checks reads after all the commits that are queued now, and returns them if they hold.
+    /// Checks reads after all the commits that are queued now. The inner result has the reads if they still hold, or
+    /// else the conflict.
     ///
     /// # Errors
     /// The store has stopped.
@@ -110,7 +116,8 @@ impl CommitQueue {
     fn run(&self, commits: Vec<Submission>) -> Result<Vec<Verdict>> {
         let context = &self.requests.catalog.context;
         let batch = context.stop_on_panic(|| CommitBatch::new(&self.requests))?;
-        // Held until a failure has stopped the store, so that an append which the batch hides learns of it.
+        // Hold the lock until any failure has stopped the store, so that an append which waits for this batch sees the
+        // failure.
         let _running = self.running.lock();
         context.stop_on_panic(|| batch.run(commits))
     }
@@ -122,6 +129,7 @@ impl CommitQueue {
             waiting.is_busy = false;
             return;
         }
+
         drop(waiting);
         let queue = Arc::clone(self);
         if !self.requests.catalog.context.executor.spawn(async move { queue.run_waiting() }) {
@@ -133,7 +141,7 @@ impl CommitQueue {
     fn run_waiting(self: &Arc<Self>) {
         let _guard = BatchGuard(self);
         let (commits, senders) = self.take_batch();
-        // After an error the store has stopped, and that is what the commits return.
+        // An error has stopped the store. The senders are then dropped, and each commit returns the store's error.
         if let Ok(verdicts) = self.run(commits) {
             senders.into_iter().zip(verdicts).for_each(|(sender, verdict)| sender.send(verdict));
         }
@@ -149,6 +157,7 @@ impl CommitQueue {
             count += 1;
             bytes += commit.bytes();
         }
+
         if count > 1 {
             tracing::trace!("batched several commits");
         }

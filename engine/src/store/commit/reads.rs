@@ -8,18 +8,20 @@ use crate::store::table::{KeyVersion, TableReader};
 use crate::store::topic::partition::Partition;
 use crate::types::Offset;
 
+/// Everything that one transaction has read.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// By the serial number of their topic.
+    /// The keys that were read from each table, by the serial number of its topic.
     pub(crate) tables: BTreeMap<usize, TableReads>,
-    /// The offsets from which partitions must have no records, by their serial number.
+    /// By the serial number of a partition: the offset from which the transaction expects it to have no records.
     pub(crate) ends: BTreeMap<usize, (Partition, Offset)>,
-    /// Set if the commit must fail whatever it finds, as for a key that has changed between two reads.
+    /// Set if the commit is already certain to fail, for example because a key has changed between two reads.
     pub(crate) conflict: Option<StoreError>,
     /// An upper bound for the memory of the keys.
     pub(crate) bytes: usize,
 }
 
+/// The reads from one table, with the version of each key that the transaction saw.
 #[derive(Debug)]
 pub(crate) struct TableReads {
     pub(crate) table: TableReader,
@@ -28,7 +30,7 @@ pub(crate) struct TableReads {
 }
 
 impl Reads {
-    /// The serial numbers of the topics.
+    /// The serial numbers of the topics that were read.
     pub(crate) fn topics(&self) -> impl Iterator<Item = usize> {
         let of_ends = self.ends.values().map(|(partition, _)| partition.0.topic_serial);
         self.tables.keys().copied().chain(of_ends)
@@ -40,8 +42,8 @@ impl Reads {
         self.tables.values().flat_map(|reads| reads.table.partitions()).chain(of_ends)
     }
 
-    /// The highest timestamp that the transaction knows of a key in the other partitions. A record for `partition` must exceed that
-    /// timestamp to replace the key's other records.
+    /// The highest timestamp that the transaction has seen for `key` outside `partition`. If a key is in several
+    /// partitions, its newest record wins, so a record for `partition` must exceed this timestamp.
     pub(crate) fn timestamp_outside(
         &self,
         writes: &Writes,
@@ -51,6 +53,7 @@ impl Reads {
         let Some(TableReads { table, keys, own_writes }) = self.tables.get(&partition.0.topic_serial) else {
             return Ok(None);
         };
+
         let number = partition.topic_partition().partition;
         let stored = match keys.get(key) {
             Some(version) if !version.is_only_in(number) => table.timestamp_outside(key, number)?,

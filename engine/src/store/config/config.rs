@@ -1,4 +1,5 @@
-//! Topic and store settings, under Kafka's property names.
+//! Parses and validates the properties of topics ([`TopicConfig`]) and of the store ([`Settings`]). Both use Kafka's
+//! property names.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -77,6 +78,7 @@ impl TopicConfig {
         self.log_config(name, &Settings::default()).map(drop)
     }
 
+    /// Validates the topic's name and properties, and returns the settings for its logs.
     pub(crate) fn log_config(&self, name: &str, settings: &Settings) -> Result<LogConfig> {
         if DirectoryName::parse(&format!("{name}-0")).is_none() {
             let rule =
@@ -89,16 +91,19 @@ impl TopicConfig {
                 "Kafka reserves it for its metadata log; choose another",
             ));
         }
+
         let invalid = |reason: String| StoreError::InvalidConfig(format!("topic {name}: {reason}"));
         if !(1..=PARTITIONS_MAX).contains(&self.partitions) {
             return Err(invalid(format!("{} partitions; use 1 to {PARTITIONS_MAX}", self.partitions)));
         }
+
         let is_state = name == TRANSACTION_STATE_TOPIC;
         let is_compacted = is_state || name == CONSUMER_OFFSETS_TOPIC;
         let cleanup_policy = if is_compacted { CleanupPolicy::COMPACT } else { CleanupPolicy::DELETE };
         let mut config = LogConfig { cleanup_policy, ..settings.unmanaged(name) };
         apply(&self.properties, |property, value| set_topic(&mut config, property, value))
             .map_err(invalid)?;
+
         config.check().map_err(|error| invalid(error.to_string()))?;
         if is_state && config.cleanup_policy.delete {
             return Err(invalid("retention would delete live ids; use cleanup.policy=compact".to_owned()));
@@ -106,7 +111,9 @@ impl TopicConfig {
         Ok(config)
     }
 
-    /// A property that is set keeps Kafka's meaning, so it turns off the rule that would override it.
+    /// Chooses the ways in which a log frees disk space sooner than Kafka would.
+    ///
+    /// A property that the user has set keeps Kafka's meaning, so it turns off the shortcut that would override it.
     /// `may_be_copied` is whether a replica or a mirror may follow the log.
     pub(crate) fn reclaim(&self, log: &Log, settings: &Settings, may_be_copied: bool) -> Reclaim {
         let is_set = |property: &str| self.properties.contains_key(property);
@@ -116,9 +123,11 @@ impl TopicConfig {
             ["segment.bytes", "segment.ms", "min.cleanable.dirty.ratio"].into_iter().any(is_set)
                 || config.min_compaction_lag_ms > 0
                 || is_state && settings.state_segment_bytes.is_some();
-        // Each pass merges old records with new ones, and retention deletes only whole segments.
+        // Early compaction would delay retention: each pass merges old records with new ones, and retention deletes
+        // only whole segments.
         let has_retention =
             config.cleanup_policy.delete && (config.retention_ms >= 0 || config.retention_bytes >= 0);
+
         Reclaim {
             compacts_dead_data: config.cleanup_policy.compact && !is_scheduled && !has_retention,
             drops_markers: !may_be_copied && !is_set("delete.retention.ms"),
@@ -176,7 +185,7 @@ pub(crate) struct Settings {
     pub(crate) leadership: Leadership,
     pub(crate) coordinator: TransactionCoordinatorConfig,
     pub(crate) cleaner: LogCleanerConfig,
-    /// The pause between the cleaner's looks for dead data.
+    /// The pause between the cleaner's checks for logs that consist mostly of superseded records.
     pub(crate) dead_data_interval_ms: u64,
     pub(crate) standby: StandbyConfig,
     pub(crate) retention_interval_ms: i64,
@@ -216,6 +225,8 @@ impl Settings {
         let mut settings = Self::default();
         apply(properties, |property, value| settings.set(property, value))
             .map_err(StoreError::InvalidConfig)?;
+
+        // As in Kafka, the property is the total for all cleaner threads.
         let cleaner = &mut settings.cleaner;
         cleaner.cleaner.dedupe_buffer_bytes /= cleaner.threads.max(1);
         Ok(settings)
@@ -226,6 +237,7 @@ impl Settings {
         let long = || within(value, 1, i64::MAX);
         let threads = || within(value, 1, 256).and_then(|_| parse(value));
         let Self { leadership, coordinator, cleaner, standby, .. } = self;
+
         match property {
             "transaction.state.log.num.partitions" => {
                 self.state_partitions = Some(within(value, 1, PARTITIONS_MAX)?)
@@ -305,6 +317,7 @@ impl Settings {
     }
 }
 
+/// Calls `set` for each property. An error names the property and its value.
 fn apply(
     properties: &Properties,
     mut set: impl FnMut(&str, &str) -> Result<(), String>,
@@ -322,6 +335,7 @@ fn parse<T: FromStr<Err: Display>>(value: &str) -> Result<T, String> {
     value.parse().map_err(|error: T::Err| error.to_string())
 }
 
+/// Parses a number from `min` to `max`, inclusive.
 fn within<T: FromStr + PartialOrd + Display>(value: &str, min: T, max: T) -> Result<T, String> {
     let number = value.parse().ok().filter(|number| min <= *number && *number <= max);
     number.ok_or_else(|| format!("use a number from {min} to {max}"))

@@ -1,4 +1,6 @@
-//! `redrive-store.conf`, in the log directory. Brokers ignore it. It is replaced atomically.
+//! Reads and writes `redrive-store.conf`, which keeps the properties of a store and its topics across restarts.
+//!
+//! The file is in the log directory, where Kafka's brokers ignore it. It is replaced atomically.
 //!
 //! ```text
 //! version=1
@@ -22,7 +24,7 @@ use crate::log_dir::SETTINGS_HEADER as HEADER;
 use crate::store::error::{Result, StoreError};
 
 pub(crate) const NAME: &str = "redrive-store.conf";
-/// The whole file while a backup is written.
+/// The file's whole content while a backup is being written, so that no store opens an incomplete backup.
 pub(crate) const UNFINISHED_BACKUP: &str = "unfinished backup\n";
 const BYTES_MAX: usize = 256 << 20;
 
@@ -43,7 +45,7 @@ pub fn stored_topics(storage: &dyn Storage, directory: &Path) -> Result<BTreeMap
 }
 
 impl ConfigFile {
-    /// A missing file is empty.
+    /// Reads the file. A missing file counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
         let path = directory.join(NAME);
         match read_small(storage, &path, BYTES_MAX) {
@@ -80,6 +82,7 @@ impl ConfigFile {
         if !text.ends_with('\n') {
             return Err("the last line is incomplete".to_owned());
         }
+
         let mut file = Self::default();
         let mut topic = None;
         for (number, line) in (1..).zip(text.lines()).skip(1).filter(|(_, line)| !line.is_empty()) {
@@ -94,19 +97,21 @@ impl ConfigFile {
                 return Err(format!("line {number} is neither a new [topic] nor a valid name=value"));
             }
         }
+
         Settings::parse(&file.properties)
             .and_then(|_| file.topics.iter().try_for_each(|(name, config)| config.validate(name)))
             .map_err(|error| error.to_string())?;
         Ok(file)
     }
 
-    /// The sections of a malformed file that are valid on their own. `None` if the file is not damaged, but is that of an
-    /// unfinished backup or of a later release.
+    /// Returns the sections of a malformed file that are valid on their own. Returns `None` if the file is not damaged,
+    /// but belongs to an unfinished backup or to a later release.
     pub(crate) fn intact_sections(text: &str) -> Option<Self> {
         let version = text.lines().next().and_then(|line| line.strip_prefix("version=")?.parse::<u32>().ok());
         if text == UNFINISHED_BACKUP || version > Some(1) {
             return None;
         }
+
         let mut sections = text.split_inclusive("\n\n");
         let mut file = Self::parse(sections.next().unwrap_or_default()).unwrap_or_default();
         for section in sections {
@@ -126,7 +131,7 @@ impl ConfigFile {
         Some(())
     }
 
-    /// Applies a change, unless it cannot be stored.
+    /// Applies a change and writes the file. If the write fails, `self` keeps its old settings.
     pub(crate) fn update(
         &mut self,
         storage: &dyn Storage,
@@ -155,10 +160,13 @@ impl ConfigFile {
         if old == config {
             return Ok(());
         }
+
+        // Replace only the topic's section of the text. A new topic goes at the end.
         let mut text = self.text.take().unwrap_or_else(|| self.encode());
         let encode = |config: Option<_>| config.map(|config| section(name, config)).unwrap_or_default();
         let start = old.and_then(|_| text.find(&format!("\n[{name}]\n"))).unwrap_or(text.len());
         text.replace_range(start..start + encode(old).len(), &encode(config));
+
         write(storage, directory, &text)?;
         self.text = Some(text);
         match config {

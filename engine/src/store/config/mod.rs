@@ -1,4 +1,7 @@
-//! The options of a store, its properties and those of its topics, and the file that keeps them.
+//! The configuration of a store and its topics.
+//!
+//! `options` has what a program chooses each time it opens a store. `config` parses the properties, which have Kafka's
+//! names, and `file` keeps them in the log directory.
 
 mod config;
 pub(crate) mod file;

@@ -28,7 +28,7 @@ pub struct StoreOptions {
     pub(crate) is_read_only: bool,
     pub(crate) accepts_data_loss: bool,
     pub(crate) has_strict_offsets: bool,
-    /// Lets the simulation make a few producers idle.
+    /// Lets the simulation make producers idle although there are only a few.
     pub(crate) active_producers_min: Option<usize>,
     pub(crate) on_append: Option<Arc<OnAppend>>,
     pub(crate) producer_ids: Option<Arc<dyn ProducerIds>>,
@@ -165,7 +165,7 @@ impl StoreOptions {
         self
     }
 
-    /// Whether the store has clients in other processes. Every replicated store has.
+    /// Whether the store has clients in other processes. Every replicated store has such clients.
     pub(crate) fn is_broker(&self) -> bool {
         self.keeps_open_transactions || self.markers.is_some()
     }

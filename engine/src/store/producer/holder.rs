@@ -1,5 +1,7 @@
-//! Which [`Producer`](crate::store::Producer) of this process holds a transactional id. The coordinator fences older
-//! producers too, but forgets them when the id expires.
+//! Tracks which [`Producer`](crate::store::Producer) of this process holds each transactional id, and fences the
+//! earlier holders.
+//!
+//! The coordinator fences older producers too, but it forgets them when the id expires.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,7 +14,7 @@ use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex};
 use crate::store::error::Result;
 use crate::store::task::Promise;
 
-/// The identity that a commit leaves for the next one, or why the producer cannot continue.
+/// The producer id and epoch that a commit leaves for the next commit, or why the producer cannot continue.
 pub(crate) type Next = Arc<Promise<Result<ProducerIdAndEpoch>>>;
 
 /// The holders of each id, oldest first: the latest, and the fenced ones that may still have a commit in flight.
@@ -22,12 +24,12 @@ pub(crate) type Holders = Mutex<HashMap<Arc<[u8]>, Vec<Weak<Holder>>>>;
 pub(crate) struct Holder {
     holders: Arc<Holders>,
     pub(crate) id: Arc<[u8]>,
-    /// The identity that it started with.
+    /// The producer id and epoch that the holder started with.
     first: ProducerIdAndEpoch,
-    /// Of the latest commit.
+    /// The result of the latest commit, which may still be in flight.
     pub(crate) latest: Mutex<Next>,
     is_replaced: AtomicBool,
-    /// The number of requests that are taking the id.
+    /// The number of requests in flight that are taking the id away from this holder.
     challengers: AtomicUsize,
     process: Process,
 }
@@ -48,14 +50,15 @@ impl Drop for Challenge<'_> {
     }
 }
 
-/// Runs `init` for a new producer, and fences the previous holder for good. Returns once the commits of all earlier
-/// holders have ended, and so are visible.
+/// Takes a transactional id for a new producer: runs `init`, and fences the previous holder for good. Returns once the
+/// commits of all earlier holders have ended, and so are visible.
 pub(crate) async fn take(
     holders: &Arc<Holders>,
     id: &[u8],
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<Arc<Holder>> {
     let first = replace(holders, id, init).await?;
+
     let latest = Arc::new(Promise::new());
     latest.set(Ok(first));
     let holder = Holder {
@@ -68,20 +71,23 @@ pub(crate) async fn take(
         process: Process::current(),
     };
     let holder = Arc::new(holder);
-    // The previous holder is not enough: it may still be waiting here itself, or its request may have been cancelled.
+
+    // Wait for every earlier holder. The previous holder alone is not enough: it may still be in this loop itself, or
+    // its request may have been cancelled.
     for commit in register(&holder) {
         let _ = commit.wait().await;
     }
     Ok(holder)
 }
 
-/// Makes `holder` the latest of its id, and returns the commits that earlier ones have in flight.
+/// Makes `holder` the latest holder of its id, and returns the commits that earlier holders have in flight.
 fn register(holder: &Arc<Holder>) -> Vec<Next> {
     let mut holders = holder.holders.lock();
     let of_id = holders.entry(Arc::clone(&holder.id)).or_default();
     let earlier = Vec::from_iter(of_id.iter().filter_map(Weak::upgrade));
     let mut in_flight = Vec::new();
-    // Concurrent calls can get here in another order than they got their epochs.
+
+    // Concurrent calls can arrive out of the order of their epochs, so the new holder may be the one that is fenced.
     if earlier.last().is_some_and(|rival| !rival.fence_for(holder.first)) {
         holder.is_replaced.store(true, Ordering::Release);
     } else {
@@ -96,7 +102,8 @@ fn register(holder: &Arc<Holder>) -> Vec<Next> {
         }
         of_id.push(Arc::downgrade(holder));
     }
-    // Before `earlier`, because dropping a holder locks the map.
+
+    // Unlock before `earlier` is dropped, because dropping a holder locks the map.
     drop(holders);
     in_flight
 }
@@ -108,8 +115,10 @@ pub(crate) async fn replace(
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<ProducerIdAndEpoch> {
     let previous = holders.lock().get(id).and_then(|of_id| of_id.last()?.upgrade());
-    // It lasts until the holder is fenced, which leaves that no moment in which to take the id back.
+    // The challenge lasts until the previous holder is fenced, so that this holder can never take the id back in
+    // between.
     let challenge = previous.as_deref().map(Challenge::new);
+
     let producer = init.await?;
     if let Some(previous) = &previous {
         previous.fence_for(producer);
@@ -148,7 +157,7 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // A thread of the parent may have held the lock.
+        // In a forked child, the lock may belong to a thread of the parent, which would never release it.
         if self.process.is_forked() {
             return;
         }

@@ -1,4 +1,8 @@
-//! Producers, their transactions, and the fencing between holders of one transactional id.
+//! Producers, their transactions, and the fencing between producers with the same transactional id.
+//!
+//! 1. `producer` has the public `Producer` and `Transaction`, and `reading` adds the transaction's reads.
+//! 2. `running` orders the commits of one id. `holder` fences older producers, and `requests` talks to the coordinator.
+//! 3. `transact` repeats a transaction after a conflict. `priority` and `roll_call` keep it from starving.
 
 pub(super) mod holder;
 mod priority;

@@ -1,10 +1,10 @@
 //! Lets a transaction that keeps conflicting run once while the other commits on its topics wait.
 //!
-//! The user's code runs in that time, and may itself commit or never return. So the priority is a lease: when it expires, the other
-//! commits go on, and the transaction is checked like any other.
+//! The user's closure runs during that time, and may itself commit or never return. So priority is a *lease*: when it
+//! expires, the other commits continue, and the transaction is checked like any other.
 //!
-//! A future may not be polled when its turn comes, for example because its task awaits one of those other commits. So it first gets a
-//! much shorter *offer*, and its lease starts only in the poll that runs its closure.
+//! A future may not be polled when its turn comes, for example because its task awaits one of the waiting commits. So a
+//! future first gets a much shorter *offer*, and its lease starts only in the poll that runs its closure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,18 +28,21 @@ pub(super) struct Scope {
     pub(super) read_partitions: BTreeMap<usize, Partition>,
 }
 
-/// The producer's next turn, with an exclusive claim on some topics. Dropping it gives both up.
+/// The producer's next turn to commit, together with an exclusive claim on some topics. Dropping it gives both up.
 ///
-/// The turn is taken first. Otherwise a commit of the same producer could come before this one and yet wait for its claim.
+/// The turn is taken before the claim. Otherwise an earlier commit of the same producer could wait for the claim, while
+/// the claim's holder waits for that commit.
 pub(super) struct Priority(Arc<Lease>);
 
-/// The reason why a future has not got priority.
+/// The reason why a future did not get priority.
 pub(super) enum Missed {
+    /// The future was not polled before its offer expired.
     Offer,
+    /// The future got no offer, because it did not answer a [roll call](super::roll_call).
     RollCall,
 }
 
-/// The state that a caller shares with the store's task that limits its time. An offer is a short lease.
+/// The state that a caller shares with the store's task that ends the lease on time. An offer is a short lease.
 struct Lease {
     /// Empty before the lease starts, and once it was used or has expired.
     turn: Mutex<Option<Running>>,
@@ -48,7 +51,8 @@ struct Lease {
 }
 
 impl Priority {
-    /// Waits for the earlier commits of the producer and on the topics. The caller must block on this future.
+    /// Waits for the producer's earlier commits and for the commits on the topics, and then starts the lease. The
+    /// caller must block on this future.
     pub(super) async fn acquire(
         queue: &Arc<CommitQueue>,
         holder: &Arc<Holder>,
@@ -80,7 +84,8 @@ impl Priority {
             offer: Arc::clone(&offer.0),
             attendance: Arc::clone(&attendance),
         };
-        // On the store's thread, so that nothing depends on the caller's future being polled.
+
+        // Wait on the store's thread, so that nothing depends on the caller's future being polled.
         queue.requests.catalog.context.executor.spawn(async move {
             running.wait_for_turn().await;
             running.claim = request.claim().await;
@@ -88,6 +93,7 @@ impl Priority {
                 tracing::trace!("skipped a future that is not polled");
                 return running.skip();
             }
+
             *request.offer.turn.lock() = Some(running);
             sender.send(());
             if request.offer.expire_after(offer_time, &request.queue).await {
@@ -133,13 +139,14 @@ impl Drop for Priority {
 }
 
 impl Lease {
-    /// Gives the turn up after `time`, or once the caller has gone. Returns whether it was still unused.
+    /// Gives the turn up after `time`, or once the caller has dropped its [`Priority`]. Returns whether the turn was
+    /// still unused.
     async fn expire_after(&self, time: Duration, queue: &CommitQueue) -> bool {
         unless(self.ended.wait(), queue.requests.catalog.context.sleep_until(Instant::now() + time)).await;
         self.give_up()
     }
 
-    /// Returns whether it had the turn.
+    /// Passes the turn on to the producer's next commit. Returns whether the lease still had the turn.
     fn give_up(&self) -> bool {
         let running = self.turn.lock().take();
         running.map(Running::skip).is_some()
@@ -155,7 +162,7 @@ struct Request {
 }
 
 impl Request {
-    /// Returns `None` if the future was dropped or is not polled.
+    /// Takes the exclusive claim. Returns `None` if the future was dropped or is not being polled.
     async fn claim(&self) -> Option<Claim> {
         let claim = exclude_others(&self.queue, &self.scope, Caller::Async);
         let claim = unless(self.offer.ended.wait(), claim).await;
@@ -166,8 +173,9 @@ impl Request {
 /// Returns an exclusive claim, once all earlier commits and appends on the topics are visible.
 async fn exclude_others(queue: &Arc<CommitQueue>, scope: &Scope, caller: Caller) -> Claim {
     let claim = queue.admission.claim(Access::Exclusive, scope.topics.clone()).await;
-    // These wait for the small commits and the appends that began without a claim. The attempt would otherwise miss them, and then
-    // conflict with them. Its commit reports a failure.
+
+    // Small commits and appends may have begun without a claim. Wait for them, or the attempt would miss their records
+    // and then conflict with them. Errors are ignored here, because the attempt's commit reports them.
     let _ = queue.check(Box::default(), caller).await;
     let _roles = queue.requests.catalog.context.roles.write();
     let _ = scope.read_partitions.values().try_for_each(Partition::flush_appends);

@@ -1,4 +1,7 @@
-//! Transactional producers.
+//! The public [`Producer`] and [`Transaction`].
+//!
+//! A transaction only buffers its records. Its commit hands them to the store's `commit` module, either on the caller's
+//! thread or on the store's.
 
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -43,14 +46,15 @@ pub struct Producer {
 pub struct Transaction {
     pub(crate) producer: Producer,
     pub(super) buffered: Buffered,
-    /// Kept apart until the commit, which leaves out those whose topic was deleted.
+    /// The consumer offsets to commit. They are kept out of `buffered` until the commit, which drops those of deleted
+    /// topics.
     positions: Vec<Position>,
 }
 
-/// A record for `__consumer_offsets`.
+/// A consumer group's new offset in one partition, as a record for `__consumer_offsets`.
 #[derive(Debug)]
 pub(crate) struct Position {
-    /// Of the topic that is read.
+    /// The gate of the consumed topic, which orders this record against that topic's deletion.
     pub(crate) gate: Arc<CommitGate>,
     pub(crate) partition: Partition,
     pub(crate) key: Vec<u8>,
@@ -96,6 +100,7 @@ impl Producer {
             return Err(StoreError::InvalidConfig("a Producer needs transaction.version=2".to_owned()));
         }
         engine.context().check_process()?;
+
         let init = requests::init(&engine.requests, id.as_bytes(), ProducerIdAndEpoch::NONE);
         let holder = holder::take(&engine.context().holders, id.as_bytes(), init).await?;
         Ok(Self { engine, holder })
@@ -184,12 +189,14 @@ impl Transaction {
         self.push(partition, record)
     }
 
+    /// Adds a record to the buffer of its partition. An error leaves the transaction unchanged.
     fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         let context = self.producer.engine.context();
         let bytes = self.bytes_with(&partition, record);
         // The buffers of all partitions together overshoot by about a sixteenth of the limit.
         let spare = context.settings.transaction_bytes_max / 16 / (self.buffered.writes.len() + 1);
         let now_ms = self.time_for(&partition, record)?;
+
         let serial = partition.0.serial;
         let topic_serial = partition.0.topic_serial;
         let Buffered { writes, reads, .. } = &mut self.buffered;
@@ -209,6 +216,8 @@ impl Transaction {
                 (position, bytes)
             }
         };
+
+        // A transaction that has read the topic must be able to read this record back.
         if let Some(table_reads) = reads.as_mut().and_then(|reads| reads.tables.get_mut(&topic_serial)) {
             table_reads.own_writes.add(writes, serial, position);
         }
@@ -216,7 +225,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// The current time, or a later one if the record would otherwise not replace its key's records in other partitions.
+    /// The time for a record without a timestamp: now, or later if the record would otherwise not replace its key's
+    /// records in other partitions.
     fn time_for(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
         let now_ms = self.producer.engine.context().now_ms();
         let Buffered { writes, reads, .. } = &self.buffered;
@@ -246,7 +256,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// The size of the records with one more, unless the transaction would exceed the limit.
+    /// The size of the buffered records once `record` is added. Fails if the transaction would then exceed
+    /// `buffer.memory`.
     fn bytes_with(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<usize> {
         let size = size_bound(record);
         let bytes = self.buffered.total_bytes() + size;
@@ -258,13 +269,15 @@ impl Transaction {
         Ok(self.buffered.bytes + size)
     }
 
-    /// Adds the positions whose topics still exist to the writes. Their deletion waits until the result is dropped.
+    /// Moves the positions to the writes, except for those of deleted topics. The other topics cannot be deleted until
+    /// the returned passes are dropped.
     pub(super) fn admit_positions(&mut self) -> Result<Vec<Pass>> {
         self.producer.engine.context().check_process()?;
+
         let mut passes = Vec::with_capacity(self.positions.len());
         for position in std::mem::take(&mut self.positions) {
             let record = position.record();
-            // It was counted when it was set, and `push` counts it again.
+            // `push_position` has counted the record, and `push` is about to count it again.
             self.buffered.bytes -= size_bound(&record);
             if let Some(pass) = position.gate.enter() {
                 passes.push(pass);
@@ -358,6 +371,7 @@ impl Transaction {
             let commit = async move { sender.send(running.run(buffered, Caller::Async).await) };
             engine.context().executor.spawn(commit)
         });
+
         async move {
             started?;
             receiver

@@ -1,4 +1,6 @@
-//! The reads of a transaction.
+//! The reads of a [`Transaction`], under optimistic concurrency control.
+//!
+//! A read takes no lock. It only notes what it saw, and the commit fails with a conflict if that has changed.
 
 use std::sync::Arc;
 
@@ -17,7 +19,7 @@ use crate::store::topic::partitioner::partition_for;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// The memory for a key that was read besides its bytes: its slot in a map that may be half full, and two allocations.
+/// The memory that a read key needs besides its bytes: its slot in a map that may be half full, and two allocations.
 const READ_OVERHEAD: usize = 192;
 
 impl Transaction {
@@ -42,9 +44,10 @@ impl Transaction {
     /// a successful commit shows that the values belong together: commit even if there is nothing to write.
     /// [`Producer::transact`](crate::Producer::transact) repeats a transaction after a conflict.
     ///
-    /// A key can guard a scan. Every read after this call, also outside the transaction, sees all of the commit that wrote the key,
-    /// unless an open transaction hides that. So a scan holds at the commit if each writer of its data reads and writes the key.
-    /// For that, the call blocks while a commit shows in only some of its partitions: usually for microseconds, at most for one sync.
+    /// A key can guard a scan of other data. After this call, every read sees the whole commit that wrote the key, also
+    /// a read outside the transaction, unless an open transaction hides that commit. So if every writer of the data
+    /// reads and writes the key, a successful commit shows that the scan is still current. To guarantee this, the call
+    /// blocks while a commit is visible in only some of its partitions: usually for microseconds, at most for one sync.
     ///
     /// | after the read | conflict |
     /// |---|---|
@@ -53,19 +56,23 @@ impl Transaction {
     /// | the key has a record in a transaction that a [`Broker`](crate::Broker) client keeps open, or hidden by one | yes |
     /// | other keys are written, a transaction aborts, the log is compacted or the index rebuilt | no |
     ///
-    /// If the transaction then sends a key to one partition, and knows it from another, the record gets a timestamp that makes it the
-    /// [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record without a timestamp of its own.
-    /// A key that it sends without reading it is not checked. So if writers send one key to different partitions, or partitions are
-    /// added before the commit, read it first: otherwise the time of each `send` decides, not the order of the commits.
+    /// If the transaction reads a key from one partition and sends it to another, the record gets a timestamp that
+    /// makes it the [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record
+    /// without a timestamp of its own. A key that is sent without being read is not checked. So if writers send one key
+    /// to different partitions, or partitions are added before the commit, read the key first. Otherwise the time of
+    /// each `send` decides, not the order of the commits.
     ///
     /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be back until
     /// retention runs again.
     ///
-    /// Cost: a lookup now and another in the commit, during which all appends of the store wait. That includes the table's scan of new
-    /// records, a sync if an append to the topic is in flight, and while a client's transaction is open in the topic, a read of the log from
-    /// there on. The commit waits for [`Topic::delete_records`] and commits of 256 KiB or more on its topics. Later ones wait for it, so
-    /// steady readers make those run one at a time. If it is that large itself, all other commits there wait for it. Each key counts
-    /// against `buffer.memory`, with 192 bytes more.
+    /// # Cost
+    /// - The key is looked up now and again in the commit. All appends of the store wait during the second lookup,
+    ///   which includes the table's scan of new records, and a sync if an append to the topic is in flight. While a
+    ///   client has a transaction open in the topic, it also includes a read of the log from that transaction on.
+    /// - The commit waits for [`Topic::delete_records`], and for commits of 256 KiB or more, on its topics. Later
+    ///   operations of those two kinds wait for the commit, so a steady stream of readers makes them run one at a time.
+    ///   If the commit itself has 256 KiB or more, all other commits on its topics wait for it.
+    /// - Each key counts against `buffer.memory`, with 192 bytes more.
     ///
     /// # Errors
     /// Those of a [table's read](Table#errors); [`StoreError::TooLarge`]; [`StoreError::InvalidName`] for an internal topic or
@@ -106,12 +113,15 @@ impl Transaction {
         if offset < 0 {
             return Err(StoreError::InvalidConfig(format!("offset {offset} is negative; use 0 or more")));
         }
+
         let end = partition.log().log_end_offset().0;
         if offset > end {
             let partition = partition.topic_partition().clone();
             return Err(StoreError::OffsetBeyondEnd { partition, offset, end });
         }
+
         wait_for_whole_commits(&partition)?;
+        // Of several expectations for one partition, the lowest offset is the strictest.
         let offset = Offset(offset);
         let ends = &mut self.buffered.reads.get_or_insert_default().ends;
         let (_, end) = ends.entry(partition.0.serial).or_insert((partition, offset));
@@ -122,6 +132,7 @@ impl Transaction {
     fn read(&mut self, table: &Table, key: &[u8]) -> Result<Option<Region>> {
         let topic = table.topic();
         self.check_readable(table.engine(), &topic.name)?;
+
         let engine = &self.producer.engine;
         let total_bytes = self.buffered.total_bytes();
         let Buffered { writes, reads, .. } = &mut self.buffered;
@@ -132,7 +143,7 @@ impl Transaction {
         });
         let default_partition = || partition_for(key, topic.config.read().partitions);
 
-        // Of its records in several partitions, the one that the table will show.
+        // If the transaction has sent the key to several partitions, choose the record that the table will show.
         let own = own_writes.of_key(writes, key).max_by(|one, other| {
             let by_partition = |partition| (partition == default_partition(), partition);
             let by_time = one.timestamp.cmp(&other.timestamp);
@@ -142,6 +153,7 @@ impl Transaction {
             return Ok(own.value.map(|value| Region::from(value.to_vec())));
         }
 
+        // A key that was read before keeps its first version. If the key has changed since, the commit must fail.
         if let Some(version) = keys.get(key) {
             let (value, is_unchanged) = table.read_again(key, version)?;
             if !is_unchanged {
@@ -157,6 +169,7 @@ impl Transaction {
             let partition = TopicPartition::new(&*topic.name, default_partition());
             return Err(StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" });
         }
+
         let (value, version) = table.read(key)?;
         keys.insert(key.into(), version);
         reads.bytes += read_bytes;

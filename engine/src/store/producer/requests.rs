@@ -1,4 +1,5 @@
-//! The coordinator requests with which a producer takes its id, and takes it back after a timeout or expiration.
+//! The coordinator requests with which a producer takes its transactional id, and takes it back after the id has
+//! expired or a transaction has timed out.
 
 use std::future::ready;
 use std::sync::atomic::Ordering;
@@ -12,13 +13,16 @@ use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::transaction_log::TransactionState::{CompleteAbort, Empty, PrepareAbort};
 
-/// Kafka's default `transaction.timeout.ms`. It counts from the start of a commit without a journal.
+/// Kafka's default `transaction.timeout.ms`. It applies only to a commit without a journal, and counts from the start
+/// of that commit.
 const TIMEOUT_MS: i32 = 60_000;
-/// Bounds the repetitions of a request that fails for a passing reason.
+/// The most attempts at a request that fails for a transient reason.
 pub(crate) const ATTEMPTS: usize = 32;
 
-/// Repeats an idempotent request that timed out. A step of the wall clock makes one time out at once, and a suspension
-/// makes one time out late, so only a second timeout that took its full time counts.
+/// Repeats an idempotent request while the coordinator is unavailable or busy with the id.
+///
+/// Gives up after two attempts that each took the full timeout. A single timeout proves nothing: a jump of the wall
+/// clock makes a request time out at once, and a suspended process makes it time out late.
 pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(
     requests: &Requests,
     request: impl Fn() -> F,
@@ -40,6 +44,7 @@ pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(
     request().await
 }
 
+/// Sends InitProducerId, and returns the new producer id and epoch.
 pub(crate) async fn init(
     requests: &Requests,
     id: &[u8],
@@ -65,15 +70,17 @@ pub(crate) async fn renew(
     holder.check_unchallenged()?;
     let (found, coordinator_epoch) = describe(requests, &holder.id).await?;
     let Some(found) = found else { return create_again(requests, holder, producer, coordinator_epoch).await };
-    // The request would abort the open transaction of a newer producer elsewhere.
+
+    // Send InitProducerId only if the id is still ours. Otherwise it would abort the open transaction of a newer
+    // producer in another process.
     let last = ProducerIdAndEpoch { producer_epoch: found.last_producer_epoch(), ..found.producer() };
     let is_own = found.producer() == producer
         || last == producer && matches!(found.state(), PrepareAbort | CompleteAbort);
     if is_own { init(requests, &holder.id, producer).await } else { Err(ProducerFenced.into()) }
 }
 
-/// Takes an expired id. That request is not idempotent: an attempt that times out may still give the id a new producer id, and
-/// the next attempt is then fenced by the first.
+/// Takes an expired id. The request is not idempotent: an attempt that times out may still assign a new producer id,
+/// which then fences the next attempt.
 async fn create_again(
     requests: &Requests,
     holder: &Holder,
@@ -93,8 +100,10 @@ async fn create_again(
         Err(StoreError::Coordinator(ProducerFenced)) if has_timed_out.load(Ordering::Relaxed) => {}
         answer => return answer,
     }
+
+    // The attempt that timed out may be what has fenced us. If so, continue with the producer id that it created.
     let (found, later_epoch) = describe(requests, &holder.id).await?;
-    // Without another leader in between, any rival has come through this process, and has challenged the holder.
+    // If the coordinator epoch is unchanged, any rival producer belongs to this process, and has challenged the holder.
     holder.check_unchallenged()?;
     let created = found.filter(|found| found.state() == Empty && found.producer().producer_epoch == 0);
     match created {

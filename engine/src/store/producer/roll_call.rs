@@ -1,7 +1,8 @@
 //! Finds out which of the futures that wait for [priority](super::priority) are still polled.
 //!
-//! A task that has stopped polling one future has often stopped polling many, as with a buffered stream. Other commits would wait for
-//! an offer to each of them. So an expired offer wakes all waiting futures, and those that do not answer get no offer.
+//! A task that has stopped polling one future has often stopped polling many, as with a buffered stream. The other
+//! commits would then wait while each of these futures is offered priority and lets the offer expire. So one expired
+//! offer starts a *roll call*, which wakes all waiting futures. A future that does not answer gets no offer.
 
 use std::sync::atomic::Ordering;
 
@@ -19,6 +20,7 @@ pub(crate) struct RollCall {
 pub(super) struct Attendance(AtomicU64);
 
 impl RollCall {
+    /// Enrols a future, as if it had answered all calls so far.
     pub(super) fn join(&self) -> Attendance {
         Attendance(AtomicU64::new(self.count.load(Ordering::Acquire)))
     }
@@ -37,7 +39,8 @@ impl RollCall {
         until(&self.called, answer).await
     }
 
-    /// Whether a future has missed a call. The latest call does not count, because it may have been a moment ago.
+    /// Whether a future has missed a call. The latest call does not count, because the future may not have had time to
+    /// answer.
     pub(super) fn is_absent(&self, attendance: &Attendance) -> bool {
         self.count.load(Ordering::Acquire) > attendance.0.load(Ordering::Acquire) + 1
     }

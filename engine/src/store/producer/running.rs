@@ -1,4 +1,7 @@
-//! A commit in flight, and its place among the commits of its transactional id.
+//! Runs the commits of one transactional id one at a time, in call order.
+//!
+//! Each commit bumps the producer epoch. So the commits form a chain, in which each waits for the producer id and epoch
+//! that the previous commit leaves.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +31,7 @@ impl Running {
     pub(super) fn new(queue: Arc<CommitQueue>, holder: Arc<Holder>) -> Result<Self> {
         let next = Arc::new(Promise::new());
         let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
-        // Counted before the check, so that a close either waits for this commit or refuses it.
+        // Count the commit before the check, so that a closing store either waits for it or refuses it.
         queue.requests.catalog.context.commits.fetch_add(1, Ordering::AcqRel);
         let running = Self { queue, holder, previous, next, passes: Vec::new(), claim: None };
         running.queue.requests.catalog.context.check_accepting()?;
@@ -40,7 +43,8 @@ impl Running {
         let _ = self.previous.wait().await;
     }
 
-    /// Leaves the id to its next commit, without committing anything. It must have had its [turn](Self::wait_for_turn).
+    /// Hands the id on to its next commit, without committing anything. Call it only after
+    /// [`wait_for_turn`](Self::wait_for_turn).
     pub(super) fn skip(self) {
         self.next.set(self.previous.get().expect("the previous commit has ended"));
     }
@@ -54,6 +58,7 @@ impl Running {
             }
             Err(error) => Err(error),
         };
+
         let Outcome { result, next } = outcome.unwrap_or_else(Outcome::fatal);
         self.next.set(next);
         result
@@ -63,7 +68,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         let context = &self.queue.requests.catalog.context;
-        // Without effect if `run` has set it.
+        // This has no effect if `run` or `skip` has already set the result.
         self.next.set(Err(context.stopped.get().unwrap_or(StoreError::Closed)));
         context.commits.fetch_sub(1, Ordering::AcqRel);
     }

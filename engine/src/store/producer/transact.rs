@@ -1,4 +1,7 @@
-//! Repeats a transaction after a conflict.
+//! [`Producer::transact`], which repeats a transaction after a conflict.
+//!
+//! The first few attempts are plain transactions. Later attempts run with [priority](super::priority): other commits on
+//! the same topics wait for a limited time, the *lease*, so that the transaction does not starve.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,22 +17,25 @@ use crate::store::topic::partition::Partition;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The attempts before a call asks for priority.
+/// The number of attempts before a call asks for priority.
 const PLAIN_ATTEMPTS: Threshold<usize> = Threshold::new(BACKOFFS.len() + 1, &[1]);
-/// A blocking call's sleeps between those attempts. Only one update of a hot key can win each sync, and threads that retry at once
-/// slow the winner down with their wake-ups.
+/// The sleeps of a blocking call between its plain attempts. Only one update of a hot key can win in each sync, and
+/// threads that retry at once slow the winner down with their wake-ups.
 const BACKOFFS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(8)];
-/// The conflicts despite priority after which a call fails.
+/// The number of conflicts despite priority after which a call fails.
 const PRIORITY_ATTEMPTS: u32 = 6;
 /// A lease is the longer of this and four times the longest run without priority. It doubles with each conflict despite priority.
 const LEASE_MIN: Duration = Duration::from_millis(50);
-/// The pause after the first such conflict, in which a client's open transaction may end. It doubles too.
+/// The pause after the first conflict despite priority, in which a client's open transaction may end. It doubles with
+/// each further conflict.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
-/// The time for a future to take its first offer of priority.
+/// The time within which a future must be polled to take its first offer of priority.
 const FIRST_OFFER: Duration = Duration::from_millis(1);
-/// After an expired offer the next one is twice as long, up to this, so that a future on a busy runtime does not starve.
+/// After an expired offer, the next offer lasts twice as long, up to this limit, so that a future on a busy runtime
+/// does not starve.
 const OFFER_MAX: Duration = Duration::from_millis(32);
-/// The expired offers after which a conflict fails the call. Other commits have then waited for about a second in all.
+/// The number of expired offers after which a conflict fails the call. Other commits have then waited for about a
+/// second in all.
 const MISSED_OFFERS_MAX: u32 = 32;
 
 /// How an attempt has ended.
@@ -41,7 +47,8 @@ enum Attempt<T> {
 /// The findings of one call's attempts so far.
 #[derive(Default)]
 struct AttemptHistory {
-    /// The topics of the last plain attempt and of all later ones. `None` before that, so that most calls do not pay for it.
+    /// The topics of the last plain attempt and of all later attempts. It is `None` until then, so that most calls do
+    /// not pay for it.
     scope: Option<Scope>,
     /// The time of the longest run without priority. A run with priority may have waited for its own lease.
     longest_run: Duration,
@@ -58,8 +65,11 @@ impl AttemptHistory {
         }
     }
 
-    /// Notes the conflict of an attempt that has expected `ends`, and returns whether another attempt may succeed. It cannot if the
-    /// closure has repeated an offset that was outdated before its run, because then it does not take that offset from the log.
+    /// Notes the conflict of an attempt, and returns whether another attempt may succeed. `ends` has the offsets that
+    /// the attempt passed to `expect_no_records_from`.
+    ///
+    /// A retry is pointless if the closure has repeated an offset that was already outdated before it ran. Such a
+    /// closure evidently does not take the offset from the log.
     fn may_succeed_after(&mut self, conflict: &StoreError, ends: &[(Partition, Offset)]) -> bool {
         let StoreError::OffsetConflict { partition: name, .. } = conflict else { return true };
         for (partition, end) in ends.iter().filter(|(partition, _)| partition.topic_partition() == name) {
@@ -67,7 +77,7 @@ impl AttemptHistory {
             if self.outdated_end == expected {
                 return false;
             }
-            // The next check reports a log that cannot be read.
+            // A read error is ignored here, because the next attempt's check reports it.
             if is_outdated_for_good(partition, *end).unwrap_or(false) {
                 self.outdated_end = expected;
             }
@@ -97,16 +107,19 @@ impl Producer {
     ///
     /// If `body` fails, nothing is written. Its reads are checked all the same, so its error is never due to an outdated value.
     ///
-    /// The call sleeps for 1 ms after its first conflict, and for 8 ms after its second.
-    /// After the third it gets priority, in turn with others: commits and [`Topic::append`](crate::Topic::append) on its
-    /// topics wait while `body` runs, and so do the commits of this producer. So neither a hot key nor a long transaction starves.
-    /// They wait for at most four times the longest earlier run or 50 ms, whichever is more, and twice as long in each of five further
-    /// attempts. `append_async` and a broker's clients never wait, so a steady stream of their writes to a key can fail every attempt.
-    /// So does a client's open transaction that has or hides a record of the key.
+    /// The call sleeps for 1 ms after its first conflict, and for 8 ms after its second. After the third it gets
+    /// priority, in turn with other calls: while `body` runs, commits and [`Topic::append`](crate::Topic::append) on
+    /// its topics wait, and so do this producer's commits. So neither a hot key nor a long transaction starves. The
+    /// other writers wait for at most four times the longest earlier run or 50 ms, whichever is more. That limit
+    /// doubles in each of five further attempts.
+    ///
+    /// `append_async` and a broker's clients never wait, so a steady stream of their writes to a key can fail every
+    /// attempt. So can a client's open transaction that has or hides a record of the key.
     ///
     /// # Errors
-    /// That of `body`; those of [`begin`](Self::begin) and [`Transaction::commit`]; the sixth conflict despite priority; an
-    /// [`OffsetConflict`](StoreError::OffsetConflict) as soon as `body` repeats an offset that is outdated for good.
+    /// The error of `body`; the errors of [`begin`](Self::begin) and [`Transaction::commit`]; the sixth conflict
+    /// despite priority; an [`OffsetConflict`](StoreError::OffsetConflict) as soon as `body` repeats an offset that is
+    /// outdated for good.
     pub fn transact<T, E: From<StoreError>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -114,11 +127,12 @@ impl Producer {
         block_on(self.repeat(body, Caller::Blocking))?
     }
 
-    /// Like [`transact`](Self::transact), as a future, and without the two sleeps. `body` runs where the future is polled. If the future is dropped, a commit that
-    /// has started continues, and is not repeated.
+    /// Like [`transact`](Self::transact), as a future, and without the two sleeps. `body` runs where the future is
+    /// polled. If the future is dropped, a commit that has started continues, and is not repeated.
     ///
-    /// A future that is not polled within 1 ms of its turn for priority loses that turn, and its next attempt has none. It gets twice as
-    /// long each time, up to 32 ms, and returns the conflict once it has let 32 turns expire.
+    /// A future that is not polled within 1 ms of its turn for priority loses that turn, and its next attempt runs
+    /// without priority. It gets twice as long to react each time, up to 32 ms, and returns the conflict once it has
+    /// let 32 turns expire.
     pub async fn transact_async<T, E: From<StoreError>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -126,6 +140,7 @@ impl Producer {
         self.repeat(body, Caller::Async).await?
     }
 
+    /// Runs attempts until one ends without a conflict. The inner result is that of `body`.
     async fn repeat<T, E>(
         &self,
         mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -160,17 +175,20 @@ impl Producer {
                 offer_time = OFFER_MAX.min(offer_time * 2);
                 missed_offers += 1;
             }
+
             let has_priority = priority.is_ok();
             let conflict = match self.attempt(&mut body, priority.ok(), &mut history, caller).await? {
                 Attempt::Done(result) => return Ok(result),
                 Attempt::Conflict(conflict) => conflict,
             };
+
             if missed_offers == MISSED_OFFERS_MAX {
                 return Err(conflict);
             }
             let has_new_topics = history.scope.as_ref().is_some_and(|scope| scope.topics.len() > topic_count);
             if !has_priority || has_new_topics {
-                // Priority on all its topics may yet help.
+                // An attempt with priority on all of the transaction's topics may still succeed, so this conflict does
+                // not count.
                 continue;
             }
             if conflicts + 1 == PRIORITY_ATTEMPTS {
@@ -181,6 +199,7 @@ impl Producer {
         }
     }
 
+    /// Runs `body` once and commits. If `body` fails, the commit only checks its reads.
     async fn attempt<T, E>(
         &self,
         body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -208,6 +227,7 @@ impl Producer {
             None => transaction.take_turn()?,
         };
         running.passes = passes;
+
         let committed = match caller {
             Caller::Blocking => transaction.run_here(running),
             Caller::Async => transaction.run_in_background(Ok(running)).await,
