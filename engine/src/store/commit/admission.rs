@@ -61,22 +61,22 @@ pub(crate) struct Admission {
 struct Claims {
     /// The large and exclusive claims. They have their own map, so that the many short claims need not be compared with
     /// each other.
-    long: BTreeMap<u64, Entry>,
+    long: BTreeMap<u64, ClaimEntry>,
     /// All other claims.
-    short: BTreeMap<u64, Entry>,
+    short: BTreeMap<u64, ClaimEntry>,
     /// The claims that are not admitted, each with the waker of its task.
     waiting: BTreeMap<u64, Waker>,
     next_number: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct ClaimEntry {
     access: Access,
     topics: Topics,
 }
 
 impl Claims {
-    fn map_for(&mut self, access: Access) -> &mut BTreeMap<u64, Entry> {
+    fn map_for(&mut self, access: Access) -> &mut BTreeMap<u64, ClaimEntry> {
         if access.is_large_or_exclusive() { &mut self.long } else { &mut self.short }
     }
 
@@ -85,8 +85,8 @@ impl Claims {
     /// Every earlier claim can be a rival. A later claim counts only if it is admitted, which can happen before the
     /// claim `number` is [widened](Claim::widen).
     fn has_rival(&self, number: u64) -> bool {
-        let Entry { access, topics } = self.long.get(&number).unwrap_or_else(|| &self.short[&number]);
-        let is_rival = |(other_number, other): (&u64, &Entry)| {
+        let ClaimEntry { access, topics } = self.long.get(&number).unwrap_or_else(|| &self.short[&number]);
+        let is_rival = |(other_number, other): (&u64, &ClaimEntry)| {
             other.access.excludes(*access)
                 && !other.topics.is_disjoint(topics)
                 && (*other_number < number
@@ -130,7 +130,7 @@ impl Admission {
         let mut claims = self.claims.lock();
         let number = claims.next_number;
         claims.next_number += 1;
-        claims.map_for(access).insert(number, Entry { access, topics });
+        claims.map_for(access).insert(number, ClaimEntry { access, topics });
 
         if claims.has_rival(number) {
             // The first poll in `Claim::admitted` replaces this waker.

@@ -31,12 +31,12 @@ pub(crate) enum SyncBy {
 }
 
 /// A batch that was appended, but that a crash could still lose while keeping a later step.
-enum Pending {
+enum UnsettledAppend {
     Ack(Ack),
     Unsynced(Partition, AppendInfo),
 }
 
-impl Pending {
+impl UnsettledAppend {
     fn append(partition: &Partition, batch: &mut [u8], verified: Verified, sync_by: SyncBy) -> Result<Self> {
         // Committed offsets always ask for a sync, because their readers wait until the high watermark has reached the
         // end of the log.
@@ -64,7 +64,7 @@ impl Pending {
 pub(crate) struct AppendedRecords {
     pub(crate) placed: Placed,
     /// The caller must hold these until the commit's markers are visible.
-    pub(crate) written: Vec<Written>,
+    pub(crate) written: Vec<PartitionPresence>,
     /// `Ok` only if every batch was appended, and is durable or in the journal. Otherwise the transaction must abort.
     pub(crate) result: Result<()>,
 }
@@ -78,7 +78,7 @@ pub(crate) async fn append_records(
     let mut placed = Placed::new();
     let mut written = Vec::new();
     let mut result = Ok(());
-    let mut acks = VecDeque::<Pending>::new();
+    let mut acks = VecDeque::<UnsettledAppend>::new();
     let mut unacknowledged = 0;
 
     for (write, verified) in writes {
@@ -94,9 +94,10 @@ pub(crate) async fn append_records(
             sequence = increment_sequence(sequence, batch.count);
 
             // Register in the partition first, because the append starts to hide later records from readers.
-            let presence = presence.get_or_insert_with(|| Written::new(&partition));
-            let append =
-                || Pending::append(&partition, &mut std::mem::take(&mut batch.bytes), verified, sync_by);
+            let presence = presence.get_or_insert_with(|| PartitionPresence::new(&partition));
+            let append = || {
+                UnsettledAppend::append(&partition, &mut std::mem::take(&mut batch.bytes), verified, sync_by)
+            };
             // A panic must stop the store before unwinding drops `presence`, which wakes the commits that wait for this
             // commit.
             let appended = partition.0.context.stop_on_panic(append);
@@ -138,7 +139,7 @@ pub(crate) async fn append_records(
 /// Registers a commit in a partition to which it is appending.
 ///
 /// Its open transaction hides the records of later commits, so those commits wait until this value is dropped.
-pub(crate) struct Written {
+pub(crate) struct PartitionPresence {
     pub(crate) partition: Partition,
     pub(crate) role: Role,
     first: FirstOffset,
@@ -146,7 +147,7 @@ pub(crate) struct Written {
     pub(crate) last: Offset,
 }
 
-impl Written {
+impl PartitionPresence {
     fn new(partition: &Partition) -> Self {
         let first = FirstOffset::AtLeast(partition.log().log_end_offset());
         partition.0.committing.lock().push(first);
@@ -172,7 +173,7 @@ impl Written {
     }
 }
 
-impl Drop for Written {
+impl Drop for PartitionPresence {
     fn drop(&mut self) {
         self.replace(None);
         self.partition.notify();

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use super::buffer::{Placed, Write, partition_set};
 use super::check::Checker;
-use super::reads::Reads;
+use super::reads::TransactionReads;
 use crate::batch::increment_sequence;
 use crate::coordinator::{OrderedTransaction, ProducerIdAndEpoch};
 use crate::journal::Journal;
@@ -33,14 +33,14 @@ pub(crate) struct NewCommit {
     pub(crate) producer: ProducerIdAndEpoch,
     /// The records, with one entry for each partition.
     pub(crate) writes: Vec<Write>,
-    pub(crate) reads: Option<Box<Reads>>,
+    pub(crate) reads: Option<Box<TransactionReads>>,
 }
 
 /// A commit from step 1 on. It must be taken through all steps, as a commit or as an abort.
 pub(crate) struct BegunCommit {
     transaction: OrderedTransaction,
     pub(crate) writes: Vec<Write>,
-    reads: Option<Box<Reads>>,
+    reads: Option<Box<TransactionReads>>,
     /// The number of record batches in the transaction.
     batch_count: usize,
     /// The record batches that are already in their logs.
@@ -59,24 +59,24 @@ pub(crate) enum Submission {
     /// A commit that has already taken steps 1 and 2.
     Large(Box<BegunCommit>),
     /// A request to check reads, which writes nothing.
-    Check(Box<Reads>),
+    Check(Box<TransactionReads>),
 }
 
 /// The result of a batch for one commit.
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
-pub(crate) enum Verdict {
+pub(crate) enum CommitVerdict {
     /// All steps are durable. The commit's `result` says whether it was committed or aborted.
     Ended(BegunCommit),
-    Refused(Box<Refusal>),
+    Refused(Box<RefusedCommit>),
     /// The answer to [`Submission::Check`]. All commits that precede the check are durable.
-    Checked(Box<Reads>, Result<()>),
+    Checked(Box<TransactionReads>, Result<()>),
     /// The commit must take an [admission claim](super::admission) and be submitted again, because an exclusive claim
     /// exists.
     NeedsClaim(Box<NewCommit>),
 }
 
 /// A commit that step 1 did not accept. Nothing was written, so it can be submitted again.
-pub(crate) struct Refusal {
+pub(crate) struct RefusedCommit {
     pub(crate) commit: NewCommit,
     pub(crate) error: StoreError,
 }
@@ -90,7 +90,7 @@ pub(crate) struct CommitBatch<'a> {
 }
 
 /// The verdicts for the submissions that take no step, each with the index of its submission.
-type EarlyVerdicts = Vec<(usize, Verdict)>;
+type EarlyVerdicts = Vec<(usize, CommitVerdict)>;
 
 /// Refers to `commits[commit].writes[write]`. Sorts by partition, and then by arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -124,7 +124,7 @@ impl<'a> CommitBatch<'a> {
     ///
     /// # Errors
     /// The store has stopped.
-    pub(crate) fn run(self, submitted: Vec<Submission>) -> Result<Vec<Verdict>> {
+    pub(crate) fn run(self, submitted: Vec<Submission>) -> Result<Vec<CommitVerdict>> {
         self.stop_on_error(|| {
             let started = Instant::now();
 
@@ -162,7 +162,10 @@ impl<'a> CommitBatch<'a> {
     }
 
     /// Takes step 1 for a large commit. The outer error means that the store has stopped.
-    pub(crate) fn queue_ongoing_alone(self, commit: NewCommit) -> Result<Result<BegunCommit, Box<Refusal>>> {
+    pub(crate) fn queue_ongoing_alone(
+        self,
+        commit: NewCommit,
+    ) -> Result<Result<BegunCommit, Box<RefusedCommit>>> {
         self.stop_on_error(|| {
             let mut begun = self.begin(commit);
             self.queue_states(begun.iter_mut())?;
@@ -190,23 +193,24 @@ impl<'a> CommitBatch<'a> {
                 Submission::Small { commit, .. } => {
                     let begun = match checked {
                         Ok(()) => self.begin(commit),
-                        Err(error) => Err(Box::new(Refusal { commit, error })),
+                        Err(error) => Err(Box::new(RefusedCommit { commit, error })),
                     };
                     match begun {
                         Ok(begun) => {
                             if let Some(checker) = checker.as_mut().filter(|_| Some(index) < last_reader) {
+                                // Later commits of this batch must see these writes when their reads are checked.
                                 checker.add(&begun.writes);
                             }
                             commits.push(begun);
                         }
-                        Err(refusal) => early.push((index, Verdict::Refused(refusal))),
+                        Err(refusal) => early.push((index, CommitVerdict::Refused(refusal))),
                     }
                 }
                 Submission::Large(mut begun) => {
                     begun.result = checked.and(begun.result);
                     commits.push(*begun);
                 }
-                Submission::Check(reads) => early.push((index, Verdict::Checked(reads, checked))),
+                Submission::Check(reads) => early.push((index, CommitVerdict::Checked(reads, checked))),
             }
         }
 
@@ -320,7 +324,7 @@ impl<'a> CommitBatch<'a> {
     }
 
     /// Reserves the commit's transactional id in its coordinator shard, without writing anything.
-    fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<Refusal>> {
+    fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<RefusedCommit>> {
         match self.begin_transaction(&commit) {
             Ok(transaction) => {
                 let batch_count = commit.writes.iter().map(|write| write.batches.len()).sum();
@@ -334,7 +338,7 @@ impl<'a> CommitBatch<'a> {
                     reads: commit.reads,
                 })
             }
-            Err(error) => Err(Box::new(Refusal { commit, error })),
+            Err(error) => Err(Box::new(RefusedCommit { commit, error })),
         }
     }
 
@@ -426,7 +430,7 @@ impl Submission {
         }
     }
 
-    pub(crate) fn reads(&self) -> Option<&Reads> {
+    pub(crate) fn reads(&self) -> Option<&TransactionReads> {
         match self {
             Self::Small { commit, .. } => commit.reads.as_deref(),
             Self::Large(begun) => begun.reads.as_deref(),
@@ -475,8 +479,8 @@ fn begin_markings(commits: &[BegunCommit]) -> Vec<Marking> {
 }
 
 /// Restores the order in which the commits were submitted.
-fn verdicts(commits: Vec<BegunCommit>, early: EarlyVerdicts) -> Vec<Verdict> {
-    let mut verdicts = Vec::from_iter(commits.into_iter().map(Verdict::Ended));
+fn verdicts(commits: Vec<BegunCommit>, early: EarlyVerdicts) -> Vec<CommitVerdict> {
+    let mut verdicts = Vec::from_iter(commits.into_iter().map(CommitVerdict::Ended));
     for (index, verdict) in early {
         verdicts.insert(index, verdict);
     }

@@ -21,6 +21,10 @@ use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
 use crate::threshold::Threshold;
 
+/// The size of a record's attributes, which are always 0.
+const ATTRIBUTES_LEN: usize = 1;
+/// The version of Kafka's batch format.
+const MAGIC: u8 = 2;
 /// The maximum encoded size of a record's attributes, deltas and lengths.
 const RECORD_OVERHEAD: usize = 36;
 /// The maximum encoded size of a header's two lengths.
@@ -51,15 +55,15 @@ pub(crate) struct BatchRun {
     /// The number of records in all batches.
     pub(crate) count: i32,
     /// The batches before `last`.
-    full: Vec<Batch>,
-    last: Batch,
+    full: Vec<BufferedBatch>,
+    last: BufferedBatch,
     /// `None` until the topic's codec was applied.
     codec: Option<Compression>,
 }
 
 /// The header fields of one batch in a [`BatchRun`].
 #[derive(Clone, Copy, Debug)]
-struct Batch {
+struct BufferedBatch {
     /// The byte position of the header.
     start: usize,
     count: i32,
@@ -148,7 +152,7 @@ impl Write {
             }
             let mut bytes = Vec::with_capacity(HEADER_LEN + size);
             bytes.resize(HEADER_LEN, 0);
-            let last = Batch::new(0, timestamp);
+            let last = BufferedBatch::new(0, timestamp);
             self.batches.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
             needs_header = false;
         }
@@ -162,7 +166,7 @@ impl Write {
 
         if needs_header {
             run.full.push(run.last);
-            run.last = Batch::new(len, timestamp);
+            run.last = BufferedBatch::new(len, timestamp);
             run.bytes.resize(len + HEADER_LEN, 0);
         }
 
@@ -263,7 +267,7 @@ impl BatchRun {
     }
 
     /// The batch that holds a byte position.
-    fn batch_at(&self, byte: usize) -> &Batch {
+    fn batch_at(&self, byte: usize) -> &BufferedBatch {
         if byte >= self.last.start {
             return &self.last;
         }
@@ -289,7 +293,7 @@ impl BatchRun {
     }
 }
 
-impl Batch {
+impl BufferedBatch {
     fn new(start: usize, timestamp: i64) -> Self {
         Self { start, count: 0, base_timestamp: timestamp, max_timestamp: timestamp }
     }
@@ -308,9 +312,9 @@ impl Batch {
         let delta = timestamp - self.base_timestamp;
         let headers = record.headers;
         let zigzag = (delta << 1 ^ delta >> 63).cast_unsigned();
-        let body = 1
-            + (zigzag | 1).ilog2() as usize / 7
-            + 1
+        let delta_len = (zigzag | 1).ilog2() as usize / 7 + 1;
+        let body = ATTRIBUTES_LEN
+            + delta_len
             + varint_len(self.count)
             + field_len(record.key)
             + field_len(record.value)
@@ -347,13 +351,13 @@ impl Batch {
         let codec = i16::from(codec.id());
 
         let mut header = &mut bytes[..];
-        header.put_i64(0);
+        header.put_i64(0); // base offset
         header.put_i32((len - LOG_OVERHEAD) as i32);
-        header.put_i32(-1);
-        header.put_u8(2);
-        header.put_u32(0);
+        header.put_i32(-1); // partition leader epoch
+        header.put_u8(MAGIC);
+        header.put_u32(0); // CRC, filled in below
         header.put_i16(if is_transactional { codec | TRANSACTIONAL } else { codec });
-        header.put_i32(self.count - 1);
+        header.put_i32(self.count - 1); // last offset delta
         header.put_i64(self.base_timestamp);
         header.put_i64(self.max_timestamp);
         header.put_i64(producer.producer_id.0);

@@ -20,7 +20,7 @@ use std::ops::{ControlFlow, Range};
 
 use super::admission::Topics;
 use super::buffer::{BatchRun, Write};
-use super::reads::{Reads, TableReads};
+use super::reads::{TableReads, TransactionReads};
 use crate::batch::{Decompressor, Limits};
 use crate::read_committed::ConsumeOptions;
 use crate::read_committed::Isolation::{ReadCommitted, ReadUncommitted};
@@ -43,9 +43,9 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    pub(super) fn new<'a>(reads: impl Iterator<Item = &'a Reads>) -> Self {
+    pub(super) fn new<'a>(reads: impl Iterator<Item = &'a TransactionReads>) -> Self {
         Self {
-            topics: reads.flat_map(Reads::topics).collect(),
+            topics: reads.flat_map(TransactionReads::topics).collect(),
             written: BTreeMap::new(),
             written_partitions: BTreeSet::new(),
             decompressor: Decompressor::new(),
@@ -76,7 +76,7 @@ impl Checker {
     ///
     /// # Errors
     /// A conflict, or the failure to read a table or log.
-    pub(super) fn check(&self, reads: &Reads, own: &OwnBatches) -> Result<()> {
+    pub(super) fn check(&self, reads: &TransactionReads, own: &OwnBatches) -> Result<()> {
         if let Some(conflict) = &reads.conflict {
             return Err(conflict.clone());
         }

@@ -37,13 +37,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::admission::{Access, Claim, Topics};
-use super::append::{SyncBy, Written, append_records};
-use super::batch::{BegunCommit, CommitBatch, NewCommit, Refusal, Submission, Verdict};
+use super::append::{PartitionPresence, SyncBy, append_records};
+use super::batch::{BegunCommit, CommitBatch, CommitVerdict, NewCommit, RefusedCommit, Submission};
 use super::buffer::{Placed, Write, partition_set};
 use super::gate::Pass;
 use super::own_writes::Writes;
-use super::queue::{Caller, CommitQueue};
-use super::reads::Reads;
+use super::queue::{CallMode, CommitQueue};
+use super::reads::TransactionReads;
 use crate::coordinator::CoordinatorError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, InvalidProducerIdMapping,
     InvalidTxnState, ProducerFenced, TransactionAbortable,
@@ -56,7 +56,7 @@ use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::holder::Holder;
-use crate::store::producer::requests::{ATTEMPTS, is_fenced, patiently, renew, until_idle};
+use crate::store::producer::requests::{ATTEMPTS, is_fenced, renew, until_idle, with_retries};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
@@ -71,7 +71,7 @@ pub(crate) struct Buffered {
     /// yet.
     pub(crate) bytes: usize,
     /// `None` until the transaction reads.
-    pub(crate) reads: Option<Box<Reads>>,
+    pub(crate) reads: Option<Box<TransactionReads>>,
 }
 
 impl Buffered {
@@ -110,13 +110,13 @@ impl Buffered {
 
 /// How a commit has ended, for its caller and for the producer's next commit.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct CommitOutcome {
     pub(crate) result: Result<Placed>,
     /// The producer id and epoch for the next transaction, or why the producer cannot continue.
     pub(crate) next: Result<ProducerIdAndEpoch>,
 }
 
-impl Outcome {
+impl CommitOutcome {
     pub(crate) fn fatal(error: StoreError) -> Self {
         Self { result: Err(error.clone()), next: Err(error) }
     }
@@ -133,7 +133,7 @@ impl Outcome {
 /// claim of a transaction that has run with priority.
 ///
 /// # Errors
-/// Only an error after which the producer cannot continue. Any other error is in the [`Outcome`]. The three routes do
+/// Only an error after which the producer cannot continue. Any other error is in the [`CommitOutcome`]. The three routes do
 /// the same.
 pub(crate) async fn commit(
     queue: &Arc<CommitQueue>,
@@ -142,10 +142,10 @@ pub(crate) async fn commit(
     buffered: Buffered,
     passes: Vec<Pass>,
     claim: Option<Claim>,
-    caller: Caller,
-) -> Result<Outcome> {
+    caller: CallMode,
+) -> Result<CommitOutcome> {
     if buffered.writes.is_empty() && buffered.reads.is_none() {
-        return Ok(Outcome { result: Ok(Vec::new()), next: Ok(producer) });
+        return Ok(CommitOutcome { result: Ok(Vec::new()), next: Ok(producer) });
     }
     holder.check()?;
 
@@ -164,11 +164,11 @@ pub(crate) async fn commit(
     if let Some(unchecked) = reads.take_if(|_| writes.is_empty() || is_large) {
         match queue.check(unchecked, caller).await? {
             Ok(checked) => reads = Some(checked),
-            Err(error) => return Ok(Outcome::refused(error, producer)),
+            Err(error) => return Ok(CommitOutcome::refused(error, producer)),
         }
     }
     if writes.is_empty() {
-        return Ok(Outcome { result: Ok(Vec::new()), next: Ok(producer) });
+        return Ok(CommitOutcome { result: Ok(Vec::new()), next: Ok(producer) });
     }
 
     let writes = Vec::from_iter(writes.into_values());
@@ -190,8 +190,8 @@ async fn commit_small(
     mut commit: NewCommit,
     bytes: usize,
     mut claim: Option<Claim>,
-    caller: Caller,
-) -> Result<Outcome> {
+    caller: CallMode,
+) -> Result<CommitOutcome> {
     let mut attempts = 0;
     loop {
         let producer = commit.producer;
@@ -199,21 +199,21 @@ async fn commit_small(
         commit.seal();
         let submission = Submission::Small { commit, bytes, has_claim: claim.is_some() };
         let refusal = match queue.submit(submission, caller).await? {
-            Verdict::Ended(ended) => return Ok(wait_until_visible(ended).await),
-            Verdict::Refused(refusal) => refusal,
-            Verdict::NeedsClaim(returned) => {
+            CommitVerdict::Ended(ended) => return Ok(wait_until_visible(ended).await),
+            CommitVerdict::Refused(refusal) => refusal,
+            CommitVerdict::NeedsClaim(returned) => {
                 commit = *returned;
                 let topics = commit.writes.iter().map(|write| write.partition.0.topic_serial).collect();
                 claim = Some(queue.admission.claim(Access::Small, topics).await);
                 continue;
             }
-            Verdict::Checked(..) => unreachable!("the commit has writes"),
+            CommitVerdict::Checked(..) => unreachable!("the commit has writes"),
         };
 
         attempts += 1;
         commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
             Ok(commit) => commit,
-            Err(error) => return Ok(Outcome::refused(error, producer)),
+            Err(error) => return Ok(CommitOutcome::refused(error, producer)),
         };
     }
 }
@@ -223,8 +223,8 @@ async fn commit_large(
     queue: &Arc<CommitQueue>,
     holder: &Holder,
     mut commit: NewCommit,
-    caller: Caller,
-) -> Result<Outcome> {
+    caller: CallMode,
+) -> Result<CommitOutcome> {
     // Step 1.
     let mut attempts = 0;
     let mut begun = loop {
@@ -236,14 +236,14 @@ async fn commit_large(
         };
         commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
             Ok(commit) => commit,
-            Err(error) => return Ok(Outcome::refused(error, producer)),
+            Err(error) => return Ok(CommitOutcome::refused(error, producer)),
         };
     };
 
     // Step 2. A record batch either follows Ongoing in the journal, or bypasses the journal after flushing it.
     let producer = begun.producer();
     let writes = begun.writes.iter_mut().map(|write| (write, Verified::Exclusive));
-    let sync_by = if caller == Caller::Blocking { SyncBy::ThisThread } else { SyncBy::GroupCommit };
+    let sync_by = if caller == CallMode::Blocking { SyncBy::ThisThread } else { SyncBy::GroupCommit };
     let appended = append_records(producer, writes, sync_by).await;
     begun.placed = appended.placed;
     begun.result = appended.result;
@@ -258,7 +258,7 @@ async fn commit_large(
                     || sync_by == SyncBy::ThisThread && partition.log().is_covered_by_journal(end)
             })
     );
-    let Verdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
+    let CommitVerdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
         unreachable!("only step 1 refuses a commit");
     };
     // The commit's markers are visible, so later commits need not wait for it any longer.
@@ -273,13 +273,13 @@ async fn commit_replicated(
     holder: &Holder,
     mut commit: NewCommit,
     passes: Vec<Pass>,
-) -> Result<Outcome> {
+) -> Result<CommitOutcome> {
     let id = &*holder.id;
 
     // Step 1.
     let guards = match add_partitions(requests, holder, &mut commit).await {
         Ok(guards) => guards,
-        Err(error) => return Ok(Outcome::refused(error, commit.producer)),
+        Err(error) => return Ok(CommitOutcome::refused(error, commit.producer)),
     };
     let producer = commit.producer;
 
@@ -303,12 +303,12 @@ async fn commit_replicated(
     match next {
         Some(next) => {
             let result = appended.result.and(markers).map(|()| appended.placed);
-            Ok(Outcome { result, next: Ok(next) })
+            Ok(CommitOutcome { result, next: Ok(next) })
         }
         None => {
             // After a timeout, the coordinator still accepts the epoch that it has bumped.
             let next = renew(requests, holder, producer).await?;
-            Ok(Outcome { result: Err(TransactionAbortable.into()), next: Ok(next) })
+            Ok(CommitOutcome { result: Err(TransactionAbortable.into()), next: Ok(next) })
         }
     }
 }
@@ -317,7 +317,7 @@ async fn commit_replicated(
 async fn prepare_retry(
     requests: &Requests,
     holder: &Holder,
-    Refusal { mut commit, error }: Refusal,
+    RefusedCommit { mut commit, error }: RefusedCommit,
     attempts: usize,
 ) -> Result<NewCommit> {
     match error {
@@ -339,14 +339,14 @@ async fn prepare_retry(
 
 /// Waits until readers see a commit whose markers are durable. An earlier large commit that is still open in a
 /// partition hides the records there.
-async fn wait_until_visible(ended: BegunCommit) -> Outcome {
+async fn wait_until_visible(ended: BegunCommit) -> CommitOutcome {
     let next = Ok(ended.producer());
     let mut result = ended.result;
     for (partition, offsets) in &ended.placed {
         let last = Offset(offsets.end - 1);
         result = result.and(partition.wait_visible(partition.role(), last, || Ok(())).await);
     }
-    Outcome { result: result.map(|()| ended.placed), next }
+    CommitOutcome { result: result.map(|()| ended.placed), next }
 }
 
 /// Adds all partitions with one Ongoing record, and returns a verification guard (KIP-890) for each. If the producer
@@ -378,7 +378,7 @@ async fn try_add_partitions(requests: &Requests, commit: &NewCommit) -> Result<V
     }
 
     let partitions = partition_set(&commit.writes);
-    patiently(requests, || requests.add(&commit.id, commit.producer, &partitions, V2)).await?;
+    with_retries(requests, || requests.add(&commit.id, commit.producer, &partitions, V2)).await?;
     Ok(guards)
 }
 
@@ -403,7 +403,7 @@ async fn decide(
         answer
     };
 
-    match patiently(requests, end).await {
+    match with_retries(requests, end).await {
         // An attempt that timed out may have committed, and a newer producer may have taken the id before the next
         // attempt. These errors would wrongly tell the caller that nothing was committed.
         Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState | TransactionAbortable))
@@ -416,9 +416,9 @@ async fn decide(
 }
 
 /// Waits for every partition, also after an error, and returns the first error.
-async fn wait_for_markers(requests: &Requests, id: &[u8], written: &[Written]) -> Result<()> {
+async fn wait_for_markers(requests: &Requests, id: &[u8], written: &[PartitionPresence]) -> Result<()> {
     let mut result = Ok(());
-    for Written { partition, role, last, .. } in written {
+    for PartitionPresence { partition, role, last, .. } in written {
         result = result.and(partition.wait_visible(*role, *last, || requests.check_served(id)).await);
     }
     result

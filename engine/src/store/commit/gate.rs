@@ -10,13 +10,13 @@ use crate::store::task::until;
 /// A commit either enters before the deletion, which then waits for it, or learns that the topic is deleted.
 #[derive(Debug, Default)]
 pub(crate) struct CommitGate {
-    state: Mutex<Passes>,
+    state: Mutex<GateState>,
     /// Signalled when a commit leaves a closed gate.
     left: Event,
 }
 
 #[derive(Debug, Default)]
-struct Passes {
+struct GateState {
     is_closed: bool,
     held: usize,
 }

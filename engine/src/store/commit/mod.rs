@@ -20,4 +20,4 @@ pub(super) mod own_writes;
 pub(super) mod queue;
 pub(super) mod reads;
 
-pub(super) use commit::{Buffered, Outcome, commit};
+pub(super) use commit::{Buffered, CommitOutcome, commit};

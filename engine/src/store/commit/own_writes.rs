@@ -15,17 +15,17 @@ pub(crate) type Writes = BTreeMap<usize, Write>;
 /// The latest buffered record of each key in each partition of one topic. It copies no key.
 #[derive(Debug, Default)]
 pub(crate) struct OwnWrites {
-    entries: HashTable<Entry>,
+    entries: HashTable<OwnRecord>,
     hasher: RandomState,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct OwnRecord {
     partition_serial: usize,
     position: RecordLocation,
 }
 
-impl Entry {
+impl OwnRecord {
     fn record<'a>(&self, writes: &'a Writes) -> BufferedRecord<'a> {
         writes[&self.partition_serial].record_at(self.position)
     }
@@ -45,12 +45,12 @@ impl OwnWrites {
 
     /// Indexes a record, which replaces any earlier record of its key in its partition.
     pub(crate) fn add(&mut self, writes: &Writes, partition_serial: usize, position: RecordLocation) {
-        let new = Entry { partition_serial, position };
+        let new = OwnRecord { partition_serial, position };
         let Some(key) = new.record(writes).key else { return };
 
-        let hash = |entry: &Entry| self.hasher.hash_one(entry.record(writes).key.unwrap_or_default());
+        let hash = |entry: &OwnRecord| self.hasher.hash_one(entry.record(writes).key.unwrap_or_default());
         let is_replaced =
-            |old: &Entry| old.partition_serial == partition_serial && old.record(writes).key == Some(key);
+            |old: &OwnRecord| old.partition_serial == partition_serial && old.record(writes).key == Some(key);
         self.entries.entry(hash(&new), is_replaced, hash).insert(new);
     }
 

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::admission::Admission;
-use super::batch::{CommitBatch, Submission, Verdict};
-use super::reads::Reads;
+use super::batch::{CommitBatch, CommitVerdict, Submission};
+use super::reads::TransactionReads;
 use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
@@ -21,7 +21,7 @@ const BATCH_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[1, 400]);
 
 /// How a commit was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum CallMode {
     /// Its thread may block for a sync.
     Blocking,
     Async,
@@ -32,14 +32,14 @@ pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
     pub(crate) admission: Arc<Admission>,
     pub(crate) roll_call: RollCall,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<WaitingCommits>,
     /// Held while a batch has transactions open in the logs.
     running: Mutex<()>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    commits: VecDeque<(Submission, Sender<Verdict>)>,
+struct WaitingCommits {
+    commits: VecDeque<(Submission, Sender<CommitVerdict>)>,
     /// Whether a batch is running or scheduled. If not, `commits` is empty.
     is_busy: bool,
 }
@@ -59,21 +59,25 @@ impl CommitQueue {
     ///
     /// # Errors
     /// The store has stopped, and the outcome is unknown.
-    pub(crate) async fn submit(self: &Arc<Self>, commit: Submission, caller: Caller) -> Result<Verdict> {
+    pub(crate) async fn submit(
+        self: &Arc<Self>,
+        commit: Submission,
+        caller: CallMode,
+    ) -> Result<CommitVerdict> {
         let receiver = {
             let mut waiting = self.waiting.lock();
             // Test this under the lock. A commit without a claim is then either sent back, or queued before everything
             // that the holder of an exclusive claim submits.
             let commit = match commit {
                 Submission::Small { commit, has_claim: false, .. } if self.admission.has_exclusive() => {
-                    return Ok(Verdict::NeedsClaim(Box::new(commit)));
+                    return Ok(CommitVerdict::NeedsClaim(Box::new(commit)));
                 }
                 commit => commit,
             };
 
             let was_idle = !waiting.is_busy;
             waiting.is_busy = true;
-            if was_idle && caller == Caller::Blocking {
+            if was_idle && caller == CallMode::Blocking {
                 drop(waiting);
                 let _guard = BatchGuard(self);
                 return Ok(self.run(vec![commit])?.pop().expect("each commit has a verdict"));
@@ -99,11 +103,11 @@ impl CommitQueue {
     /// The store has stopped.
     pub(crate) async fn check(
         self: &Arc<Self>,
-        reads: Box<Reads>,
-        caller: Caller,
-    ) -> Result<Result<Box<Reads>>> {
+        reads: Box<TransactionReads>,
+        caller: CallMode,
+    ) -> Result<Result<Box<TransactionReads>>> {
         match self.submit(Submission::Check(reads), caller).await? {
-            Verdict::Checked(reads, result) => Ok(result.map(|()| reads)),
+            CommitVerdict::Checked(reads, result) => Ok(result.map(|()| reads)),
             _ => unreachable!("a check takes no step"),
         }
     }
@@ -113,7 +117,7 @@ impl CommitQueue {
         drop(self.running.lock());
     }
 
-    fn run(&self, commits: Vec<Submission>) -> Result<Vec<Verdict>> {
+    fn run(&self, commits: Vec<Submission>) -> Result<Vec<CommitVerdict>> {
         let context = &self.requests.catalog.context;
         let batch = context.stop_on_panic(|| CommitBatch::new(&self.requests))?;
         // Hold the lock until any failure has stopped the store, so that an append which waits for this batch sees the
@@ -134,7 +138,7 @@ impl CommitQueue {
         let queue = Arc::clone(self);
         if !self.requests.catalog.context.executor.spawn(async move { queue.run_waiting() }) {
             // The store is closed. A commit fails when its sender is dropped.
-            *self.waiting.lock() = Waiting::default();
+            *self.waiting.lock() = WaitingCommits::default();
         }
     }
 
@@ -147,7 +151,7 @@ impl CommitQueue {
         }
     }
 
-    fn take_batch(&self) -> (Vec<Submission>, Vec<Sender<Verdict>>) {
+    fn take_batch(&self) -> (Vec<Submission>, Vec<Sender<CommitVerdict>>) {
         let mut waiting = self.waiting.lock();
         let mut count = 0;
         let mut bytes = 0;

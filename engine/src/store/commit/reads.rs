@@ -10,7 +10,7 @@ use crate::types::Offset;
 
 /// Everything that one transaction has read.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
+pub(crate) struct TransactionReads {
     /// The keys that were read from each table, by the serial number of its topic.
     pub(crate) tables: BTreeMap<usize, TableReads>,
     /// By the serial number of a partition: the offset from which the transaction expects it to have no records.
@@ -29,7 +29,7 @@ pub(crate) struct TableReads {
     pub(crate) own_writes: OwnWrites,
 }
 
-impl Reads {
+impl TransactionReads {
     /// The serial numbers of the topics that were read.
     pub(crate) fn topics(&self) -> impl Iterator<Item = usize> {
         let of_ends = self.ends.values().map(|(partition, _)| partition.0.topic_serial);

@@ -15,7 +15,7 @@ use crate::store::error::Result;
 use crate::store::task::Promise;
 
 /// The producer id and epoch that a commit leaves for the next commit, or why the producer cannot continue.
-pub(crate) type Next = Arc<Promise<Result<ProducerIdAndEpoch>>>;
+pub(crate) type NextIdentity = Arc<Promise<Result<ProducerIdAndEpoch>>>;
 
 /// The holders of each id, oldest first: the latest, and the fenced ones that may still have a commit in flight.
 pub(crate) type Holders = Mutex<HashMap<Arc<[u8]>, Vec<Weak<Holder>>>>;
@@ -27,7 +27,7 @@ pub(crate) struct Holder {
     /// The producer id and epoch that the holder started with.
     first: ProducerIdAndEpoch,
     /// The result of the latest commit, which may still be in flight.
-    pub(crate) latest: Mutex<Next>,
+    pub(crate) latest: Mutex<NextIdentity>,
     is_replaced: AtomicBool,
     /// The number of requests in flight that are taking the id away from this holder.
     challengers: AtomicUsize,
@@ -81,7 +81,7 @@ pub(crate) async fn take(
 }
 
 /// Makes `holder` the latest holder of its id, and returns the commits that earlier holders have in flight.
-fn register(holder: &Arc<Holder>) -> Vec<Next> {
+fn register(holder: &Arc<Holder>) -> Vec<NextIdentity> {
     let mut holders = holder.holders.lock();
     let of_id = holders.entry(Arc::clone(&holder.id)).or_default();
     let earlier = Vec::from_iter(of_id.iter().filter_map(Weak::upgrade));

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use super::holder::Holder;
 use super::roll_call::Attendance;
-use super::running::Running;
+use super::running::RunningCommit;
 use crate::machine::sync::Mutex;
 use crate::store::commit::admission::{Access, Claim, Topics};
-use crate::store::commit::queue::{Caller, CommitQueue};
+use crate::store::commit::queue::{CallMode, CommitQueue};
 use crate::store::error::Result;
 use crate::store::task::{Promise, oneshot, unless};
 use crate::store::topic::partition::Partition;
@@ -32,7 +32,7 @@ pub(super) struct Scope {
 ///
 /// The turn is taken before the claim. Otherwise an earlier commit of the same producer could wait for the claim, while
 /// the claim's holder waits for that commit.
-pub(super) struct Priority(Arc<Lease>);
+pub(super) struct Priority(Arc<PriorityLease>);
 
 /// The reason why a future did not get priority.
 pub(super) enum Missed {
@@ -43,9 +43,9 @@ pub(super) enum Missed {
 }
 
 /// The state that a caller shares with the store's task that ends the lease on time. An offer is a short lease.
-struct Lease {
+struct PriorityLease {
     /// Empty before the lease starts, and once it was used or has expired.
-    turn: Mutex<Option<Running>>,
+    turn: Mutex<Option<RunningCommit>>,
     /// Set when the caller drops its [`Priority`].
     ended: Promise<()>,
 }
@@ -59,9 +59,9 @@ impl Priority {
         scope: &Scope,
         lease: Duration,
     ) -> Result<Self> {
-        let mut running = Running::new(Arc::clone(queue), Arc::clone(holder))?;
+        let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
         running.wait_for_turn().await;
-        running.claim = Some(exclude_others(queue, scope, Caller::Blocking).await);
+        running.claim = Some(exclude_others(queue, scope, CallMode::Blocking).await);
         Ok(Self::start(queue, running, lease))
     }
 
@@ -74,11 +74,11 @@ impl Priority {
         offer_time: Duration,
         lease: Duration,
     ) -> Result<Result<Self, Missed>> {
-        let mut running = Running::new(Arc::clone(queue), Arc::clone(holder))?;
+        let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
         let attendance = Arc::new(queue.roll_call.join());
         let offer = Self::new(None);
         let (sender, receiver) = oneshot();
-        let request = Request {
+        let request = PriorityRequest {
             queue: Arc::clone(queue),
             scope: scope.clone(),
             offer: Arc::clone(&offer.0),
@@ -109,16 +109,16 @@ impl Priority {
     }
 
     /// Returns the turn for a commit, unless the lease has expired.
-    pub(super) fn into_turn(self, holder: &Arc<Holder>) -> Option<Running> {
+    pub(super) fn into_turn(self, holder: &Arc<Holder>) -> Option<RunningCommit> {
         // The closure may have replaced its transaction with one of another producer.
         self.0.turn.lock().take_if(|turn| Arc::ptr_eq(&turn.holder, holder))
     }
 
-    fn new(turn: Option<Running>) -> Self {
-        Self(Arc::new(Lease { turn: Mutex::new(turn), ended: Promise::new() }))
+    fn new(turn: Option<RunningCommit>) -> Self {
+        Self(Arc::new(PriorityLease { turn: Mutex::new(turn), ended: Promise::new() }))
     }
 
-    fn start(queue: &Arc<CommitQueue>, running: Running, time: Duration) -> Self {
+    fn start(queue: &Arc<CommitQueue>, running: RunningCommit, time: Duration) -> Self {
         tracing::trace!("gave priority to a transaction");
         let priority = Self::new(Some(running));
         let lease = Arc::clone(&priority.0);
@@ -138,7 +138,7 @@ impl Drop for Priority {
     }
 }
 
-impl Lease {
+impl PriorityLease {
     /// Gives the turn up after `time`, or once the caller has dropped its [`Priority`]. Returns whether the turn was
     /// still unused.
     async fn expire_after(&self, time: Duration, queue: &CommitQueue) -> bool {
@@ -149,29 +149,29 @@ impl Lease {
     /// Passes the turn on to the producer's next commit. Returns whether the lease still had the turn.
     fn give_up(&self) -> bool {
         let running = self.turn.lock().take();
-        running.map(Running::skip).is_some()
+        running.map(RunningCommit::skip).is_some()
     }
 }
 
 /// A future's request for priority, as the store's thread sees it.
-struct Request {
+struct PriorityRequest {
     queue: Arc<CommitQueue>,
     scope: Scope,
-    offer: Arc<Lease>,
+    offer: Arc<PriorityLease>,
     attendance: Arc<Attendance>,
 }
 
-impl Request {
+impl PriorityRequest {
     /// Takes the exclusive claim. Returns `None` if the future was dropped or is not being polled.
     async fn claim(&self) -> Option<Claim> {
-        let claim = exclude_others(&self.queue, &self.scope, Caller::Async);
+        let claim = exclude_others(&self.queue, &self.scope, CallMode::Async);
         let claim = unless(self.offer.ended.wait(), claim).await;
         claim.filter(|_| !self.queue.roll_call.is_absent(&self.attendance))
     }
 }
 
 /// Returns an exclusive claim, once all earlier commits and appends on the topics are visible.
-async fn exclude_others(queue: &Arc<CommitQueue>, scope: &Scope, caller: Caller) -> Claim {
+async fn exclude_others(queue: &Arc<CommitQueue>, scope: &Scope, caller: CallMode) -> Claim {
     let claim = queue.admission.claim(Access::Exclusive, scope.topics.clone()).await;
 
     // Small commits and appends may have begun without a claim. Wait for them, or the attempt would miss their records

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use super::holder::{self, Holder};
 use super::requests;
-use super::running::Running;
+use super::running::RunningCommit;
 use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::commit::Buffered;
 use crate::store::commit::buffer::{Placed, Write, size_bound};
 use crate::store::commit::gate::{CommitGate, Pass};
-use crate::store::commit::queue::Caller;
+use crate::store::commit::queue::CallMode;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::offsets::user_records;
@@ -342,7 +342,7 @@ impl Transaction {
         self.run_in_background(running)
     }
 
-    fn start(&mut self) -> Result<Running> {
+    fn start(&mut self) -> Result<RunningCommit> {
         let passes = self.admit_positions()?;
         let mut running = self.take_turn()?;
         running.passes = passes;
@@ -350,25 +350,25 @@ impl Transaction {
     }
 
     /// Takes the next place among the producer's commits.
-    pub(super) fn take_turn(&self) -> Result<Running> {
+    pub(super) fn take_turn(&self) -> Result<RunningCommit> {
         let Producer { engine, holder } = &self.producer;
-        Running::new(Arc::clone(&engine.commits), Arc::clone(holder))
+        RunningCommit::new(Arc::clone(&engine.commits), Arc::clone(holder))
     }
 
-    pub(super) fn run_here(self, running: Running) -> Result<Placed> {
+    pub(super) fn run_here(self, running: RunningCommit) -> Result<Placed> {
         let context = self.producer.engine.context();
-        context.stop_on_panic(|| block_on(running.run(self.buffered, Caller::Blocking)))
+        context.stop_on_panic(|| block_on(running.run(self.buffered, CallMode::Blocking)))
     }
 
     pub(super) fn run_in_background(
         self,
-        running: Result<Running>,
+        running: Result<RunningCommit>,
     ) -> impl Future<Output = Result<Placed>> + Send + 'static {
         let engine = self.producer.engine;
         let buffered = self.buffered;
         let (sender, receiver) = oneshot();
         let started = running.map(|running| {
-            let commit = async move { sender.send(running.run(buffered, Caller::Async).await) };
+            let commit = async move { sender.send(running.run(buffered, CallMode::Async).await) };
             engine.context().executor.spawn(commit)
         });
 

@@ -23,7 +23,7 @@ pub(crate) const ATTEMPTS: usize = 32;
 ///
 /// Gives up after two attempts that each took the full timeout. A single timeout proves nothing: a jump of the wall
 /// clock makes a request time out at once, and a suspended process makes it time out late.
-pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
     requests: &Requests,
     request: impl Fn() -> F,
 ) -> Result<T> {
@@ -32,12 +32,9 @@ pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(
         let started = Instant::now();
         let result = request().await;
         timeouts += usize::from(started.elapsed() >= requests.retry_timeout);
-        if timeouts > 1
-            || !matches!(
-                result,
-                Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions))
-            )
-        {
+        let is_transient =
+            matches!(result, Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions)));
+        if timeouts > 1 || !is_transient {
             return result;
         }
     }
@@ -51,7 +48,7 @@ pub(crate) async fn init(
     producer: ProducerIdAndEpoch,
 ) -> Result<ProducerIdAndEpoch> {
     let request = init_request(requests, producer);
-    patiently(requests, || requests.init(id, &request)).await
+    with_retries(requests, || requests.init(id, &request)).await
 }
 
 fn init_request(requests: &Requests, producer: ProducerIdAndEpoch) -> InitProducerIdRequest {
@@ -96,7 +93,7 @@ async fn create_again(
         }
         answer
     };
-    match patiently(requests, attempt).await {
+    match with_retries(requests, attempt).await {
         Err(StoreError::Coordinator(ProducerFenced)) if has_timed_out.load(Ordering::Relaxed) => {}
         answer => return answer,
     }
@@ -128,7 +125,7 @@ pub(crate) async fn until_idle(requests: &Requests, id: &[u8]) -> Result<()> {
             None => Ok(()),
         }))
     };
-    patiently(requests, || requests.retry(id, is_idle)).await
+    with_retries(requests, || requests.retry(id, is_idle)).await
 }
 
 /// Whether the coordinator has taken the id from `producer`, or is changing its state.

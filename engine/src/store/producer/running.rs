@@ -6,28 +6,28 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::holder::{Holder, Next};
+use super::holder::{Holder, NextIdentity};
 use crate::store::commit::admission::Claim;
 use crate::store::commit::buffer::Placed;
 use crate::store::commit::gate::Pass;
-use crate::store::commit::queue::{Caller, CommitQueue};
-use crate::store::commit::{self, Buffered, Outcome};
+use crate::store::commit::queue::{CallMode, CommitQueue};
+use crate::store::commit::{self, Buffered, CommitOutcome};
 use crate::store::error::{Result, StoreError};
 use crate::store::task::Promise;
 
 /// A commit in flight, which the id's next commit and a closing store wait for. It stops the producer if it is dropped
 /// without an outcome.
-pub(super) struct Running {
+pub(super) struct RunningCommit {
     queue: Arc<CommitQueue>,
     pub(super) holder: Arc<Holder>,
-    previous: Next,
-    next: Next,
+    previous: NextIdentity,
+    next: NextIdentity,
     pub(super) passes: Vec<Pass>,
     /// The exclusive claim of a transaction with priority.
     pub(super) claim: Option<Claim>,
 }
 
-impl Running {
+impl RunningCommit {
     pub(super) fn new(queue: Arc<CommitQueue>, holder: Arc<Holder>) -> Result<Self> {
         let next = Arc::new(Promise::new());
         let previous = std::mem::replace(&mut *holder.latest.lock(), Arc::clone(&next));
@@ -49,7 +49,7 @@ impl Running {
         self.next.set(self.previous.get().expect("the previous commit has ended"));
     }
 
-    pub(super) async fn run(mut self, buffered: Buffered, caller: Caller) -> Result<Placed> {
+    pub(super) async fn run(mut self, buffered: Buffered, caller: CallMode) -> Result<Placed> {
         let passes = std::mem::take(&mut self.passes);
         let claim = self.claim.take();
         let outcome = match self.previous.wait().await {
@@ -59,13 +59,13 @@ impl Running {
             Err(error) => Err(error),
         };
 
-        let Outcome { result, next } = outcome.unwrap_or_else(Outcome::fatal);
+        let CommitOutcome { result, next } = outcome.unwrap_or_else(CommitOutcome::fatal);
         self.next.set(next);
         result
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommit {
     fn drop(&mut self) {
         let context = &self.queue.requests.catalog.context;
         // This has no effect if `run` or `skip` has already set the result.

@@ -10,7 +10,7 @@ use super::priority::{Missed, Priority, Scope};
 use super::producer::{Producer, Transaction};
 use crate::store::commit::Buffered;
 use crate::store::commit::check::is_outdated_for_good;
-use crate::store::commit::queue::Caller;
+use crate::store::commit::queue::CallMode;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::block_on;
 use crate::store::topic::partition::Partition;
@@ -39,7 +39,7 @@ const OFFER_MAX: Duration = Duration::from_millis(32);
 const MISSED_OFFERS_MAX: u32 = 32;
 
 /// How an attempt has ended.
-enum Attempt<T> {
+enum AttemptEnd<T> {
     Done(T),
     Conflict(StoreError),
 }
@@ -124,7 +124,7 @@ impl Producer {
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        block_on(self.repeat(body, Caller::Blocking))?
+        block_on(self.repeat(body, CallMode::Blocking))?
     }
 
     /// Like [`transact`](Self::transact), as a future, and without the two sleeps. `body` runs where the future is
@@ -137,22 +137,22 @@ impl Producer {
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.repeat(body, Caller::Async).await?
+        self.repeat(body, CallMode::Async).await?
     }
 
     /// Runs attempts until one ends without a conflict. The inner result is that of `body`.
     async fn repeat<T, E>(
         &self,
         mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
-        caller: Caller,
+        caller: CallMode,
     ) -> Result<Result<T, E>> {
         let mut history = AttemptHistory::default();
         for attempt in 1..=PLAIN_ATTEMPTS.get() {
             history.scope = (attempt == PLAIN_ATTEMPTS.get()).then(Scope::default);
-            if let Attempt::Done(result) = self.attempt(&mut body, None, &mut history, caller).await? {
+            if let AttemptEnd::Done(result) = self.attempt(&mut body, None, &mut history, caller).await? {
                 return Ok(result);
             }
-            if caller == Caller::Blocking && attempt < PLAIN_ATTEMPTS.get() {
+            if caller == CallMode::Blocking && attempt < PLAIN_ATTEMPTS.get() {
                 thread::sleep(BACKOFFS[attempt - 1]);
             }
         }
@@ -166,8 +166,8 @@ impl Producer {
             let topic_count = scope.topics.len();
             let lease = LEASE_MIN.max(history.longest_run * 4) * (1 << conflicts);
             let priority = match caller {
-                Caller::Blocking => Ok(Priority::acquire(queue, &self.holder, scope, lease).await?),
-                Caller::Async => {
+                CallMode::Blocking => Ok(Priority::acquire(queue, &self.holder, scope, lease).await?),
+                CallMode::Async => {
                     Priority::acquire_async(queue, &self.holder, scope, offer_time, lease).await?
                 }
             };
@@ -178,8 +178,8 @@ impl Producer {
 
             let has_priority = priority.is_ok();
             let conflict = match self.attempt(&mut body, priority.ok(), &mut history, caller).await? {
-                Attempt::Done(result) => return Ok(result),
-                Attempt::Conflict(conflict) => conflict,
+                AttemptEnd::Done(result) => return Ok(result),
+                AttemptEnd::Conflict(conflict) => conflict,
             };
 
             if missed_offers == MISSED_OFFERS_MAX {
@@ -205,8 +205,8 @@ impl Producer {
         body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
         priority: Option<Priority>,
         history: &mut AttemptHistory,
-        caller: Caller,
-    ) -> Result<Attempt<Result<T, E>>> {
+        caller: CallMode,
+    ) -> Result<AttemptEnd<Result<T, E>>> {
         let mut transaction = self.begin()?;
         let started = Instant::now();
         let result = body(&mut transaction);
@@ -229,13 +229,13 @@ impl Producer {
         running.passes = passes;
 
         let committed = match caller {
-            Caller::Blocking => transaction.run_here(running),
-            Caller::Async => transaction.run_in_background(Ok(running)).await,
+            CallMode::Blocking => transaction.run_here(running),
+            CallMode::Async => transaction.run_in_background(Ok(running)).await,
         };
         match committed {
-            Ok(_) => Ok(Attempt::Done(result)),
+            Ok(_) => Ok(AttemptEnd::Done(result)),
             Err(error) if error.is_conflict() && history.may_succeed_after(&error, &ends) => {
-                Ok(Attempt::Conflict(error))
+                Ok(AttemptEnd::Conflict(error))
             }
             Err(error) => Err(error),
         }
