@@ -1,9 +1,9 @@
-//! The cancellation of blocking calls.
+//! Lets one thread cancel another thread's blocking calls, for example after Ctrl-C.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// A flag that the caller sets to end reads, waits and commands. The default is never set.
+/// A flag that the caller sets to end reads, waits and commands. The default value is never cancelled.
 #[derive(Clone, Debug, Default)]
 pub struct Cancel(Arc<AtomicBool>);
 

@@ -1,8 +1,12 @@
-//! Text as Windows saves it, and as it is pasted from a web page.
+//! Decodes settings and certificates that were saved on Windows or pasted from a web page.
+//!
+//! Such text may be in UTF-16, and may contain *odd spaces*: no-break or invisible characters that look like a plain
+//! space, or like nothing.
 
-/// Two no-break spaces, the zero-width space and the byte order mark, which joined files have in their middle.
+/// Two no-break spaces, the zero-width space, and the byte order mark, which concatenated files have in their middle.
 ///
-/// Each comes first as its UTF-8 bytes read as ISO-8859-1, which is how Java reads properties.
+/// Each is listed twice: first as Java reads it from a properties file (its UTF-8 bytes taken as ISO-8859-1), and then
+/// as itself.
 const ODD_SPACES: [&str; 8] = [
     "\u{c2}\u{a0}",
     "\u{a0}",
@@ -17,7 +21,7 @@ const ODD_SPACES: [&str; 8] = [
 /// Decodes UTF-16 or UTF-8, without its byte order mark. Bytes that are not UTF-8 are read as ISO-8859-1.
 pub(crate) fn decode(bytes: &[u8]) -> String {
     let units = bytes.as_chunks::<2>().0.iter().map(|pair| u16::from_be_bytes(*pair));
-    // Without a mark, the zero bytes of two ASCII characters show the byte order.
+    // Without a byte order mark, the zero bytes of the first two ASCII characters show the byte order.
     let text = match bytes {
         [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f, ..] => {
             String::from_utf16_lossy(&units.collect::<Vec<_>>())
@@ -30,7 +34,7 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
     text.trim_start_matches('\u{feff}').to_owned()
 }
 
-/// Decodes text in which no space can be part of a secret, with plain spaces.
+/// Like [`decode`], and replaces odd spaces with plain spaces. Do not use it where a space can be part of a secret.
 pub(crate) fn decode_plain(bytes: &[u8]) -> String {
     plain_spaces(&decode(bytes))
 }
@@ -39,6 +43,7 @@ pub(crate) fn latin1(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
 }
 
+/// Replaces each odd space with a plain space.
 pub(crate) fn plain_spaces(text: &str) -> String {
     ODD_SPACES.iter().fold(text.to_owned(), |text, space| text.replace(space, " "))
 }
@@ -48,7 +53,7 @@ pub(crate) fn strip_odd_space(text: &str) -> Option<&str> {
     ODD_SPACES.iter().find_map(|space| text.strip_prefix(space))
 }
 
-/// Removes no-break and invisible spaces from both ends, with the plain ones outside them.
+/// Removes odd spaces from both ends, together with any plain spaces outside them.
 pub(crate) fn trim_odd_spaces(mut text: &str) -> &str {
     while let Some(rest) = strip_odd_space(text.trim_ascii_start()) {
         text = rest;

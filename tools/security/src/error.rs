@@ -1,4 +1,4 @@
-//! Why a login failed. Retrying is left to the caller.
+//! The errors of a login. They say whether a retry may help, but retrying is left to the caller.
 
 use redrive_wire::ClientError;
 

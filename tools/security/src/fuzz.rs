@@ -1,5 +1,5 @@
-//! The fuzz targets. Each takes any bytes, and panics on a fault. None opens a connection, runs a command, or reads a
-//! file that its input names.
+//! The fuzz targets. Each takes any bytes, and panics if it finds a bug. None opens a connection, runs a command, or
+//! reads a file that its input names.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,7 @@
-//! Kafka's `client.properties`, or its librdkafka counterpart. Any value may be a secret, so messages name only keys and file paths.
+//! Reads a client's settings from Kafka's `client.properties`, or from librdkafka's file of the same purpose.
+//!
+//! Each part of this crate *takes* the settings that it understands, so that the caller can warn about those that
+//! remain. Any value may be a secret, so messages name only keys and file paths.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -9,7 +12,8 @@ use crate::encoding::{decode, latin1, plain_spaces, trim_odd_spaces};
 use crate::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// A line that the user's own client would not understand must not turn this off.
+/// The setting that turns the host name check off. A line that the user's own client would not understand must not have
+/// that effect here.
 pub(crate) const NAME_CHECK: &str = "ssl.endpoint.identification.algorithm";
 /// Prefixes of settings that only librdkafka has.
 const LIBRDKAFKA_KEYS: [&str; 13] = [
@@ -30,7 +34,7 @@ const LIBRDKAFKA_KEYS: [&str; 13] = [
 /// Prefixes of settings that only the Java client has.
 const JAVA_KEYS: [&str; 5] =
     ["sasl.jaas.config", "sasl.login.", "ssl.truststore.", "ssl.keystore.type", "ssl.keystore.key"];
-/// How the JAAS options without a dot begin.
+/// The prefixes of the known JAAS options whose names have no dot.
 const JAAS_PREFIXES: [&str; 7] = ["aws", "client", "extension_", "password", "scope", "unsecured", "user"];
 
 /// The settings that have not been used yet.
@@ -56,9 +60,13 @@ impl Properties {
             return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+
+        // Text that was pasted from a web page may have no-break spaces. Parse the file as it is written, as Kafka
+        // would, and again with those spaces removed from its keys.
         let as_written = java_properties(bytes);
         let has_odd_spaces = has_odd_space(&decode(bytes));
         let bytes = &with_plain_keys(bytes);
+
         let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
@@ -81,8 +89,10 @@ impl Properties {
                 "{key} has a malformed \\u escape, or a surrogate pair, which is not supported"
             ));
         }
+
         // As in Kafka's tools, the command line overrides the servers.
         values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
+
         let mut warnings = Vec::new();
         for (key, value) in &mut values {
             if !is_secret(key) {
@@ -93,6 +103,8 @@ impl Properties {
                 ));
             }
         }
+
+        // Refuse to skip the host name check if Kafka's own client would not have understood the line.
         let skips_name_check =
             values.get(NAME_CHECK).is_some_and(|value| !trim(value).eq_ignore_ascii_case("https"));
         if has_odd_spaces
@@ -101,6 +113,7 @@ impl Properties {
         {
             return Err(format!("{NAME_CHECK} has a no-break or invisible space; type its line again"));
         }
+
         if has_odd_spaces
             && as_written
                 .iter()
@@ -109,6 +122,7 @@ impl Properties {
             warnings
                 .push("Kafka's clients may read this file differently: it has no-break spaces".to_owned());
         }
+
         Ok(Self { values, is_librdkafka, warnings, ..Self::default() })
     }
 
@@ -158,6 +172,7 @@ impl Properties {
         if names.len() < self.values.len() {
             names.push(counted(self.values.len() - names.len(), "unrecognised line"));
         }
+
         let (options, others): (Vec<_>, Vec<_>) =
             self.unused_jaas.iter().partition(|name| is_jaas_name(name));
         names.extend(options.iter().map(|name| format!("{name} in sasl.jaas.config")));
@@ -178,14 +193,15 @@ impl FromIterator<(String, String)> for Properties {
     }
 }
 
-/// Replaces the no-break and invisible spaces before each line's value. An unrecognised key could turn TLS off.
+/// Replaces the no-break and invisible spaces before each line's value. Otherwise a key such as `security.protocol`
+/// would go unrecognised, which would turn TLS off.
 fn with_plain_keys(file: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(file.len());
     for line in file.split_inclusive(|byte| b"\r\n".contains(byte)) {
         let key_len = line.iter().position(|byte| b"=:\"'".contains(byte)).unwrap_or(line.len());
         let (key, rest) = line.split_at(key_len);
         let plain_key = plain_spaces(&latin1(key));
-        // Other text is no key, and its bytes may only look like a space.
+        // Text that is still not ASCII is not a key, and its bytes may only resemble a space, so it stays as it is.
         plain.extend_from_slice(if plain_key.is_ascii() { plain_key.as_bytes() } else { key });
         plain.extend_from_slice(rest);
     }
@@ -200,11 +216,12 @@ fn is_secret(key: &str) -> bool {
     key.ends_with(".password") || key.ends_with(".secret")
 }
 
+/// Whether a key looks like the name of a setting, and so is safe to quote in a message.
 fn is_name(key: &str) -> bool {
     key.contains('.') && key.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'.'))
 }
 
-/// Anything else may be part of a secret that lacks its quotes.
+/// Whether a JAAS option's name is safe to quote. Any other text may be part of a secret that lacks its quotes.
 fn is_jaas_name(name: &str) -> bool {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_');
     is_name(name) || is_word && JAAS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))

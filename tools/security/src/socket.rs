@@ -1,4 +1,4 @@
-//! A TCP stream whose reads can be cancelled.
+//! A TCP stream whose reads can be cancelled, and that measures how long its peer has been silent.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,8 @@ use crate::text::duration;
 /// How often a blocked thread checks for cancellation.
 pub const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A read that returns later than this was not running, because the process was paused or starved.
+/// The most silence that one read can count. A read that takes longer was delayed because this process was paused or
+/// starved.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// How long a request has waited for the broker. Another thread can read it while the request blocks.
@@ -57,6 +58,7 @@ impl Socket {
         if cancel.is_cancelled() {
             return Err(io::Error::other("interrupted"));
         }
+
         let (started, limit) = (Instant::now(), timeout.min(CONNECT_TIMEOUT));
         let stream = connect_tcp(address, limit).inspect_err(|error| {
             if error.kind() != ErrorKind::ConnectionRefused {

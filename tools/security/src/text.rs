@@ -1,4 +1,4 @@
-//! Times, counts and untrusted text in messages.
+//! Formats times, counts and untrusted text for messages.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A blocking connection to one broker.
+//! A blocking connection to one broker, which negotiates API versions and bounds the size of responses.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -13,12 +13,12 @@ use kafka_protocol::protocol::Request;
 use crate::error::WireError;
 use crate::frame::{decode_response, encode_request, frame_size};
 
-/// Above the largest batch that a broker accepts by default (`socket.request.max.bytes`).
+/// This limit is above the largest batch that a broker accepts by default (`socket.request.max.bytes`).
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
-/// Fits a full frame of ListTransactions, or the Metadata of a million partitions with three replicas. The decoder also
-/// limits each array to the bytes received, so a small response cannot reserve this much.
+/// This limit fits a full frame of ListTransactions, or the Metadata of a million partitions with three replicas. The
+/// decoder also limits each array to the bytes received, so a small response cannot reserve this much.
 const RESPONSE_FIELDS_MAX: usize = 1 << 24;
-/// The limit for the first response. A peer that speaks another protocol exceeds it.
+/// The limit for the first response. If the peer speaks another protocol, its first bytes read as a larger size.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 /// A failed request. Except after `Unsupported`, the connection must be dropped.
@@ -43,7 +43,7 @@ pub struct Connection<S = TcpStream> {
     client_id: String,
     correlation_id: i32,
     versions: Vec<ApiVersion>,
-    /// Its allocation is reused once the previous response is dropped.
+    /// The buffer for responses. Its allocation is reused once the previous response is dropped.
     buffer: BytesMut,
 }
 
@@ -113,6 +113,7 @@ impl<S: Read + Write> Connection<S> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
         self.stream.write_all(&encode_request(request, version, self.correlation_id, &self.client_id)?)?;
         self.stream.flush()?;
+
         let mut prefix = [0; 4];
         self.stream.read_exact(&mut prefix)?;
         let limit = if self.versions.is_empty() { HANDSHAKE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
@@ -130,7 +131,7 @@ impl<S: Read + Write> Connection<S> {
 /// Connects to the first reachable address of a host, and sets `TCP_NODELAY` and the read and write timeouts.
 ///
 /// # Errors
-/// That of the name lookup or of the last address.
+/// The error of the name lookup, or of the last address that was tried.
 pub fn connect_tcp(address: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let mut stream = Err(ErrorKind::AddrNotAvailable.into());
     for address in address.to_socket_addrs()? {

@@ -1,16 +1,18 @@
-//! Decoding with bounded memory.
+//! Decodes untrusted Kafka messages with bounded memory.
 //!
-//! kafka-protocol passes array lengths to `Vec::with_capacity`, so four bad bytes can abort the process. It reads
-//! through a trait, which lets this module limit lengths without knowing any schema. Each large varint or `i32` is
-//! clamped to just above the number of fields that can still follow. The effect depends on what the number was:
+//! The kafka-protocol crate passes array lengths to `Vec::with_capacity`, so four bad bytes can abort the process. The
+//! crate reads its input through a trait, which lets this module limit lengths without knowing any schema. Each large
+//! varint or `i32` is clamped to just above the number of fields that can still follow. The effect depends on what the
+//! number was:
 //!
 //! | number | effect |
 //! |---|---|
 //! | an array length | the decoder reserves a bounded array, runs out of input and fails |
 //! | the length of a string or of records | none: the next read takes the true length |
-//! | an `i32` value | the result is wrong, but all lengths are valid, so a second pass leaves `i32`s unchanged |
+//! | an `i32` value | the result is wrong, but all lengths have proved valid, so a second pass decodes without clamping `i32`s |
 //!
-//! Varints are never values. Both passes clamp them, so they agree even if a boolean looks like part of a varint.
+//! In Kafka's schemas, a varint is a length or a tag, never a value. So both passes clamp varints, and they read the
+//! same lengths even if a boolean looks like part of a varint.
 
 use std::ops::Range;
 
@@ -41,6 +43,7 @@ pub fn decode<M: Decodable>(input: &mut Bytes, version: i16, max_fields: usize) 
                 reason: error.to_string().trim_end().to_owned(),
             },
         })?;
+
         if !reader.changed_i32 {
             *input = reader.input;
             return Ok(message);
@@ -95,7 +98,8 @@ impl Buf for Reader {
         self.excess = 0;
     }
 
-    /// Called only for varints and booleans.
+    /// The decoder calls this only for varints and booleans. It reads and clamps a whole varint, and returns it byte by
+    /// byte.
     fn try_get_u8(&mut self) -> Result<u8, TryGetError> {
         if self.varint == 0 {
             let number = self.read_varint()?;

@@ -1,4 +1,4 @@
-//! Size prefixes and headers.
+//! Encodes and decodes frames: the size prefix and header around each Kafka message.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::{RequestHeader, ResponseHeader};

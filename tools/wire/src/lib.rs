@@ -1,7 +1,10 @@
 //! Bounded decoding of Kafka protocol messages, and a blocking client connection.
 //!
-//! A frame is a big-endian 32-bit size, a header and a message. The encoders write the size. The decoders take
-//! the bytes after it.
+//! A frame is a big-endian 32-bit size, a header and a message. The encoders write the size. The decoders take the
+//! bytes after it.
+//!
+//! The layers are [`decode()`], the functions for frames, and [`Connection`]. On top of those, [`Client`] and
+//! [`Producer`] serve tests and benchmarks.
 
 mod client;
 mod decode;

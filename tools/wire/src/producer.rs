@@ -71,8 +71,10 @@ impl Producer {
             self.add_partitions(topic, partitions)?;
             self.added.extend(keys());
         }
+
         let mut pending = keys().map(|key| self.batch(&key, value)).collect::<Result<Vec<_>, _>>()?;
         let version = if self.protocol == Protocol::V1 { 9 } else { 12 };
+        // Each round sends the batches of one leader, and leaves the others pending.
         while !pending.is_empty() {
             pending = self.client.retry(|client| {
                 let leader = client.leader(topic, pending[0].index)?;
@@ -91,6 +93,7 @@ impl Producer {
                 results.iter().try_for_each(|result| check(result.error_code)).map(|()| others)
             })?;
         }
+
         keys().for_each(|key| *self.sequences.entry(key).or_default() += 1);
         Ok(())
     }
@@ -107,6 +110,7 @@ impl Producer {
             let response = client.call_coordinator(&self.id, &request, version)?;
             check(response.error_code).map(|()| response)
         })?;
+
         self.added.clear();
         if self.protocol == Protocol::V2 {
             (self.producer_id, self.epoch) = (response.producer_id, response.producer_epoch);
@@ -130,6 +134,7 @@ impl Producer {
             let response = client.call_coordinator(&self.id, &request, 3)?;
             let results = first(response.results_by_topic_v3_and_below)?.results_by_partition;
             let codes = results.iter().map(|result| result.partition_error_code);
+            // If one partition fails, the others report that they were not attempted. Report the real error.
             codes.filter(|code| *code != ResponseError::OperationNotAttempted.code()).try_for_each(check)
         })
     }

@@ -127,6 +127,8 @@ impl Client {
         Ok(data)
     }
 
+    /// Repeats `attempt` after a retriable error. Unless the coordinator was merely busy, it also looks up all leaders
+    /// and coordinators again.
     pub(crate) fn retry<T>(
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Result<T, RequestError>,
@@ -172,6 +174,7 @@ impl Client {
             .inspect_err(|_| _ = self.connections.remove(&to))
     }
 
+    /// Sends a request to a bootstrap server. After each failure, the next server is used.
     fn call_any<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, RequestError> {
         let next = self.failures.checked_rem(self.bootstrap.len());
         self.call(self.bootstrap[next.ok_or_else(|| unanswered("no bootstrap address"))?], request, version)
@@ -226,7 +229,9 @@ fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64,
     let mut aborted = data.aborted_transactions.unwrap_or_default();
     aborted.sort_by_key(|transaction| -transaction.first_offset);
     let (mut aborting, mut next) = (HashSet::new(), None);
-    // The last batch may be incomplete. A corrupt one is first in the next fetch, and fails it.
+
+    // The last batch may be incomplete, so an error ends the loop. A corrupt batch comes first in the next fetch, which
+    // then fails.
     while let Ok(batch) = RecordBatchDecoder::decode(&mut bytes) {
         for record in batch.records {
             while let Some(transaction) = aborted.pop_if(|next| next.first_offset <= record.offset) {

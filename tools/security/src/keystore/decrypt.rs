@@ -1,4 +1,5 @@
-//! The password-based ciphers of keystores. The weak ones only read what older tools wrote.
+//! Decrypts the keys and certificates in a keystore with its password. Several of the ciphers are weak. They are
+//! supported only to read what older tools wrote.
 
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockCipherDecrypt, BlockModeDecrypt, KeyInit, KeyIvInit};
@@ -15,13 +16,14 @@ use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::store::StoreError;
 
-/// Java's limit.
+/// The most iterations of a key derivation, as in Java.
 const ITERATIONS_MAX: i64 = 5_000_000;
 /// The limit for scrypt's N × r × p, which keeps its memory within 256 MiB.
 const SCRYPT_COST_MAX: u64 = 1 << 21;
 
 type Decrypted = Result<Vec<u8>, StoreError>;
 
+/// Decrypts `data` with the cipher that `algorithm` names.
 pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], password: &str) -> Decrypted {
     let parameters = algorithm.parameters.to_der()?;
     let salted = || {
@@ -34,6 +36,7 @@ pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], passwor
         let derive = |kind, len| derive_key::<Sha1>(&password, &salt, kind, iterations, len);
         cipher(&derive(Pkcs12KeyType::EncryptionKey, key_bytes)?, &derive(Pkcs12KeyType::Iv, 8)?, data)
     };
+
     match algorithm.oid.to_string().as_str() {
         "1.2.840.113549.1.5.13" => pbes2(&parameters, data, password),
         "1.2.840.113549.1.12.1.3" => pkcs12(24, cbc::<TdesEde3>),
@@ -46,6 +49,7 @@ pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], passwor
             let key = (0..iterations).fold([password.as_bytes(), &salt].concat(), |last, _| md5(&[&last]));
             cbc::<Des>(&key[..8], &key[8..], data)
         }
+        // The proprietary cipher of JKS.
         "1.3.6.1.4.1.42.2.17.1.1" => jks(data, &utf16(password)),
         // PBEWithMD5AndTripleDES, of JCEKS.
         "1.3.6.1.4.1.42.2.19.1" => {
@@ -101,7 +105,7 @@ fn pbes2(parameters: &[u8], data: &[u8], password: &str) -> Decrypted {
     parameters.decrypt(password, data).map_err(|_| StoreError::Password)
 }
 
-/// The data is a salt, the key XORed with a chain of SHA-1 digests, and a checksum.
+/// Decrypts a key of a JKS file. The data is a salt, the key XORed with a chain of SHA-1 digests, and a checksum.
 fn jks(data: &[u8], password: &[u8]) -> Decrypted {
     let (salt, rest) = data.split_first_chunk::<20>().ok_or(StoreError::Malformed)?;
     let (encrypted, checksum) = rest.split_last_chunk::<20>().ok_or(StoreError::Malformed)?;

@@ -1,5 +1,5 @@
-//! Java's JKS and JCEKS containers. The `jks` crate is not used: it allocates whatever size a damaged file states, and
-//! cannot read a truststore without its password.
+//! Parses Java's JKS and JCEKS containers. The `jks` crate is not used: it allocates whatever size a damaged file
+//! states, and cannot read a truststore without its password.
 //!
 //! | part | big-endian fields |
 //! |---|---|
@@ -18,6 +18,7 @@ use super::store::{Store, StoreError, StoredKey};
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, StoreError> {
     let (mut store, mut reader) = (Store::default(), Reader(bytes));
     let (_magic, version) = (reader.take(4)?, reader.number(4)?);
+
     for _ in 0..reader.number(4)? {
         let (tag, _alias, _time) = (reader.number(4)?, reader.sized(2)?, reader.take(8)?);
         let certificates = match tag {
@@ -36,6 +37,7 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
             store.certificates.push(reader.sized(4)?.to_vec().into());
         }
     }
+
     let (content, digest) = (&bytes[..bytes.len() - reader.0.len()], reader.take(20)?);
     let expected = |password| Sha1::digest([&utf16(password)[..], b"Mighty Aphrodite", content].concat());
     if password.is_some_and(|password| expected(password)[..] != *digest) {

@@ -1,6 +1,9 @@
 //! Truststores and keystores in JKS, JCEKS, PKCS12 and PEM format.
 //!
 //! The content decides the format, because Java also opens a PKCS12 file whose declared type is JKS, and the reverse.
+//!
+//! `settings` finds the files that the properties name, or else takes the CAs from `system`. `format` recognises a file
+//! and passes it to `jks`, `pkcs12` or `pem`. Each returns a `Store`, whose keys `decrypt` opens.
 
 mod decrypt;
 #[cfg(feature = "fuzz")]

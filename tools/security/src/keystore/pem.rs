@@ -1,4 +1,4 @@
-//! PEM text. Line breaks are optional, because a properties file removes them.
+//! Parses certificates and keys in PEM text. Line breaks are optional, because a properties file removes them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::store::{Store, StoreError, StoredKey};
 use crate::encoding::{decode_plain, plain_spaces};
 
-/// A block whose first line is commented out is skipped.
+/// Parses a PEM file. Lines that start with `#` are ignored, so a block whose first line is commented out is skipped.
 pub(super) fn parse_file(bytes: &[u8]) -> Result<Store, StoreError> {
     let text = decode_plain(bytes);
     let lines = text.split_inclusive(['\r', '\n']).filter(|line| !line.trim_start().starts_with('#'));
@@ -17,10 +17,11 @@ pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
     let text = plain_spaces(text);
     let (mut store, mut blocks) = (Store::default(), text.split("-----BEGIN ").skip(1).peekable());
     blocks.peek().ok_or(StoreError::Malformed)?;
+
     for block in blocks {
         let (label, rest) = block.split_once("-----").ok_or(StoreError::Malformed)?;
         let (body, _) = rest.split_once("-----END").ok_or(StoreError::Malformed)?;
-        // A librdkafka file has no escapes, but a value may have been pasted with them.
+        // librdkafka's format has no escapes, but a pasted value may still have `\n` for its line breaks.
         let body: String = body.replace("\\n", "").split_whitespace().collect();
         match (label, body.split_once("DEK-Info:")) {
             ("ENCRYPTED PRIVATE KEY", _) => store.keys.push(StoredKey::Encrypted(decode(&body)?)),
@@ -34,7 +35,8 @@ pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
     Ok(store)
 }
 
-/// Parses a cipher's name, a comma, the IV in hexadecimal, and the data in base64.
+/// Parses a key in OpenSSL's traditional format, from after `DEK-Info:`: the cipher's name, a comma, the IV in
+/// hexadecimal, and the data in base64.
 fn traditional(text: &str) -> Option<StoredKey> {
     let (cipher, rest) = text.split_once(',')?;
     let iv_bytes = if cipher.contains("DES") { 8 } else { 16 };

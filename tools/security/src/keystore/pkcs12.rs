@@ -1,4 +1,7 @@
-//! PKCS12 containers (RFC 7292).
+//! Parses PKCS12 containers (RFC 7292).
+//!
+//! A file has a MAC and a list of *safes*, each of which may be encrypted. A safe has *bags*, and a bag holds one key
+//! or certificate.
 
 use cms::content_info::ContentInfo;
 use cms::encrypted_data::EncryptedData;
@@ -22,6 +25,7 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
     if let (Some(mac), Some(password)) = (&pfx.mac_data, password) {
         check_mac(mac, &content, password)?;
     }
+
     for safe in Vec::<ContentInfo>::from_ber(&content)? {
         let bags = if safe.content_type == rfc5911::ID_ENCRYPTED_DATA {
             let info = EncryptedData::from_ber(&safe.content.to_der()?)?.enc_content_info;
@@ -31,6 +35,7 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
         } else {
             SafeContents::from_ber(&octets(&safe)?)?
         };
+
         for bag in bags {
             let value = AnyRef::from_ber(&bag.bag_value)?.value();
             match bag.bag_id {
@@ -61,6 +66,7 @@ fn check_mac(mac: &MacData, content: &[u8], password: &str) -> Result<(), StoreE
         let hmac = key.ok().and_then(|key| SimpleHmac::<D>::new_from_slice(&key).ok());
         hmac.is_some_and(|hmac| hmac.chain_update(content).verify_slice(mac.mac.digest.as_bytes()).is_ok())
     }
+
     check_iterations(mac.iterations.into())?;
     let is_valid = match mac.mac.algorithm.oid {
         rfc5912::ID_SHA_1 => is_valid::<sha1::Sha1>,

@@ -1,4 +1,4 @@
-//! The settings that name truststores and keystores. Java's take precedence over librdkafka's.
+//! Loads the truststore and keystore that the settings name. Java's settings take precedence over librdkafka's.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ pub(crate) struct Keystore {
     pub(crate) keys: Vec<PrivateKeyDer<'static>>,
 }
 
-/// The client whose checks apply to a server's certificate.
+/// Whose rules apply to a server's certificate: those of the client that the settings were written for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rules {
     /// For the CAs in a Java truststore.
@@ -42,11 +42,13 @@ pub(crate) fn truststore(
         Some(Source { key: "ssl.ca.location", value }) if Path::new(value).is_dir() => {
             system::in_directory(Path::new(value))
         }
+        // In librdkafka, "probe" asks for the system's CAs.
         Some(source) if (source.key, &*source.value) != ("ssl.ca.location", "probe") => {
             source.read(password.as_deref(), "ssl.truststore.password")?.certificates
         }
         _ => system::system_cas(),
     };
+
     let is_java = source.as_ref().is_some_and(|source| source.key.starts_with("ssl.truststore."));
     let rules = if is_java { Rules::Java } else { Rules::OpenSsl };
     match source {
@@ -62,6 +64,8 @@ pub(crate) fn truststore(
 /// Returns the client's keystore, if one is configured.
 pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, String> {
     let password = store_password(properties, "ssl.keystore")?;
+
+    // The settings name either one store, or a key and its certificates separately.
     let whole = Source::first(properties, &["ssl.keystore.location"]);
     let parts = [
         ["ssl.keystore.key", "ssl.key.location", "ssl.key.pem"],
@@ -72,11 +76,13 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
     if sources.is_empty() {
         return Ok(None);
     }
+
     let mut store = Store::default();
     for source in &sources {
         store.append(source.read(password.as_deref(), "ssl.keystore.password")?);
     }
     let source = sources.iter().map(|source| source.key).collect::<Vec<_>>().join(" and ");
+
     let key_password = properties.take("ssl.key.password");
     let opened = store.keys.iter().map(|key| {
         let with_store_password = || key.open(password.as_deref().unwrap_or_default());
@@ -85,6 +91,7 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
             .and_then(|password| key.open(password).ok())
             .map_or_else(with_store_password, Ok)
     });
+
     let (keys, errors): (Vec<_>, Vec<_>) = opened.partition(Result::is_ok);
     match errors.into_iter().find_map(Result::err) {
         _ if !keys.is_empty() => Ok(Some(Keystore {
@@ -100,6 +107,7 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
     }
 }
 
+/// Takes a store's password. Its declared type is only validated, because the content decides the format.
 fn store_password(properties: &mut Properties, prefix: &str) -> Result<Option<String>, String> {
     properties.take_choice(&format!("{prefix}.type"), &["JKS", "PKCS12", "PEM", "JCEKS"])?;
     Ok(properties.take(&format!("{prefix}.password")))
@@ -120,7 +128,8 @@ impl Source {
                 format!("{key} is not complete PEM text; in Java's syntax, end each line but the last with a backslash")
             });
         }
-        // The path is quoted below, so it must not be a secret that a stray backslash has joined to it.
+
+        // Messages quote the path, so refuse a value to which a stray backslash has joined a secret from the next line.
         if value.contains("-----BEGIN") || value.contains("password") && value.contains('=') {
             return Err(format!("{key} must be the path of a file"));
         }

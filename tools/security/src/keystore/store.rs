@@ -1,4 +1,4 @@
-//! The content of a store, in any format.
+//! The certificates and keys of a keystore or truststore, whatever its format.
 
 use der::asn1::AnyRef;
 use der::{Decode, Tag, Tagged};
@@ -40,14 +40,17 @@ impl From<der::Error> for StoreError {
 }
 
 impl Store {
-    /// Without a password, the integrity check is skipped, as in Java.
+    /// Recognises the format by its first bytes, and parses the store. Without a password, the integrity check is
+    /// skipped, as in Java.
     pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Self, StoreError> {
         match bytes {
+            // The magic numbers of JKS and JCEKS.
             [0xfe, 0xed, 0xfe, 0xed, ..] | [0xce, 0xce, 0xce, 0xce, ..] => jks::parse(bytes, password),
+            // A DER sequence with a long length is either a single certificate or a PKCS12 file.
             [0x30, 0x80..=0x84, ..] if is_certificate(bytes) => {
                 Ok(Self { certificates: vec![bytes.to_vec().into()], keys: Vec::new() })
             }
-            // The second pattern is the version of a store so small that its length has one byte.
+            // The second pattern is a PKCS12 file so small that its length has one byte. Its version, 3, follows.
             [0x30, 0x80..=0x84, ..] | [0x30, _, 2, 1, 3, ..] => super::pkcs12::parse(bytes, password),
             _ => pem::parse_file(bytes),
         }
@@ -66,6 +69,7 @@ fn is_certificate(der: &[u8]) -> bool {
 }
 
 impl StoredKey {
+    /// Returns the key, decrypted if necessary.
     pub(super) fn open(&self, password: &str) -> Result<PrivateKeyDer<'static>, StoreError> {
         let der = match self {
             Self::Plain(der) => return der.clone().try_into().map_err(|_| StoreError::Malformed),
@@ -75,7 +79,7 @@ impl StoredKey {
             }
             Self::Traditional { cipher, iv, data } => decrypt_traditional(cipher, iv, data, password)?,
         };
-        // One wrong password in 256 gives valid padding.
+        // One wrong password in 256 gives valid padding, so a result that is not a key also means a wrong password.
         der.try_into().map_err(|_| StoreError::Password)
     }
 }

@@ -1,4 +1,5 @@
-//! The system's CAs, and directories of CAs. As in OpenSSL, a file that cannot be read is skipped.
+//! Reads the system's CA certificates, and directories of CA certificates. As in OpenSSL, a file that cannot be read is
+//! skipped.
 
 use std::path::Path;
 use std::{env, fs};
@@ -11,10 +12,12 @@ use crate::properties::read_file;
 pub(crate) fn system_cas() -> Vec<CertificateDer<'static>> {
     let file = env::var_os("SSL_CERT_FILE");
     let directories = env::var_os("SSL_CERT_DIR").filter(|list| !list.is_empty());
-    // The crate would read these too, but only in plain ASCII, and with every file of a directory.
+    // The crate is used only without these variables: it reads only plain ASCII, and would take every file of a
+    // directory.
     if file.is_none() && directories.is_none() {
         return rustls_native_certs::load_native_certs().certs;
     }
+
     let mut certificates = file.map(|file| in_file(Path::new(&file))).unwrap_or_default();
     certificates.extend(directories.iter().flat_map(env::split_paths).flat_map(|path| in_directory(&path)));
     certificates

@@ -1,4 +1,4 @@
-//! Credentials that all connections share, and that are renewed before they expire.
+//! Caches the credentials that all connections share, and renews them before they expire.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Credentials that do not state their expiry are fetched again for a connection that opens after this time.
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(60);
-/// Keeps the sums with an `Instant` from overflowing.
+/// Caps a lifetime, so that adding it to an `Instant` cannot overflow.
 const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// Credentials as their source returns them.
@@ -31,7 +31,8 @@ pub(super) struct Cache<T> {
     noun: &'static str,
     fetch: Fetch<T>,
     held: Mutex<Option<Held<T>>>,
-    /// The last fetch if it failed, and when. The thread that fetches holds this lock, and takes `held` after it.
+    /// The error and time of the last fetch, if it failed. This lock also lets only one thread fetch at a time. It is
+    /// taken before `held`.
     failure: Mutex<Option<(LoginError, Instant)>>,
 }
 
@@ -48,22 +49,24 @@ impl<T: Clone> Cache<T> {
         Self { noun, fetch, held: Mutex::default(), failure: Mutex::default() }
     }
 
-    /// Returns the credentials. From half their lifetime on it fetches new ones, and keeps the old while that fails.
+    /// Returns the credentials. After half their lifetime it fetches new credentials, and keeps the old as long as that
+    /// fails.
     pub(super) fn get(&self, cancel: &Cancel) -> Result<T, LoginError> {
         self.get_at(&Instant::now, cancel)
     }
 
-    /// Brings the next renewal forward.
+    /// Makes the next renewal due at `time` or earlier.
     pub(super) fn renew_by(&self, time: Instant) {
         if let Some(held) = &mut *self.held.lock() {
             held.renew_by(time);
         }
     }
 
-    /// A broker ends a session no later than its credentials expire, which is all that is known about some.
+    /// Shortens the lifetime of credentials that state no expiry, given the length of a session that a broker has
+    /// granted. A session ends no later than its credentials expire, so its length is the only hint.
     pub(super) fn limit_unknown_lifetime(&self, session: Duration) {
         if let Some(held) = self.held.lock().as_mut().filter(|held| held.expires.is_none()) {
-            // A connection is replaced after half of its session, and must then find the renewal due.
+            // A connection is replaced after half of its session. The renewal must be due by then.
             held.renew_by(Instant::now() + session.min(LIFETIME_MAX) / 4);
         }
     }
@@ -71,17 +74,20 @@ impl<T: Clone> Cache<T> {
     fn get_at(&self, now: &dyn Fn() -> Instant, cancel: &Cancel) -> Result<T, LoginError> {
         let mut failure = match self.unexpired(now()) {
             Some(held) if now() < held.renew_at => return Ok(held.value),
-            // While one thread renews them, the others do not wait.
+            // While one thread renews the credentials, the other threads use the old ones and do not wait.
             Some(held) => match self.failure.try_lock() {
                 Some(failure) => failure,
                 None => return Ok(held.value),
             },
             None => self.failure.lock(),
         };
+
         // Another thread may have fetched before this one got the lock.
         if let Some(held) = self.unexpired(now()).filter(|held| now() < held.renew_at) {
             return Ok(held.value);
         }
+
+        // After a recent failure, repeat its error instead of asking the source again.
         let error = match &*failure {
             Some((error, at)) if now() < *at + FETCH_INTERVAL_MIN => error.clone(),
             _ => match (self.fetch)(cancel).and_then(|lease| self.hold(lease, now())) {
@@ -96,6 +102,7 @@ impl<T: Clone> Cache<T> {
                 }
             },
         };
+
         self.unexpired(now()).map(|held| held.value).ok_or(error)
     }
 
@@ -103,6 +110,7 @@ impl<T: Clone> Cache<T> {
         self.held.lock().clone().filter(|held| held.expires.is_none_or(|expires| now < expires))
     }
 
+    /// Stores fetched credentials, and schedules their renewal.
     fn hold(&self, lease: Lease<T>, now: Instant) -> Result<T, LoginError> {
         let lifetime = lease.expires_ms.map(|expires_ms| self.usable_time(expires_ms)).transpose()?;
         tracing::debug!(?lifetime, "got {}", self.noun);
@@ -115,6 +123,7 @@ impl<T: Clone> Cache<T> {
         Ok(lease.value)
     }
 
+    /// How much longer credentials with this expiry can be used. Fails if they have expired.
     fn usable_time(&self, expires_ms: i64) -> Result<Duration, LoginError> {
         let left = Duration::from_millis(expires_ms.saturating_sub(now_ms()).try_into().unwrap_or(0));
         left.min(LIFETIME_MAX).checked_sub(EXPIRY_MARGIN).ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! A shell command that prints credentials.
+//! Runs a shell command that prints credentials, with limits on its time and output.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -38,15 +38,16 @@ impl Command {
     ) -> Result<Vec<u8>, LoginError> {
         let failed = |reason: String| LoginError::Fatal(format!("{name} {reason}"));
         let mut shell = process::Command::new("/bin/sh");
-        // Its messages are dropped, because a trace or a failed request may quote a secret.
+        // The command's error output is dropped, because a trace or a failed request may quote a secret.
         shell.arg("-c").arg(&self.0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         before_spawn(&mut shell);
         let mut child = shell.spawn().map_err(|error| failed(format!("needs /bin/sh: {error}")))?;
+
         match collect(&mut child, cancel) {
             Ok((status, output)) if status.success() => Ok(output),
             Ok((status, _)) => Err(failed(format!("failed ({status}); run it in a shell to see why"))),
             Err(error) => {
-                // Both fail only if it has ended already.
+                // Both calls fail only if the child has already ended.
                 let _ = child.kill();
                 let _ = child.wait();
                 Err(failed(format!("was stopped: {error}")))
@@ -55,21 +56,24 @@ impl Command {
     }
 }
 
-/// Reads until the child exits. The end of the pipe may never come, because an agent that it starts inherits the pipe.
+/// Reads the child's output until it exits. It cannot wait for the end of the pipe, because a daemon that the child
+/// starts inherits the pipe.
 fn collect(child: &mut Child, cancel: &Cancel) -> io::Result<(ExitStatus, Vec<u8>)> {
     let pipe = child.stdout.take().ok_or(ErrorKind::BrokenPipe)?;
     fcntl(&pipe, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     let mut pipe = pipe.take(OUTPUT_BYTES_MAX);
     let mut output = Vec::new();
     let started = Instant::now();
+
     loop {
-        // The status comes first, so that the read below gets all that an ended child wrote.
+        // Get the status before reading, so that the read gets everything that an ended child wrote.
         let status = child.try_wait()?;
         match pipe.read_to_end(&mut output) {
             Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
             _ if pipe.limit() == 0 => return Err(io::Error::other("it printed 1 MiB or more")),
             _ => {}
         }
+
         match status {
             Some(status) => return Ok((status, output)),
             None if cancel.is_cancelled() => return Err(io::Error::other("interrupted")),

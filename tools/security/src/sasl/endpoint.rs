@@ -1,4 +1,7 @@
-//! The request to an OAuth token endpoint, as each login handler would send it.
+//! Requests a token from an OAuth token endpoint.
+//!
+//! Kafka's login handler, Strimzi's handler and librdkafka each have their own settings, and send slightly different
+//! requests. This module sends the request that the user's own client would send.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -37,17 +40,19 @@ const ERROR_CODES: [&str; 8] = [
 struct Grant {
     /// The client's id and secret, for HTTP Basic authentication.
     basic: Option<String>,
-    /// The same without percent-encoding, if that differs and the handler's versions disagree.
+    /// `basic` without percent-encoding. It is set only for Strimzi, whose versions disagree about the encoding, and
+    /// only if it differs.
     raw_basic: Option<String>,
-    /// Whether the endpoint last accepted `raw_basic`. Repeated failures could lock the client out.
+    /// Whether the endpoint last accepted `raw_basic`. This is remembered, because repeated failures could lock the
+    /// client out.
     prefers_raw: AtomicBool,
     /// Encoded `name=value` pairs.
     fields: Vec<String>,
-    /// Fields whose values may be rotated in their files.
+    /// Fields whose values are read for each request, because their files may be rotated.
     stored_fields: Vec<(&'static str, Stored)>,
 }
 
-/// `key` is the setting that holds `url`.
+/// Returns a function that fetches a token from `url`. `key` is the setting that holds the URL.
 pub(super) fn from_endpoint(
     settings: &mut Settings<'_>,
     key: &str,
@@ -68,9 +73,10 @@ pub(super) fn from_endpoint(
     Ok(Box::new(move |cancel| grant.request(&server, cancel)))
 }
 
-/// Returns the endpoint's TLS settings under the keys of a broker's, and the setting that names its truststore.
+/// Returns the endpoint's TLS settings, renamed to the `ssl.*` keys that [`Tls`](crate::tls::Tls) reads. Also returns
+/// the name of the setting for the endpoint's truststore, for messages.
 ///
-/// No client applies the brokers' truststore to the endpoint.
+/// As in every other client, the brokers' truststore does not apply to the endpoint.
 fn tls_settings(settings: &mut Settings<'_>) -> (Properties, &'static str) {
     let as_broker = |(name, value): (String, String)| (format!("ssl.{name}"), value);
     if settings.handler == Handler::Strimzi {
@@ -85,20 +91,23 @@ fn tls_settings(settings: &mut Settings<'_>) -> (Properties, &'static str) {
         let tls = names.into_iter().filter_map(read).map(as_broker).collect();
         return (tls, "oauth.ssl.truststore.location in sasl.jaas.config");
     }
+
     if settings.file.is_librdkafka {
         return (
             settings.file.take_prefixed("https.").into_iter().map(as_broker).collect(),
             "https.ca.location",
         );
     }
-    // Kafka's handler checks the host name whatever this says.
+
+    // Discard this option, because Kafka's handler always checks the host name.
     settings.jaas.take("ssl.endpoint.identification.algorithm");
     let tls = settings.jaas.take_prefixed("ssl.").into_iter().map(as_broker).collect();
     (tls, "ssl.truststore.location in sasl.jaas.config")
 }
 
 impl Grant {
-    /// Kafka prefers its settings to the older JAAS options. librdkafka has shorter keys.
+    /// The request that Kafka's handler or librdkafka would send. Kafka's settings take precedence over librdkafka's
+    /// shorter keys, and both over the older JAAS options.
     fn as_kafka(settings: &mut Settings<'_>, is_jwt_bearer: bool) -> Result<Self, String> {
         let Settings { file, jaas, .. } = settings;
         let id = file.take(CLIENT_ID).or(file.take("sasl.oauthbearer.client.id")).or(jaas.take("clientId"));
@@ -129,7 +138,7 @@ impl Grant {
                 grant.add("scope", scope.as_deref());
             }
             (None, Some(id), Some(secret)) => {
-                // Without the setting, even the scope is sent as it is written, so users encode it themselves.
+                // Without `header.urlencode`, even the scope is sent as it is written, so users encode it themselves.
                 let encode = |text: String| if encodes { percent_encode(&text) } else { text };
                 grant.basic = Some(format!("{}:{}", encode(id), encode(secret)));
                 grant.add("grant_type", Some("client_credentials"));
@@ -148,7 +157,8 @@ impl Grant {
         Ok(grant)
     }
 
-    /// Strimzi takes the first of a refresh token, a user's password, a client secret and a client assertion.
+    /// The request that Strimzi's handler would send. It uses the first that is set of: a refresh token, a user's
+    /// password, a client secret and a client assertion.
     fn as_strimzi(settings: &mut Settings<'_>) -> Result<Self, String> {
         let id = settings.strimzi("oauth.client.id").ok_or("set oauth.client.id in sasl.jaas.config")?;
         let secret = settings.strimzi("oauth.client.secret");
@@ -192,7 +202,8 @@ impl Grant {
         Ok(grant)
     }
 
-    /// Strimzi 0.18 encodes both parts, as RFC 6749 requires. Older versions do not, and some endpoints rely on that.
+    /// Sets the client's credentials. Strimzi 0.18 percent-encodes both parts, as RFC 6749 requires. Older versions do
+    /// not, and some endpoints rely on that.
     fn set_strimzi_basic(&mut self, id: &str, secret: &str) {
         let encoded = format!("{}:{}", percent_encode(id), percent_encode(secret));
         self.raw_basic = Some(format!("{id}:{secret}")).filter(|raw| *raw != encoded);
@@ -219,18 +230,20 @@ impl Grant {
         token.map_err(|error| error.map(|text| format!("token endpoint {}: {text}", server.route())))
     }
 
-    /// Tries the other form of the client's credentials if the endpoint rejects the first.
+    /// Posts the form. If the endpoint rejects the client's credentials, tries their other encoding.
     fn post(&self, server: &Server, form: &str, cancel: &Cancel) -> Result<Response, LoginError> {
         let post = |is_raw: bool| {
             let basic = if is_raw { &self.raw_basic } else { &self.basic };
             let authorization = basic.as_ref().map(|pair| format!("Basic {}", STANDARD.encode(pair)));
             server.post_form(authorization.as_deref(), form, cancel)
         };
+
         let prefers_raw = self.prefers_raw.load(Relaxed);
         let response = post(prefers_raw)?;
         if self.raw_basic.is_none() || !may_reject_client(&response) {
             return Ok(response);
         }
+
         let response = post(!prefers_raw)?;
         if (200..300).contains(&response.status) {
             self.prefers_raw.store(!prefers_raw, Relaxed);
@@ -244,7 +257,7 @@ fn error_code(body: &[u8]) -> Option<&'static str> {
     ERROR_CODES.into_iter().find(|code| json["error"] == *code)
 }
 
-/// Not every endpoint says `invalid_client`.
+/// Whether the endpoint may have rejected the client's credentials. Not every endpoint says `invalid_client` then.
 fn may_reject_client(response: &Response) -> bool {
     let has_other_cause = matches!(
         error_code(&response.body),
@@ -253,6 +266,7 @@ fn may_reject_client(response: &Response) -> bool {
     matches!(response.status, 400 | 401 | 403) && !has_other_cause
 }
 
+/// Returns the token in a response, or an error with the remedy for its status.
 fn token_in(Response { status, body }: &Response) -> Result<Lease<String>, LoginError> {
     let code = error_code(body);
     let answer = format!("HTTP {status}{}", code.map(|code| format!(" ({code})")).unwrap_or_default());

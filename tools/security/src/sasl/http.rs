@@ -1,4 +1,5 @@
-//! One HTTP POST, over the same sockets and TLS rules as the connections to brokers. `ureq-proto` does the framing.
+//! A minimal HTTP client for token endpoints. It sends one POST per connection, over the same sockets and TLS rules as
+//! the connections to brokers. `ureq-proto` does the framing.
 
 use std::env;
 use std::io::{self, ErrorKind, Read, Write};
@@ -20,10 +21,11 @@ use crate::socket::Socket;
 use crate::tls::{Peer, Tls, explain};
 
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// Ends a response that trickles in without ever being silent for long.
+/// Limits a response that arrives so slowly that it never ends, but is never silent for long enough to time out.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 16 << 10;
 
+/// An HTTP or HTTPS endpoint, and the route to it.
 pub(super) struct Server {
     url: Uri,
     host: String,
@@ -55,6 +57,7 @@ impl Server {
             Some("http") => (None, 80),
             _ => return Err(FORM.to_owned()),
         };
+
         let has_port = authority.as_str() != authority.host();
         let port = if has_port { authority.port_u16().ok_or(FORM)? } else { default_port };
         let host = authority.host().trim_matches(['[', ']']).to_owned();
@@ -65,7 +68,7 @@ impl Server {
         Ok(Self { url, host, port, tls, proxy, peer, timeout })
     }
 
-    /// The part of the URL that may be shown. Its path and query may hold a secret.
+    /// The host and port, which may be shown. The URL's path and query may hold a secret.
     fn address(&self) -> String {
         format!("{}:{}", self.url.host().unwrap_or_default(), self.port)
     }
@@ -87,6 +90,7 @@ impl Server {
         let (request, call) = self.encode(authorization, form).ok_or_else(|| {
             LoginError::Fatal("cannot write the request; check the URL and the credentials".to_owned())
         })?;
+
         let socket = self.connect(cancel)?;
         let response = match &self.tls {
             None => exchange(socket, &request, call),
@@ -95,6 +99,7 @@ impl Server {
                 exchange(StreamOwned::new(connection, socket), &request, call)
             }
         };
+
         response.map_err(|error| match error.downcast::<rustls::Error>() {
             Ok(rustls::Error::InvalidMessage(_)) => {
                 LoginError::Fatal("it does not speak TLS; check the URL's scheme and port".to_owned())
@@ -125,17 +130,20 @@ impl Server {
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
-        // In a tunnel, only the endpoint reads the request, and it must not get the proxy's password.
+
+        // With TLS, the request goes through a tunnel to the endpoint, which must not get the proxy's password.
         let proxy = self.proxy.as_ref().filter(|_| self.tls.is_none());
         if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization.as_deref()) {
             request = request.header("proxy-authorization", authorization);
         }
+
         let mut call = Call::new(request.body(()).ok()?).ok()?;
         call.absolute_form(proxy.is_some());
         let mut call = call.proceed();
         let mut bytes = vec![0; 4 * BUFFER_BYTES];
         let head_len = call.write(&mut bytes).ok()?;
         bytes.truncate(head_len);
+
         let SendRequestResult::SendBody(mut call) = call.proceed().ok()?? else { return None };
         bytes.extend_from_slice(form.as_bytes());
         call.consume_direct_write(form.len()).ok()?;
@@ -144,7 +152,7 @@ impl Server {
 
     fn connect(&self, cancel: &Cancel) -> Result<Socket, LoginError> {
         let Some(proxy) = &self.proxy else { return self.connect_to(&self.host, self.port, cancel) };
-        // The name may be one that only the proxy can resolve.
+        // A failed lookup is no error here, because only the proxy may be able to resolve the name.
         refuse_metadata(&resolve(&self.host, self.port).unwrap_or_default())?;
         let mut socket = self.connect_to(&proxy.host, proxy.port, cancel)?;
         if self.tls.is_some() {
@@ -189,6 +197,7 @@ impl Server {
         // The name is resolved once, so that the addresses that are checked are those that are used.
         let addresses = resolve(host, port).map_err(unreachable)?;
         refuse_metadata(&addresses)?;
+
         let mut socket = Err(ErrorKind::AddrNotAvailable.into());
         for address in addresses {
             let connect =
@@ -214,7 +223,8 @@ fn refuse_metadata(addresses: &[SocketAddr]) -> Result<(), LoginError> {
     Ok(())
 }
 
-/// Whether a cloud serves the credentials of instances or containers at this address. Most use a link-local one.
+/// Whether a cloud serves the credentials of instances or containers at this address. Most clouds use a link-local
+/// address.
 fn is_metadata_address(address: IpAddr) -> bool {
     const ALIBABA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
     match address.to_canonical() {
@@ -226,6 +236,7 @@ fn is_metadata_address(address: IpAddr) -> bool {
     }
 }
 
+/// Sends an encoded request, and reads its response.
 pub(super) fn exchange(
     mut stream: impl Read + Write,
     request: &[u8],
@@ -268,6 +279,7 @@ pub(super) fn exchange(
     Ok(Response { status, body })
 }
 
+/// The bytes of a response, read within limits on their size and time.
 struct Input<S> {
     stream: S,
     unparsed: Vec<u8>,

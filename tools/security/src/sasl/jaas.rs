@@ -1,4 +1,6 @@
-//! The value of `sasl.jaas.config`, read as Kafka's `JaasConfig` reads it with Java's `StreamTokenizer`.
+//! Parses the value of `sasl.jaas.config`, such as `LoginModule required username="a" password="b";`.
+//!
+//! It follows Kafka's `JaasConfig`, which uses Java's `StreamTokenizer`, so that both read the same password.
 
 use std::collections::HashMap;
 
@@ -9,7 +11,7 @@ type Options = HashMap<String, String>;
 /// Returns the options of the login module. An error never quotes the text.
 ///
 /// Two things that Kafka refuses are accepted: a missing final semicolon, and an unquoted value with any characters.
-/// Outside quotes, a no-break space separates words. In Kafka it is a letter, which hides the next option.
+/// Also, a no-break space outside quotes separates words. Kafka takes it for a letter, which hides the next option.
 pub(super) fn options(config: &str) -> Result<Options, &'static str> {
     parse(config, false).or_else(|_| parse(config, true))
 }
@@ -21,6 +23,7 @@ fn parse(config: &str, is_lenient: bool) -> Result<Options, &'static str> {
         (Token::Text(_), Token::Text(flag)) if flags.contains(&&*flag.to_lowercase()) => {}
         _ => return Err("must start with a login module and the word required"),
     }
+
     loop {
         match tokens.next()? {
             Token::Text(name) => match (tokens.next()?, tokens.value()?) {
@@ -58,7 +61,7 @@ impl Tokens<'_> {
             if let Some(comment) = self.rest.strip_prefix("/*") {
                 self.rest = comment.split_once("*/").map_or("", |(_, rest)| rest);
             } else if self.rest.starts_with('/') {
-                // One slash is enough.
+                // For `StreamTokenizer`, a single slash starts a comment.
                 self.take_while(|c| !"\r\n".contains(c));
             } else if self.rest.starts_with(starts_word) {
                 return Ok(Token::Text(
@@ -73,6 +76,7 @@ impl Tokens<'_> {
         }
     }
 
+    /// Reads an option's value. In lenient mode, an unquoted value may have any characters.
     fn value(&mut self) -> Result<Token, &'static str> {
         self.skip_spaces();
         let is_bare = |c: char| c > ' ' && !";\"'".contains(c);
@@ -95,9 +99,11 @@ impl Tokens<'_> {
         Ok(text)
     }
 
+    /// Reads the rest of an escape, after its backslash.
     fn escaped(&mut self) -> Option<char> {
         Some(match self.take_if(|_| true)? {
             first @ '0'..='7' => {
+                // An octal escape has up to three digits, and is at most \377.
                 let more = if first <= '3' { 2 } else { 1 };
                 let digits = std::iter::from_fn(|| self.take_if(|c| c.is_digit(8))).take(more);
                 digits.fold(first as u8 - b'0', |byte, digit| byte * 8 + (digit as u8 - b'0')).into()

@@ -1,4 +1,4 @@
-//! The choice of a mechanism, and the exchange that authenticates a connection.
+//! Chooses a SASL mechanism from the settings, and runs the exchange that authenticates each connection.
 
 use std::fmt::Display;
 use std::io::{Read, Write};
@@ -23,7 +23,8 @@ use crate::properties::Properties;
 use crate::socket::CANCEL_INTERVAL;
 
 const MECHANISMS: [&str; 5] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER", "AWS_MSK_IAM"];
-/// Amazon MSK limits the logins in each second, and rejects the others with this text and the code of a wrong password.
+/// Amazon MSK limits the logins per second. It rejects further logins with this text, but with the error code of a
+/// wrong password.
 const RATE_LIMIT_TEXT: &str = "Too many connects";
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -87,6 +88,7 @@ impl Sasl {
         while Instant::now() < paused_until && !cancel.is_cancelled() {
             thread::sleep(CANCEL_INTERVAL);
         }
+
         let exchange = match &self.credentials {
             Credentials::Password(password) if self.mechanism == "PLAIN" => {
                 Exchange::OneMessage(password.plain_message())
@@ -115,6 +117,7 @@ impl Sasl {
             Exchange::Scram(scram) => self.prove_password(connection, &scram)?,
         };
         self.has_succeeded.store(true, Relaxed);
+
         let lifetime_ms = last.session_lifetime_ms;
         let lifetime = (lifetime_ms > 0).then(|| Duration::from_millis(lifetime_ms.unsigned_abs()));
         if let (Credentials::Renewable(provider), Some(lifetime)) = (&self.credentials, lifetime) {
@@ -123,6 +126,7 @@ impl Sasl {
         Ok(lifetime)
     }
 
+    /// Tells the broker the mechanism.
     fn handshake(&self, connection: &mut Connection<impl Read + Write>) -> Result<(), ExchangeError> {
         let request = SaslHandshakeRequest::default().with_mechanism(self.mechanism.into());
         let response = connection.call_at(&request, 1)?;
@@ -141,7 +145,7 @@ impl Sasl {
         let response = self.exchange(connection, message)?;
         // A broker rejects a token with a challenge that describes the error, not with an error code (RFC 7628).
         if self.mechanism == "OAUTHBEARER" && !response.auth_bytes.is_empty() {
-            // Only this acknowledgement makes the broker log the failure. The answer to it adds nothing.
+            // The broker logs the failure only after this acknowledgement. Its answer has no further information.
             let _ = self.exchange(connection, vec![1]);
             let lacks_scope = String::from_utf8_lossy(&response.auth_bytes).contains("insufficient_scope");
             let reason = match lacks_scope {
@@ -183,6 +187,7 @@ impl Sasl {
         Err(self.rejected(format!("error {code} ({error})")).into())
     }
 
+    /// Pauses all logins, and fails, if the broker has limited their rate.
     fn check_rate_limit(&self, response: &SaslAuthenticateResponse) -> Result<(), LoginError> {
         let message = response.error_message.as_deref().unwrap_or_default();
         // With OAUTHBEARER, the reason may be in the challenge.
@@ -195,11 +200,12 @@ impl Sasl {
         Err(LoginError::Retriable(self.failure_text(reason)))
     }
 
+    /// The error for credentials that the broker has rejected, with their remedy.
     fn rejected(&self, reason: impl Display) -> LoginError {
         let remedy = match &self.credentials {
             Credentials::Password(password) => &password.remedy,
             Credentials::Renewable(provider) => {
-                // They may have been revoked before their expiry.
+                // The credentials may have been revoked before their expiry.
                 provider.renew_by(Instant::now());
                 provider.remedy()
             }
@@ -207,6 +213,7 @@ impl Sasl {
         self.failed(format!("{reason}; {remedy}"))
     }
 
+    /// The error for a failed login. It is fatal unless an earlier login has succeeded.
     fn failed(&self, reason: impl Display) -> LoginError {
         let text = self.failure_text(reason);
         if self.has_succeeded.load(Relaxed) { LoginError::Retriable(text) } else { LoginError::Fatal(text) }

@@ -1,7 +1,14 @@
 //! SASL: passwords, OAuth tokens and Amazon MSK's IAM signatures.
 //!
+//! Start with `login`, which chooses a mechanism and runs the exchange.
+//!
+//! - `password` implements PLAIN and SCRAM.
+//! - `oauth` gets a `token` from a `command`, a file, or an `endpoint` (over `http`, perhaps through a `proxy`).
+//! - `aws` signs for MSK IAM.
+//! - `cache` renews credentials that expire. `settings` and `jaas` read the configuration.
+//!
 //! No type here that holds a secret implements `Debug`. Messages never quote a setting's value, a command, or text from
-//! a broker or a token endpoint, because any of them may contain one.
+//! a broker or a token endpoint, because any of them may contain a secret.
 
 #[cfg(feature = "msk-iam")]
 mod aws;

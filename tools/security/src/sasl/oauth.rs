@@ -1,4 +1,7 @@
-//! OAUTHBEARER with a token from a command, a file, the settings or a token endpoint.
+//! The OAUTHBEARER mechanism: chooses where its token comes from.
+//!
+//! The source is a command, a file, the settings themselves or a token endpoint. Kafka's login handler and Strimzi's
+//! handler name these sources with different settings.
 
 use std::time::{Duration, Instant};
 
@@ -53,6 +56,7 @@ impl Provider for Bearer {
     }
 }
 
+/// Chooses the source as Kafka's handler or librdkafka would.
 fn as_kafka(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<String>, String> {
     const RETRIEVER: &str = "sasl.oauthbearer.jwt.retriever.class";
     let file = &mut *settings.file;
@@ -61,7 +65,8 @@ fn as_kafka(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<Stri
                     contacts an instance metadata address; pass --token-command with a command that prints the token"
             .to_owned());
     }
-    // In librdkafka, this selects the endpoint. Here the URL does.
+
+    // librdkafka needs this setting to use the endpoint. Here the URL alone decides, so the setting is only validated.
     file.take_choice("sasl.oauthbearer.method", &["oidc", "default"])?;
     let grant = file.take_choice(
         "sasl.oauthbearer.grant.type",
@@ -73,6 +78,7 @@ fn as_kafka(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<Stri
         Some(Some("JwtBearerJwtRetriever")) => true,
         Some(_) => return Err(unknown_class(RETRIEVER)),
     };
+
     let url = file.take(KAFKA_URL).ok_or_else(|| {
         format!(
             "set {KAFKA_URL}, or pass --token-command with a command that prints the token; Kafka's unsecured \
@@ -89,6 +95,7 @@ fn as_kafka(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<Stri
     }
 }
 
+/// Chooses the source as Strimzi's handler would.
 fn as_strimzi(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<String>, String> {
     const TOKEN: &str = "oauth.access.token";
     const LOCATION: &str = "oauth.access.token.location";
@@ -146,6 +153,7 @@ fn extensions(settings: &mut Settings<'_>) -> Result<Vec<(String, String)>, Stri
             extensions.push((name.to_owned(), value.to_owned()));
         }
     }
+
     let is_valid = |(name, value): &(String, String)| {
         let is_name =
             !name.is_empty() && name != "auth" && name.bytes().all(|byte| byte.is_ascii_alphabetic());

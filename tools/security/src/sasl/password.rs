@@ -1,4 +1,5 @@
-//! SASL PLAIN (RFC 4616) and SCRAM (RFC 5802). As in Kafka, names and passwords are sent without SASLprep.
+//! Logins with a password: SASL PLAIN (RFC 4616) and SCRAM (RFC 5802). As in Kafka, names and passwords are sent
+//! without SASLprep normalisation.
 
 use std::ops::RangeInclusive;
 
@@ -9,7 +10,8 @@ use hmac::{EagerHash, Hmac, KeyInit, Mac};
 use super::jaas;
 use crate::properties::Properties;
 
-/// Kafka allows 4,096 to 16,384. Fewer would weaken the proof, and billions would take hours.
+/// The iteration counts that a broker may ask for. Kafka allows 4,096 to 16,384. Fewer would weaken the proof, and
+/// billions would take hours.
 const SCRAM_ITERATIONS: RangeInclusive<u32> = 4096..=1 << 18;
 
 pub(super) struct Password {
@@ -38,6 +40,7 @@ impl Password {
             "sasl.login.callback.handler.class",
             "sasl.login.class",
         ])?;
+
         let separate = ["sasl.username", "sasl.password"].map(|key| properties.take(key));
         let ([username, password], source) = match (properties.take("sasl.jaas.config"), separate) {
             (Some(config), _) => (jaas_credentials(&config, properties)?, "sasl.jaas.config"),
@@ -48,6 +51,7 @@ impl Password {
                 return Err("set sasl.jaas.config, or both sasl.username and sasl.password; a JAAS file in KAFKA_OPTS is not read".to_owned());
             }
         };
+
         let mut remedy = format!("check the username and password in {source}");
         if !(properties.is_librdkafka || username.is_ascii() && password.is_ascii()) {
             remedy +=
@@ -69,7 +73,7 @@ impl<'a> Scram<'a> {
     }
 
     pub(super) fn first_message(&self) -> Vec<u8> {
-        // The header says that there is no channel binding and no authorization id.
+        // The header `n,,` says that there is no channel binding and no authorization id.
         format!("n,,{}", self.first_message_bare()).into_bytes()
     }
 
@@ -96,6 +100,7 @@ impl<'a> Scram<'a> {
             iterations,
             &mut salted_password,
         );
+
         // "biws" is the first message's header in base64.
         let without_proof = format!("c=biws,r={nonce}");
         let transcript = format!("{},{challenge},{without_proof}", self.first_message_bare());
@@ -118,7 +123,8 @@ impl<'a> Scram<'a> {
 
 impl Proof {
     pub(super) fn verify_broker(&self, answer: &[u8]) -> Result<(), &'static str> {
-        // Extensions may follow. The value is used once, so the time of the comparison reveals nothing useful.
+        // Extensions may follow the signature. The signature is valid only once, so the comparison need not take
+        // constant time.
         match answer.split(|byte| *byte == b',').next() == Some(self.expected_answer.as_bytes()) {
             true => Ok(()),
             false => Err("the broker did not prove that it knows the user; check the address"),

@@ -1,4 +1,5 @@
-//! The HTTP proxy that curl would take from the environment.
+//! Finds the HTTP proxy that curl would take from the environment. librdkafka calls its token endpoint with curl, so
+//! its users may rely on these variables.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,7 @@ use ureq_proto::http::Uri;
 const DEFAULT_PORT: u16 = 1080;
 
 pub(super) struct Proxy {
-    /// The variable that names it. Its value may hold a password.
+    /// The name of the environment variable. Messages show the name, because the value may hold a password.
     pub(super) variable: &'static str,
     pub(super) host: String,
     pub(super) port: u16,
@@ -19,7 +20,7 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// `read` returns a variable of the environment.
+    /// Returns the proxy for a host, if there is one. `read` returns the value of an environment variable.
     pub(super) fn for_host(
         host: &str,
         is_https: bool,
@@ -31,6 +32,7 @@ impl Proxy {
         if first(&["no_proxy", "NO_PROXY"]).is_some_and(|(_, list)| is_exempt(host, &list)) {
             return Ok(None);
         }
+
         // HTTP_PROXY is not read, because a request's header can set it in a CGI program.
         let specific = if is_https { first(&["https_proxy", "HTTPS_PROXY"]) } else { first(&["http_proxy"]) };
         let Some((variable, url)) = specific.or_else(|| first(&["all_proxy", "ALL_PROXY"])) else {
@@ -63,7 +65,7 @@ impl Proxy {
     }
 }
 
-/// The list is `*`, or has domains, addresses and networks.
+/// Whether `no_proxy` covers a host. Its `list` is `*`, or has domains, addresses and networks.
 fn is_exempt(host: &str, list: &str) -> bool {
     let dotted = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
     let covers = |entry: &str| match host.parse() {

@@ -1,4 +1,5 @@
-//! The settings of a login with a token, which are spread over the file, the JAAS entry and the environment.
+//! Collects the settings of a login with a token, which are spread over the properties file, the JAAS entry and the
+//! environment.
 
 use std::env;
 
@@ -10,10 +11,10 @@ const LOGIN_HANDLER: &str = "sasl.login.callback.handler.class";
 const CLIENT_HANDLER: &str = "sasl.client.callback.handler.class";
 const KAFKA_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
 
-/// The code that would read the settings in Java.
+/// The login callback handler that would read the settings in Java. Each handler has its own names for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Handler {
-    /// Kafka's own, or librdkafka, which shares most of its keys.
+    /// Kafka's own handler, or librdkafka, which shares most of its keys.
     Kafka,
     Strimzi,
     Aws,
@@ -28,7 +29,8 @@ pub(super) struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    /// With `has_command`, unknown classes are ignored, because the command does their work.
+    /// Finds the handler, and parses the JAAS entry. With `has_command`, unknown classes are ignored, because
+    /// `--token-command` does their work.
     pub(super) fn new(
         file: &'a mut Properties,
         has_command: bool,
@@ -43,6 +45,7 @@ impl<'a> Settings<'a> {
                 Some(None) => return Err(unknown_class(key)),
             }
         }
+
         let options = file.take("sasl.jaas.config").map(|config| jaas::options(&config)).transpose();
         let options = options.map_err(|cause| {
             format!(
@@ -52,14 +55,15 @@ impl<'a> Settings<'a> {
         Ok(Self { handler, file, jaas: options.unwrap_or_default().into_iter().collect(), before_spawn })
     }
 
-    /// Removes an option of Strimzi's handler, which prefers the environment: `OAUTH_CLIENT_ID` to `oauth.client.id`.
+    /// Takes an option of Strimzi's handler. The environment overrides it: `OAUTH_CLIENT_ID` overrides
+    /// `oauth.client.id`.
     pub(super) fn strimzi_raw(&mut self, key: &str) -> Option<String> {
         let option = self.jaas.take_raw(key);
         let variable = key.to_uppercase().replace(['.', '-'], "_");
         env::var(variable).or_else(|_| env::var(key)).ok().or(option)
     }
 
-    /// The same, for an option that is unset if it is empty.
+    /// Like [`strimzi_raw`](Self::strimzi_raw), but an empty option counts as unset.
     pub(super) fn strimzi(&mut self, key: &str) -> Option<String> {
         self.strimzi_raw(key).filter(|value| !value.is_empty())
     }
@@ -71,7 +75,7 @@ pub(super) fn unknown_class(key: &str) -> String {
     )
 }
 
-/// Returns the name of a class in Kafka's OAuth package.
+/// Returns the name of a class without its package, if that is Kafka's OAuth package.
 pub(super) fn kafka_class(class: &str) -> Option<&str> {
     class.strip_prefix(KAFKA_PACKAGE)
 }

@@ -1,4 +1,4 @@
-//! Bearer tokens: how their sources write them, and how they are sent.
+//! Parses bearer tokens from files, commands and endpoints, and builds the SASL message that presents a token.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::error::LoginError;
 use crate::properties::read_file;
 use crate::text::now_ms;
 
-/// Credentials that expire, and that one message presents.
+/// A source of credentials that expire, and that are presented in a single SASL message.
 pub(super) trait Provider: Send + Sync {
     /// The message for a broker on `host`.
     fn message(&self, host: &str, cancel: &Cancel) -> Result<Vec<u8>, LoginError>;
@@ -29,7 +29,7 @@ pub(super) trait Provider: Send + Sync {
     fn remedy(&self) -> &str;
 }
 
-/// A secret in the settings, or a file with one, which is read again for each use.
+/// A secret that is in the settings or in a file. The file is read again for each use.
 pub(super) enum Stored {
     Inline(String),
     File { key: &'static str, path: String },
@@ -41,7 +41,7 @@ impl Stored {
             Self::Inline(secret) => Ok(secret.clone()),
             Self::File { key, path } => match read_file(Path::new(path)) {
                 Ok(bytes) => Ok(decode_plain(&bytes).trim().to_owned()),
-                // The setting may hold the secret itself by mistake.
+                // Hide the path, because the setting may hold the secret itself by mistake.
                 Err(error) => Err(LoginError::Fatal(error.replacen(path, &format!("the file in {key}"), 1))),
             },
         }
@@ -73,15 +73,17 @@ pub(super) fn parse_response(json: &[u8]) -> Option<Lease<String>> {
     lease(field("access_token").or_else(|| field("id_token"))?, milliseconds(&response["expires_in"]))
 }
 
+/// Validates a token, and takes its expiry from the stated lifetime and its own `exp` claim.
 fn lease(token: &str, lifetime_ms: Option<i64>) -> Option<Lease<String>> {
-    // A control character could add fields to the SASL message, and a space shows that this is other text.
+    // A control character could add fields to the SASL message, and text with a space is not a token.
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return None;
     }
+
     let now_ms = now_ms();
     let stated_ms = lifetime_ms.filter(|ms| *ms > 0).map(|ms| now_ms.saturating_add(ms));
     let expires_ms = match (stated_ms, claimed_expiry_ms(token)) {
-        // The issuer says that it is valid, so this machine's clock is ahead.
+        // The issuer has just stated that the token is valid, so this machine's clock is ahead.
         (Some(stated_ms), Some(claimed_ms)) if claimed_ms <= now_ms => Some(stated_ms),
         (Some(stated_ms), Some(claimed_ms)) => Some(stated_ms.min(claimed_ms)),
         (stated_ms, claimed_ms) => stated_ms.or(claimed_ms),
@@ -95,7 +97,7 @@ fn claimed_expiry_ms(token: &str) -> Option<i64> {
     milliseconds(&serde_json::from_slice::<Value>(&claims).ok()?["exp"])
 }
 
-/// Converts seconds, which some issuers write as a string.
+/// Converts seconds to milliseconds. Some issuers write the number as a string.
 fn milliseconds(seconds: &Value) -> Option<i64> {
     let seconds = seconds.as_f64().or_else(|| seconds.as_str()?.parse().ok())?;
     Some((seconds * 1000.0) as i64)

@@ -1,5 +1,7 @@
-//! The algorithms of rustls's ring provider, and those that Java has in addition: P-521, ECDSA with SHA-512, and RSA
-//! keys that are restricted to PSS. The aws-lc provider has most of these, but takes minutes to build.
+//! The signature and key exchange algorithms for TLS.
+//!
+//! They are those of rustls's ring provider, extended by those that Java also accepts: P-521, ECDSA with SHA-512, and
+//! RSA keys that are restricted to PSS. The aws-lc provider has most of the additions, but takes minutes to build.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -29,11 +31,13 @@ const PSS_SCHEMES: [(SignatureScheme, SignatureScheme); 3] =
 const PSS_KEY: AlgorithmIdentifier =
     AlgorithmIdentifier::from_slice(b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a");
 
-/// Each signature algorithm, and the scheme under which it may sign a handshake.
+/// Each signature algorithm, with the TLS scheme under which it may sign a handshake. An entry without a scheme is only
+/// for certificates.
 pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>> = LazyLock::new(|| {
     let ring = provider().signature_verification_algorithms;
     let schemes = ring.mapping.iter().flat_map(|(scheme, all)| all.iter().map(|one| (Some(*scheme), *one)));
     let mut all: Vec<_> = schemes.chain(ring.all.iter().map(|one| (None, *one))).collect();
+
     let mut add = |scheme, key, signature, verify: Box<Verify>| {
         all.push((Some(scheme), Box::leak(Box::new(Added { key, signature, verify })) as Algorithm));
     };
@@ -45,7 +49,7 @@ pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>
                 alg_id::$signature,
                 Box::new(|key, message, signature| {
                     let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes(key).ok()?;
-                    // The crate refuses a digest of less than half the size of the curve.
+                    // Pad the digest, because the crate refuses one of less than half the size of the curve.
                     let digest = $hash::digest(message);
                     let padded = [&[0; 16][..48_usize.saturating_sub(digest.len())], &digest[..]].concat();
                     key.verify_prehash(&padded, &$curve::ecdsa::Signature::from_der(signature).ok()?).ok()
@@ -53,14 +57,16 @@ pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>
             )
         };
     }
+
     ecdsa!(ECDSA_NISTP521_SHA512, p521, ECDSA_P521, Sha512, ECDSA_SHA512);
     ecdsa!(ECDSA_NISTP384_SHA384, p521, ECDSA_P521, Sha384, ECDSA_SHA384);
     ecdsa!(ECDSA_NISTP256_SHA256, p521, ECDSA_P521, Sha256, ECDSA_SHA256);
     ecdsa!(ECDSA_NISTP521_SHA512, p384, ECDSA_P384, Sha512, ECDSA_SHA512);
     ecdsa!(ECDSA_NISTP521_SHA512, p256, ECDSA_P256, Sha512, ECDSA_SHA512);
+
     for (ordinary, restricted) in PSS_SCHEMES {
         for &inner in ring.mapping.iter().filter(|one| one.0 == ordinary).flat_map(|one| one.1) {
-            // A PSS key has no parameters, or those of its signatures.
+            // A PSS key has either no parameters, or the same parameters as its signatures.
             for key in [PSS_KEY, inner.signature_alg_id()] {
                 let verify = move |key: &[u8], message: &[u8], signature: &[u8]| {
                     inner.verify_signature(key, message, signature).ok()
@@ -94,9 +100,10 @@ pub(super) fn for_handshake(scheme: SignatureScheme, key: &[u8], is_tls13: bool)
     found.filter(|_| is_allowed).map(|one| one.1)
 }
 
-/// Takes a public key, a message and a signature.
+/// Verifies a signature. The arguments are a public key, a message and the signature.
 type Verify = dyn Fn(&[u8], &[u8], &[u8]) -> Option<()> + Send + Sync;
 
+/// A signature algorithm that ring lacks.
 struct Added {
     key: AlgorithmIdentifier,
     signature: AlgorithmIdentifier,
@@ -130,6 +137,7 @@ pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(Arc<dyn SigningKey
         ring::sign::any_supported_type(&PrivateKeyDer::Pkcs1(pkcs1.into()))
             .map_err(|_| "is not an RSA key of 2,048 to 4,096 bits")
     };
+
     let key = match key {
         PrivateKeyDer::Pkcs1(_) => rsa(key.secret_der())?,
         PrivateKeyDer::Pkcs8(pkcs8) => match PrivateKeyInfo::from_der(key.secret_der()) {
@@ -144,11 +152,12 @@ pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(Arc<dyn SigningKey
         },
         _ => return ecdsa_key(key.secret_der(), None).ok_or(KINDS),
     };
+
     let public = SubjectPublicKeyInfoOwned::from_der(&key.public_key().ok_or(KINDS)?).map_err(|_| KINDS)?;
     Ok((key, public.subject_public_key.raw_bytes().to_vec()))
 }
 
-/// Loads a SEC 1 key. ring cannot load those from keytool, which omit the public key.
+/// Loads a SEC 1 key, and returns it with its public key. ring cannot load keytool's keys, which omit the public key.
 fn ecdsa_key(sec1: &[u8], curve: Option<ObjectIdentifier>) -> Option<(Arc<dyn SigningKey>, Vec<u8>)> {
     let fields = Vec::<AnyRef<'_>>::from_der(sec1).ok()?;
     let own_curve = fields.get(2).filter(|field| field.tag().is_context_specific());
@@ -172,7 +181,8 @@ fn ecdsa_key(sec1: &[u8], curve: Option<ObjectIdentifier>) -> Option<(Arc<dyn Si
     }
 }
 
-/// Makes an RSA key sign for a certificate whose key is restricted to PSS, with these parameters.
+/// Makes an RSA key sign for a certificate whose key is restricted to PSS. `algorithm` is the certificate's key
+/// algorithm, with its PSS parameters.
 pub(super) fn restricted_to_pss(key: &dyn SigningKey, algorithm: &[u8]) -> Option<Arc<dyn SigningKey>> {
     let (ordinary, scheme) =
         PSS_SCHEMES.into_iter().find(|one| for_handshake(one.1, algorithm, true).is_some())?;
@@ -182,6 +192,7 @@ pub(super) fn restricted_to_pss(key: &dyn SigningKey, algorithm: &[u8]) -> Optio
 
 type Sign = dyn Fn(&[u8]) -> Result<Vec<u8>, Error> + Send + Sync;
 
+/// A private key that signs under exactly one scheme.
 #[derive(Clone)]
 struct OneScheme {
     scheme: SignatureScheme,
@@ -214,6 +225,7 @@ impl fmt::Debug for OneScheme {
     }
 }
 
+/// ECDHE key exchange on the curve P-521.
 #[derive(Debug)]
 pub(super) struct P521;
 
@@ -228,7 +240,7 @@ impl SupportedKxGroup for P521 {
         let mut bytes = [0; 66];
         provider().secure_random.fill(&mut bytes)?;
         bytes[0] &= 1;
-        // All but one in 2^260 of the 521-bit numbers are valid.
+        // These are 521 random bits. All but one in 2^260 of such numbers are valid keys.
         let secret = p521::SecretKey::from_slice(&bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
         let public = secret.public_key().to_sec1_point(false).as_bytes().to_vec();
         Ok(Box::new(P521Exchange { secret, public }))
@@ -241,7 +253,7 @@ impl SupportedKxGroup for P521 {
 
 impl ActiveKeyExchange for P521Exchange {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
-        // TLS allows only uncompressed points.
+        // TLS allows only uncompressed points, whose first byte is 4.
         let peer = p521::PublicKey::from_sec1_bytes(peer).ok().filter(|_| peer.starts_with(&[4]));
         let peer = peer.ok_or(PeerMisbehaved::InvalidKeyShare)?;
         let shared = p521::ecdh::diffie_hellman(self.secret.to_nonzero_scalar(), peer.as_affine());

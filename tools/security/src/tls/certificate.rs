@@ -1,4 +1,8 @@
-//! A parsed X.509 certificate of any version.
+//! Parses an X.509 certificate of any version, and answers questions about its fields.
+//!
+//! The `x509-cert` crate refuses some certificates that Java accepts, so the extensions and dates are taken out and
+//! read here. Error strings are predicates, such as "has a malformed extension", to which the caller adds the
+//! certificate's name.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +22,7 @@ use super::algorithms::ALGORITHMS;
 use super::name::{same_name, shown};
 use crate::text::utc;
 
-/// Continues a sentence about a certificate.
+/// The error for an extension that cannot be parsed.
 pub(super) const MALFORMED: &str = "has a malformed extension; issue it again";
 /// The smallest RSA key that ring accepts.
 const RSA_BITS_MIN: usize = 2048;
@@ -26,7 +30,7 @@ const RSA_BITS_MIN: usize = 2048;
 #[derive(Clone, Debug)]
 pub(super) struct Certificate {
     pub(super) der: CertificateDer<'static>,
-    /// All but the extensions.
+    /// All fields except for the extensions.
     pub(super) fields: TbsCertificateInner<Raw>,
     pub(super) extensions: Vec<Extension>,
 }
@@ -59,13 +63,15 @@ impl Certificate {
         let list = parts.pop_if(|last| last.tag() == EXTENSIONS);
         let list = list.map_or(Ok(Vec::new()), |list| Vec::<Vec<AnyRef<'_>>>::from_der(list.value())).ok()?;
         let extensions: Vec<_> = list.iter().map(|parts| Extension::parse(parts)).collect::<Option<_>>()?;
+
         // The version is optional, and comes before the serial number, the algorithm and the issuer.
         let validity_index = if parts.first()?.tag() == Tag::Integer { 3 } else { 4 };
         let validity = clamped_validity(*parts.get(validity_index)?).ok()?;
         parts[validity_index] = AnyRef::from_der(&validity).ok()?;
         let fields = TbsCertificateInner::<Raw>::from_der(&parts.to_der().ok()?).ok()?;
 
-        // Nothing may be open to two readings: the outer algorithm is not signed, and an extension could be repeated.
+        // Refuse anything ambiguous: an outer algorithm, which is not signed, that differs from the inner one, or a
+        // repeated extension.
         let ids: BTreeSet<_> = extensions.iter().map(|extension| &extension.id).collect();
         let is_valid = algorithm.to_der().ok()? == fields.signature().to_der().ok()?
             && ids.len() == extensions.len()
@@ -120,7 +126,7 @@ impl Certificate {
         self.extensions.iter().find(|extension| extension.id == id.as_bytes())
     }
 
-    /// An error continues a sentence about the certificate.
+    /// Parses the extension of type `T`, if the certificate has it.
     pub(super) fn extension<T: AssociatedOid + DecodeOwned>(&self) -> Result<Option<T>, String> {
         let Some(extension) = self.raw_extension(T::OID) else { return Ok(None) };
         T::from_der(&extension.value).map(Some).map_err(|_| MALFORMED.to_owned())
@@ -138,7 +144,7 @@ impl Certificate {
     /// The number of CAs that may follow this one in a path, or `None` if it is not a CA.
     pub(super) fn path_length_max(&self) -> Result<Option<usize>, String> {
         let Some(extension) = self.raw_extension(BasicConstraints::OID) else { return Ok(None) };
-        // By hand, because the `x509-cert` crate refuses a length above 255.
+        // This is parsed by hand, because the `x509-cert` crate refuses a length above 255.
         let parts = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
         if parts.first().and_then(boolean) != Some(true) {
             return Ok(None);
@@ -160,17 +166,17 @@ impl Certificate {
         self.has_issuer(self)
     }
 
-    /// Compares only names.
+    /// Whether `issuer` has the name of this certificate's issuer. It checks no signature.
     pub(super) fn has_issuer(&self, issuer: &Self) -> bool {
         same_name(self.fields.issuer(), issuer.fields.subject())
     }
 
-    /// Whether this is an edition of the same CA, such as a renewed or cross-signed one.
+    /// Whether two certificates belong to the same CA, as after a renewal or cross-signing.
     pub(super) fn has_same_name_and_key(&self, other: &Self) -> bool {
         self.public_key() == other.public_key() && same_name(self.fields.subject(), other.fields.subject())
     }
 
-    /// Compares names and key identifiers, but checks no signature.
+    /// Like [`has_issuer`](Self::has_issuer), and also compares the key identifiers, if both certificates have one.
     pub(super) fn names_as_issuer(&self, issuer: &Self) -> bool {
         let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
         let found = issuer.extension::<SubjectKeyIdentifier>().ok().flatten();
@@ -178,7 +184,8 @@ impl Certificate {
         self.has_issuer(issuer) && ids.is_none_or(|(wanted, found)| wanted == found.0)
     }
 
-    /// Also compares the issuer's serial number, if this certificate names it.
+    /// Like [`names_as_issuer`](Self::names_as_issuer), and also compares the issuer's serial number, if this
+    /// certificate states it.
     pub(super) fn identifies_issuer(&self, issuer: &Self) -> bool {
         let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
         let serial = wanted.and_then(|id| id.authority_cert_serial_number);
@@ -186,7 +193,8 @@ impl Certificate {
             && serial.is_none_or(|serial| serial.as_bytes() == issuer.fields.serial_number().as_bytes())
     }
 
-    /// Java compares the serial number of a trusted certificate only from version 3 on.
+    /// Whether Java would take the trusted certificate `anchor` for this certificate's issuer. It compares the serial
+    /// number only if `anchor` has version 3.
     pub(super) fn selects_anchor(&self, anchor: &Self) -> bool {
         match anchor.fields.version() {
             Version::V3 => self.identifies_issuer(anchor),
@@ -194,7 +202,7 @@ impl Certificate {
         }
     }
 
-    /// Says why the certificate is not valid at this time.
+    /// Says why the certificate is not valid at `now_ms`, or returns `None` if it is valid.
     pub(super) fn date_problem(&self, now_ms: i64) -> Option<String> {
         let validity = self.fields.validity();
         let [from, until] =
@@ -208,7 +216,7 @@ impl Certificate {
     /// Whether the extended key usage is absent, or lists one of `wanted`.
     pub(super) fn allows_any_usage(&self, wanted: &[ObjectIdentifier]) -> Result<bool, String> {
         let Some(extension) = self.raw_extension(ExtendedKeyUsage::OID) else { return Ok(true) };
-        // As bytes, because a private usage may be longer than the `der` crate allows.
+        // Compare the usages as bytes, because a private identifier may be longer than the `der` crate allows.
         let usages = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
         Ok(usages.iter().any(|usage| wanted.iter().any(|one| one.as_bytes() == usage.value())))
     }
@@ -217,7 +225,7 @@ impl Certificate {
         self.allows_any_usage(&[rfc5912::ID_KP_CLIENT_AUTH, rfc5280::ANY_EXTENDED_KEY_USAGE]).unwrap_or(true)
     }
 
-    /// Says why an RSA key is too short.
+    /// Returns a message if the certificate has an RSA key that is too short.
     pub(super) fn key_problem(&self) -> Option<String> {
         let numbers = Vec::<der::asn1::UintRef<'_>>::from_der(self.public_key()).ok()?;
         let bits = 8 * numbers.first()?.as_bytes().len();
@@ -258,7 +266,8 @@ fn boolean(value: &AnyRef<'_>) -> Option<bool> {
     (value.tag() == Tag::Boolean).then_some(*byte != 0)
 }
 
-/// Follows the issuers from `pool[leaf]`. Among certificates of one name, the next in the pool is taken.
+/// Builds the chain of issuers from `pool[leaf]` upwards. If several certificates could be the issuer, it takes the
+/// first after `leaf` in the pool.
 pub(super) fn chain(pool: &[Certificate], leaf: usize) -> Vec<&Certificate> {
     const LENGTH_MAX: usize = 10;
     let mut chain = vec![&pool[leaf]];

@@ -1,4 +1,4 @@
-//! The `ssl.*` settings.
+//! Builds a rustls client configuration from Kafka's `ssl.*` settings.
 
 use std::sync::Arc;
 
@@ -29,8 +29,10 @@ impl Tls {
         let peer =
             if properties.is_librdkafka { Peer { truststore: "ssl.ca.location", ..peer } } else { peer };
         let verifier = Verifier::new(&trusted, rules, checks_name, peer);
+
         let identities =
             Arc::new(keystore(properties)?.map(Identities::new).transpose()?.unwrap_or_default());
+
         let config = ClientConfig::builder_with_provider(Arc::new(provider(properties)?))
             .with_protocol_versions(&versions(properties)?)
             .map_err(
@@ -54,6 +56,7 @@ impl Tls {
     }
 }
 
+/// The algorithms, with only the cipher suites that `ssl.cipher.suites` allows.
 fn provider(properties: &mut Properties) -> Result<CryptoProvider, String> {
     let mut provider = algorithms::provider();
     if let Some(wanted) = properties.take("ssl.cipher.suites") {
@@ -68,6 +71,7 @@ fn provider(properties: &mut Properties) -> Result<CryptoProvider, String> {
     Ok(provider)
 }
 
+/// The TLS versions that the settings allow.
 fn versions(properties: &mut Properties) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
     let mut versions = vec![("TLSv1.2", &TLS12), ("TLSv1.3", &TLS13)];
     if properties.take_choice("ssl.protocol", &["TLSv1.3", "TLSv1.2", "TLS", "SSL"])? == "TLSv1.2" {

@@ -1,4 +1,7 @@
-//! The name constraints of a CA (RFC 5280, section 4.2.1.10), as Java applies them.
+//! Checks a certificate against the name constraints of a CA (RFC 5280, section 4.2.1.10), as Java does.
+//!
+//! A CA can be limited to permitted *subtrees* of names, such as all hosts in one domain, and can have other subtrees
+//! excluded. The name at the top of a subtree is its *base*.
 
 use std::mem::discriminant;
 use std::net::IpAddr;
@@ -14,7 +17,7 @@ use super::name::is_in_subtree;
 
 /// Whether every name of the certificate is permitted, and none is excluded.
 ///
-/// With `has_host_name`, its common name stands in for a missing DNS name or address.
+/// With `has_host_name`, the certificate's common name stands in for a missing DNS name or address.
 pub(super) fn allow(
     constraints: &NameConstraints,
     certificate: &Certificate,
@@ -22,15 +25,16 @@ pub(super) fn allow(
 ) -> Result<bool, String> {
     let permitted = constraints.permitted_subtrees.as_deref().unwrap_or_default();
     let excluded = constraints.excluded_subtrees.as_deref().unwrap_or_default();
-    // RFC 5280 forbids distances.
+    // RFC 5280 forbids the fields `minimum` and `maximum`.
     if permitted.iter().chain(excluded).any(|tree| tree.minimum != 0 || tree.maximum.is_some()) {
         return Ok(false);
     }
+
     for name in names(certificate, has_host_name)? {
         let is_same_kind = |base: &&GeneralName| discriminant(*base) == discriminant(&name);
         let mut permitted = permitted.iter().map(|tree| &tree.base).filter(is_same_kind).peekable();
         let mut excluded = excluded.iter().map(|tree| &tree.base).filter(is_same_kind);
-        // A name that cannot be compared is not permitted, and is excluded.
+        // A name that cannot be compared counts as not permitted, and as excluded.
         let is_permitted =
             permitted.peek().is_none() || permitted.any(|base| contains(base, &name) == Some(true));
         let is_excluded =
@@ -42,7 +46,8 @@ pub(super) fn allow(
     Ok(true)
 }
 
-/// The subject and the alternative names, and the parts of the subject that stand in for a missing kind.
+/// All names to check: the subject, the alternative names, and the subject's email addresses and common name where they
+/// stand in for alternative names.
 fn names(certificate: &Certificate, has_host_name: bool) -> Result<Vec<GeneralName>, String> {
     let subject = certificate.fields.subject();
     let mut names = certificate.alternative_names()?;
@@ -52,15 +57,18 @@ fn names(certificate: &Certificate, has_host_name: bool) -> Result<Vec<GeneralNa
             addresses.filter_map(|part| Ia5String::new(part.value.value()).ok()).map(GeneralName::Rfc822Name),
         );
     }
+
     if has_host_name
         && let Some(name) = certificate.common_name().and_then(|name| as_general_name(&name))
         && !names.iter().any(|other| discriminant(other) == discriminant(&name))
     {
         names.push(name);
     }
+
     // An IPv4-mapped address matches a host by its IPv4 form, so that must be allowed too.
     let unmapped: Vec<_> = names.iter().filter_map(unmapped_address).collect();
     names.extend(unmapped);
+
     if !subject.is_empty() {
         names.push(GeneralName::DirectoryName(subject.clone()));
     }
@@ -77,7 +85,7 @@ fn as_general_name(common_name: &str) -> Option<GeneralName> {
     let octets = match common_name.parse() {
         Ok(IpAddr::V4(address)) => address.octets().to_vec(),
         Ok(IpAddr::V6(address)) => address.octets().to_vec(),
-        // These are all the common names that can match a host.
+        // A common name that is not a valid host name or wildcard can never match a host, so it needs no check.
         Err(_) if host::is_template(common_name) => {
             return Ia5String::new(common_name).ok().map(GeneralName::DnsName);
         }
@@ -116,7 +124,7 @@ fn contains(base: &GeneralName, name: &GeneralName) -> Option<bool> {
     }
 }
 
-/// A base is one host, or with a leading dot all hosts below a domain.
+/// Whether `host` is `base`. A base with a leading dot stands for all hosts below that domain.
 fn host_is_in(base: &str, host: &str) -> bool {
     if base.starts_with('.') { host.ends_with(base) } else { host == base }
 }
@@ -125,7 +133,7 @@ fn host_is_in(base: &str, host: &str) -> bool {
 fn wildcard_covers(name: &GeneralName, base: &GeneralName) -> bool {
     let (GeneralName::DnsName(template), GeneralName::DnsName(base)) = (name, base) else { return false };
     let base = base.as_str().trim_start_matches('.');
-    // The template's last labels, as many as the base has.
+    // Compare only the template's last labels, as many as the base has.
     let tail = template.as_str().rmatch_indices('.').nth(base.matches('.').count());
     let tail = tail.map_or(template.as_str(), |(dot, _)| &template.as_str()[dot + 1..]);
     tail.contains('*') && host::matches(base, tail)

@@ -1,4 +1,4 @@
-//! The cause and remedy of a failed handshake.
+//! Turns a failed TLS handshake into a message with its cause and a remedy.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ pub struct Peer {
     pub(crate) name: &'static str,
     /// The setting that names its CAs.
     pub(crate) truststore: &'static str,
-    /// Whether OpenSSL's rules need a self-signed CA. librdkafka does, but not curl, which calls its token endpoint.
+    /// Whether, under OpenSSL's rules, a chain must end in a self-signed CA. librdkafka requires that of brokers. curl,
+    /// with which it calls a token endpoint, does not.
     pub(crate) needs_root: bool,
 }
 
@@ -23,7 +24,7 @@ impl Peer {
     pub const BROKER: Self =
         Self { name: "the broker", truststore: "ssl.truststore.location", needs_root: true };
 
-    /// Completes a sentence about one of its certificates.
+    /// Makes a sentence from one of the peer's certificates and a problem, such as "has expired".
     pub(super) fn about(self, certificate: &Certificate, problem: &str) -> String {
         format!("{}'s certificate {} {problem}", self.name, certificate.subject())
     }
@@ -61,7 +62,8 @@ pub fn explain(error: &Error, peer: Peer, identity: Option<&str>) -> String {
     format!("{error}; {remedy}")
 }
 
-/// Continues a sentence about a certificate whose signature cannot be checked.
+/// Says why a certificate's signature cannot be checked, as a problem for [`Peer::about`]. Returns `None` if its
+/// algorithm and its issuer's key are supported.
 pub(super) fn signature_problem(certificate: &Certificate, issuer: &Certificate) -> Option<String> {
     let algorithm = certificate.signature_algorithm()?;
     let key = issuer.key_algorithm()?;
@@ -71,12 +73,14 @@ pub(super) fn signature_problem(certificate: &Certificate, issuer: &Certificate)
             "comes from a CA with an unsupported kind of key; use RSA, P-256, P-384, P-521 or Ed25519";
         return usable.all(|one| *one.1.public_key_alg_id() != *key).then(|| problem.to_owned());
     }
+
     let name = match certificate.fields.signature().oid {
         rfc5912::SHA_1_WITH_RSA_ENCRYPTION => "SHA-1".to_owned(),
         rfc5912::MD_5_WITH_RSA_ENCRYPTION => "MD5".to_owned(),
         rfc5912::ID_RSASSA_PSS => {
             "RSA-PSS parameters other than SHA-2 with a salt as long as the hash".to_owned()
         }
+        // This is ecdsa-with-SHA1.
         other if other.to_string() == "1.2.840.10045.4.1" => "SHA-1".to_owned(),
         other => format!("the algorithm {other}"),
     };

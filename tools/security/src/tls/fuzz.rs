@@ -20,7 +20,7 @@ pub(crate) fn key(key: &PrivateKeyDer<'_>) {
     }
 }
 
-/// The input is the certificates that a server sends, and then the trusted one.
+/// Reads the input as DER certificates. The last is the trusted CA, and the server has sent the others.
 pub(crate) fn certificate(bytes: &[u8]) {
     let Ok(mut reader) = SliceReader::new(bytes) else { return };
     let next = || AnyRef::decode(&mut reader).ok()?.to_der().ok();

@@ -1,4 +1,6 @@
-//! Whether a certificate is for a host, by the rules of Java's `HostnameChecker` from JDK 19 on.
+//! Checks that a certificate is for the host that was dialled, by the rules of Java's `HostnameChecker` from JDK 19 on.
+//!
+//! As in Java, a *template* is a DNS name in the certificate, which may have wildcards.
 
 use std::net::IpAddr;
 
@@ -10,7 +12,8 @@ use super::openssl;
 use crate::keystore::Rules;
 use crate::text::cut;
 
-/// `is_public` says whether the certificate is from a public CA. An error continues a sentence about the certificate.
+/// Checks a certificate's names. `is_public` says whether the certificate is from a public CA. An error is a predicate,
+/// to which the caller adds the certificate's name.
 pub(super) fn check(
     certificate: &Certificate,
     host: &ServerName<'_>,
@@ -29,14 +32,17 @@ pub(super) fn check(
     if templates.is_empty() {
         templates.extend(certificate.common_name().filter(|name| name.parse::<IpAddr>().is_err()));
     }
+
     let text = host.to_str();
     let name = text.strip_suffix('.').unwrap_or(&text);
     let is_too_wide = |template: &str| covers_public_suffix(template) && is_public();
     let is_allowed = |template: &str| rules == Rules::Java || openssl::allows_wildcard(name, template);
     let matching: Vec<_> =
         templates.iter().filter(|template| matches(name, template) && is_allowed(template)).collect();
-    // Only Java takes an IPv4-mapped address for its IPv4 form.
+
+    // Only Java treats an IPv4-mapped address as equal to its IPv4 form.
     let compared = |address: &IpAddr| if rules == Rules::Java { address.to_canonical() } else { *address };
+    // Accept the certificate, or else find the most specific remedy.
     let remedy = match name.parse::<IpAddr>() {
         Ok(address) if addresses.iter().any(|one| compared(one) == compared(&address)) => return Ok(()),
         Err(_) if !is_domain_name(name) => {
@@ -103,7 +109,8 @@ fn is_domain_name(name: &str) -> bool {
     })
 }
 
-/// A `*` stands for any part of the first label, unless that is the only one.
+/// Whether a host name matches a template. A `*` stands for any part of the first label, but only if there are further
+/// labels.
 pub(super) fn matches(name: &str, template: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let template = template.to_ascii_lowercase();

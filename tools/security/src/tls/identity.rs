@@ -1,4 +1,6 @@
-//! The client's certificates. The broker validates them, so any version and extensions are sent.
+//! Chooses the client certificate for mutual TLS.
+//!
+//! Validating it is the broker's job, so a certificate of any version and with any extensions is sent.
 
 use std::sync::Arc;
 
@@ -18,17 +20,19 @@ use crate::text::now_ms;
 
 #[derive(Debug, Default)]
 pub(super) struct Identities {
-    /// Those without a problem come first.
+    /// The identities without a known problem come first.
     pub(super) all: Vec<Identity>,
-    /// An alert does not say why a broker refused the client, so errors add this.
+    /// A description of the last choice. A TLS alert does not say why a broker refused the client, so error messages
+    /// add this.
     pub(super) last_choice: Mutex<Option<String>>,
 }
 
+/// A private key with its certificate chain.
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) key: Arc<CertifiedKey>,
     chain: Vec<Certificate>,
-    /// A reason for which a broker would refuse it.
+    /// A reason for which a broker would refuse the certificate.
     problem: Option<String>,
 }
 
@@ -37,6 +41,7 @@ impl Identities {
     pub(super) fn new(Keystore { source, certificates, keys }: Keystore) -> Result<Self, String> {
         let pool: Vec<_> = certificates.iter().filter_map(Certificate::parse).collect();
         let (mut all, mut error) = (Vec::new(), "belongs to none of its certificates");
+        // `error` keeps the latest reason why a key is unusable, in case no key is usable.
         for key in &keys {
             let Ok((key, public)) = signing_key(key).inspect_err(|reason| error = reason) else { continue };
             for (index, leaf) in pool.iter().enumerate().filter(|(_, leaf)| leaf.public_key() == public) {
@@ -50,6 +55,7 @@ impl Identities {
                     error = "has RSA-PSS parameters that TLS does not allow";
                     continue;
                 };
+
                 let chain: Vec<_> = chain(&pool, index).into_iter().cloned().collect();
                 let usage = (!leaf.allows_client_auth())
                     .then(|| "lacks the extended key usage clientAuth".to_owned());
@@ -60,6 +66,7 @@ impl Identities {
                 });
             }
         }
+
         all.sort_by_key(|identity| identity.problem.is_some());
         match all[..] {
             [] if pool.is_empty() => Err(format!("found no certificate for the private key in {source}")),
@@ -70,8 +77,8 @@ impl Identities {
 }
 
 impl ResolvesClientCert for Identities {
-    /// Like Java, sends nothing rather than a certificate from a CA that the broker did not name. That matters under
-    /// `ssl.client.auth=requested`.
+    /// Like Java, sends no certificate rather than one from a CA that the broker did not name. Under
+    /// `ssl.client.auth=requested`, the connection can then still succeed.
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         let issuers: Vec<_> = issuers.iter().filter_map(|name| Name::from_der(name).ok()).collect();
         let is_named = |one: &Certificate| {
@@ -83,6 +90,7 @@ impl ResolvesClientCert for Identities {
             self.all.iter().filter(|one| issuers.is_empty() || one.chain.iter().any(is_named)).peekable();
         let is_any_accepted = accepted.peek().is_some();
         let chosen = accepted.find(|one| one.key.key.choose_scheme(schemes).is_some());
+
         *self.last_choice.lock() = Some(match (chosen, self.all.first().and_then(|one| one.chain.last())) {
             (Some(Identity { chain, problem, .. }), _) => {
                 let origin =

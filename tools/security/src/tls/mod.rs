@@ -1,11 +1,13 @@
-//! TLS, configured by Kafka's `ssl.*` settings, and trusting no more than the client that the settings are for.
+//! TLS, configured by Kafka's `ssl.*` settings. It trusts no server that the user's own client would refuse.
 //!
-//! With a Java truststore, the rules are Java's: those of RFC 5280 with a few differences. `verifier` applies them with
-//! `path`, `constraints`, `policies`, `host` and `public_cas`.
+//! `config` reads the settings, `identity` chooses the client's certificate, and `explain` words a failure.
 //!
-//! With librdkafka's settings or the system's CAs, a path must also pass the checks of OpenSSL and webpki, in `openssl`.
-//! webpki alone would not do: it ignores a root's dates and usages, and cannot read the version 1 certificates that many
-//! clusters have.
+//! With a Java truststore, a server is checked by Java's rules, which are RFC 5280's with a few differences. `verifier`
+//! applies them, using `path`, `constraints`, `policies`, `host` and `public_cas`.
+//!
+//! With librdkafka's settings or the system's CAs, a server must also pass the checks of OpenSSL and webpki, in
+//! `openssl`. webpki alone would not do: it ignores a root's dates and usages, and cannot read the version 1
+//! certificates that many clusters have.
 
 mod algorithms;
 mod certificate;

@@ -1,4 +1,4 @@
-//! Distinguished names, compared in the canonical form of Java's `X500Principal`.
+//! Compares the distinguished names of certificates, in the canonical form of Java's `X500Principal`.
 
 use der::asn1::ObjectIdentifier;
 use der::oid::db::rfc4519;
@@ -34,7 +34,8 @@ pub(super) fn shown(name: &Name) -> String {
     format!("\"{}\"", cut(&name.to_string(), 200))
 }
 
-/// The parts of a name from the root down. The order of the attributes within a part does not count.
+/// The parts of a name from the root down. The attributes within a part are sorted, because their order does not
+/// matter.
 fn parts(name: &Name) -> Vec<Vec<String>> {
     let mut parts = Vec::new();
     for part in name.iter_rdn() {
@@ -45,7 +46,7 @@ fn parts(name: &Name) -> Vec<Vec<String>> {
     parts
 }
 
-/// In text, case does not count, nor do leading, trailing or repeated spaces.
+/// An attribute in a form that can be compared. Text ignores case, and leading, trailing and repeated spaces.
 fn canonical(attribute: &AttributeTypeAndValue) -> String {
     let AttributeTypeAndValue { oid, value } = attribute;
     let is_text =
@@ -53,6 +54,7 @@ fn canonical(attribute: &AttributeTypeAndValue) -> String {
     let Some(text) = str::from_utf8(value.value()).ok().filter(|_| is_text) else {
         return format!("{oid}#{}{:?}", value.tag(), value.value());
     };
+
     // Java's `trim` also removes control characters.
     let text = text.trim_matches(|character| character <= ' ');
     let words: Vec<_> = text.split(' ').filter(|word| !word.is_empty()).collect();

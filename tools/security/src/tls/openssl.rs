@@ -1,4 +1,5 @@
-//! The checks that librdkafka's settings and the system's CAs add to Java's.
+//! The additional checks of a server's certificate under librdkafka's settings or the system's CAs. Clients with those
+//! settings use OpenSSL, which is stricter than Java in these points.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use x509_cert::ext::pkix::{
 use super::algorithms::ALGORITHMS;
 use super::certificate::Certificate;
 
-/// Unlike in Java, this applies to CAs, and `anyExtendedKeyUsage` does not count. An error continues a sentence about
-/// the certificate.
+/// Checks the extended key usage. Unlike in Java, this check also applies to CAs, and `anyExtendedKeyUsage` does not
+/// satisfy it. The caller adds the certificate's name to an error.
 pub(super) fn check_usage(certificate: &Certificate) -> Result<(), String> {
     match certificate.allows_any_usage(&[ID_KP_SERVER_AUTH])? {
         true => Ok(()),
@@ -26,12 +27,13 @@ pub(super) fn check_usage(certificate: &Certificate) -> Result<(), String> {
 
 /// Validates a chain, from the server's certificate to the trusted CA, if it has only features that webpki supports.
 ///
-/// The issuer chooses the features, so no limit of a CA may rest on this check alone.
+/// An issuer can avoid this check by using other features, so every limit on a CA must also be enforced elsewhere.
 pub(super) fn check_with_webpki(chain: &[&Certificate], now_ms: i64) -> Result<(), webpki::Error> {
     let [own, intermediates @ .., anchor] = chain else { return Err(webpki::Error::UnknownIssuer) };
     if !is_supported_by_webpki(chain) {
         return Ok(());
     }
+
     let algorithms: Vec<_> = ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect();
     let anchors = [anchor_from_trusted_cert(&anchor.der)?];
     let intermediates: Vec<_> = intermediates.iter().map(|one| one.der.clone()).collect();
@@ -41,7 +43,8 @@ pub(super) fn check_with_webpki(chain: &[&Certificate], now_ms: i64) -> Result<(
         .map(drop)
 }
 
-/// Private CAs use features that OpenSSL accepts, and for which webpki refuses even a valid chain.
+/// Whether webpki can validate a chain. It refuses some features of private CAs that OpenSSL accepts, even in a valid
+/// chain.
 fn is_supported_by_webpki(chain: &[&Certificate]) -> bool {
     let is_server_a_ca = matches!(chain[0].path_length_max(), Ok(Some(_)));
     let is_supported = |certificate: &Certificate, issuer: &Certificate| {
@@ -68,7 +71,9 @@ fn constrains_only_hosts(issuer: &Certificate) -> bool {
     subtrees.all(|tree| matches!(tree.base, GeneralName::DnsName(_) | GeneralName::IpAddress(_)))
 }
 
-/// OpenSSL takes one `*`, at either end of a first label that is not Punycode, and before at least two more labels.
+/// Whether OpenSSL would apply the wildcard in a certificate's name, `template`, to `host`. It allows one `*`, at
+/// either end of the first label, if at least two more labels follow. A Punycode host needs a `*` that is the whole
+/// label.
 pub(super) fn allows_wildcard(host: &str, template: &str) -> bool {
     let Some((first, rest)) = template.split_once('.').filter(|(first, _)| first.contains('*')) else {
         return true;

@@ -1,4 +1,7 @@
-//! The path from a server's certificate to a trusted CA, found and checked as Java's `PKIXValidator` does.
+//! Finds and checks the path from a server's certificate to a trusted CA, as Java's `PKIXValidator` does.
+//!
+//! A *path* starts with the server's certificate, followed by its issuers. The trusted CA that has signed the last of
+//! them is the *anchor*, and is not part of the path.
 
 use std::cell::Cell;
 
@@ -45,7 +48,7 @@ pub(super) struct Validator<'a> {
 }
 
 impl<'a> Validator<'a> {
-    /// Returns the trusted CA of a valid path. Otherwise the error says what is wrong with the most likely one.
+    /// Returns the anchor of a valid path. Otherwise the error says what is wrong with the most likely path.
     pub(super) fn validate(&self) -> Result<&'a Certificate, String> {
         let result = match self.path_as_sent().filter(|_| self.rules == Rules::Java) {
             Some(path) => {
@@ -56,7 +59,7 @@ impl<'a> Validator<'a> {
         result.map_err(|problem| problem.unwrap_or_else(|| self.untrusted()))
     }
 
-    /// The certificates up to a trusted CA, if they are in order. Java then tries no other path.
+    /// The path, if the server has sent it in order and it reaches a trusted CA. Java then tries no other path.
     fn path_as_sent(&self) -> Option<Vec<&'a Certificate>> {
         let mut path = vec![&self.sent[0]];
         for next in &self.sent[1..] {
@@ -71,12 +74,14 @@ impl<'a> Validator<'a> {
         self.trusted.iter().any(|anchor| path[path.len() - 1].has_issuer(anchor)).then_some(path)
     }
 
-    /// A trusted CA may be sent in another edition, such as a cross-signed one. It is never a part of the path.
+    /// Whether a sent certificate is a trusted CA, perhaps renewed or cross-signed. Such a certificate is never part of
+    /// the path.
     fn is_trusted_ca(&self, sent: &Certificate) -> bool {
         self.trusted.iter().any(|anchor| anchor.has_same_name_and_key(sent))
     }
 
-    /// Extends `path` with each sent issuer in turn. The error is that of the first path that reached a trusted name.
+    /// Searches depth first, by extending `path` with each sent issuer in turn. The error belongs to the first path
+    /// that reached the name of a trusted CA.
     fn search(
         &self,
         path: &mut Vec<&'a Certificate>,
@@ -86,6 +91,7 @@ impl<'a> Validator<'a> {
             Ok(anchor) => return Ok(anchor),
             Err(problem) => problem,
         };
+
         let top = path[path.len() - 1];
         for issuer in self.sent.iter().filter(|issuer| top.has_issuer(issuer) && !self.is_trusted_ca(issuer))
         {
@@ -104,7 +110,8 @@ impl<'a> Validator<'a> {
         Err(problem)
     }
 
-    /// The error is `None` if no trusted certificate has the name of the path's last issuer.
+    /// Returns a trusted CA that makes `path` valid. The error is `None` if no trusted CA has the name of the path's
+    /// last issuer.
     fn check_with_any_anchor(
         &self,
         path: &[&Certificate],
@@ -147,11 +154,14 @@ impl<'a> Validator<'a> {
                 distrusted.subject()
             ));
         }
-        // Before version 3, a certificate cannot say whether it is a CA.
-        // OpenSSL then takes only a trusted root for one.
+
+        // Before version 3, a certificate cannot say whether it is a CA. Java accepts any such anchor, and OpenSSL only
+        // a self-issued one.
         let is_java = self.rules == Rules::Java;
         let may_be_old = is_java || anchor.is_self_issued();
         self.check_issuer(anchor, may_be_old && anchor.fields.version() != Version::V3)?;
+
+        // Walk from the anchor down to the server's certificate, which has index 0.
         let mut policies = Policies::new();
         for (index, certificate) in path.iter().enumerate().rev() {
             let about = |problem: String| self.about(certificate, &problem);
@@ -163,6 +173,7 @@ impl<'a> Validator<'a> {
                 self.check_constraints(certificate, &path[..index])?;
             }
         }
+
         match self.rules {
             Rules::Java => Ok(()),
             Rules::OpenSsl => self.check_as_openssl(path, anchor),
@@ -185,6 +196,8 @@ impl<'a> Validator<'a> {
         })
     }
 
+    /// Checks that `issuer` may sign certificates. `is_ca_by_position` exempts an old certificate from saying that it
+    /// is a CA.
     fn check_issuer(&self, issuer: &Certificate, is_ca_by_position: bool) -> Result<(), String> {
         let about = |problem: String| self.about(issuer, &problem);
         let is_ca = issuer.path_length_max().map_err(about)?.is_some();
@@ -203,7 +216,7 @@ impl<'a> Validator<'a> {
         ))
     }
 
-    /// Applies a CA's limits to the certificates below it, which start with the server's.
+    /// Applies a CA's path length and name constraints to the certificates below it, which start with the server's.
     fn check_constraints(&self, issuer: &Certificate, below: &[&Certificate]) -> Result<(), String> {
         let about = |problem: String| self.about(issuer, &problem);
         // A self-issued CA certificate, with which a CA changes its key, is exempt from both limits.
@@ -215,6 +228,7 @@ impl<'a> Validator<'a> {
                 "has more CAs below it than its pathlen of {max} allows; issue the chain again"
             )));
         }
+
         let Some(limits) = issuer.extension::<NameConstraints>().map_err(about)? else { return Ok(()) };
         for certificate in [&below[0]].into_iter().chain(authorities) {
             // OpenSSL does not take a CA's common name for a host name.
@@ -264,7 +278,8 @@ impl<'a> Validator<'a> {
     }
 }
 
-/// An error continues a sentence about the certificate.
+/// Checks what a certificate must satisfy by itself: its dates, its subject and its critical extensions. The caller
+/// adds the certificate's name to an error.
 pub(super) fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result<(), String> {
     if let Some(problem) = certificate.date_problem(now_ms) {
         return Err(format!("{problem}; renew it, or check this machine's clock"));
@@ -275,6 +290,7 @@ pub(super) fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result
     if certificate.fields.subject().is_empty() && !has_critical_names {
         return Err("has no subject, so its alternative names must be critical; issue it again".to_owned());
     }
+
     let is_known = |id: &[u8]| KNOWN_EXTENSIONS.iter().any(|known| known.as_bytes() == id);
     let Some(unknown) = certificate.extensions.iter().find(|one| one.is_critical && !is_known(&one.id))
     else {

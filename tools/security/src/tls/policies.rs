@@ -1,7 +1,9 @@
-//! Certificate policies (RFC 5280, section 6.1), with Java's defaults: any policy will do, unless a CA demands one.
+//! Checks the certificate policies of a chain (RFC 5280, section 6.1), with Java's defaults: any policy will do, unless
+//! a CA demands one.
 //!
-//! Only whether the policy tree is empty matters, so only its deepest level is kept. Policies are compared as bytes,
-//! because their identifiers may be longer than the `der` crate allows.
+//! The RFC builds a tree of valid policies, with a level for each certificate. Only whether that tree ends up empty
+//! matters, so this module keeps just its deepest level. Policies are compared as bytes, because their identifiers may
+//! be longer than the `der` crate allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +25,9 @@ pub(super) struct Policies<'a> {
     valid: BTreeMap<Policy<'a>, BTreeSet<Policy<'a>>>,
     /// The number of further certificates before a valid policy is required.
     until_required: u32,
-    /// The same before mappings stop working.
+    /// The number of further certificates before policy mappings stop working.
     until_no_mapping: u32,
-    /// The same before anyPolicy stops counting.
+    /// The number of further certificates before anyPolicy stops counting.
     until_no_any: u32,
 }
 
@@ -39,7 +41,7 @@ impl<'a> Policies<'a> {
         }
     }
 
-    /// Applies the next certificate. An error continues a sentence about it.
+    /// Applies the next certificate down the chain. The caller adds the certificate's name to an error.
     pub(super) fn add(&mut self, certificate: &'a Certificate, is_last: bool) -> Result<(), String> {
         let constraints = certificate.extension::<PolicyConstraints>()?;
         let required_after = constraints.as_ref().and_then(|found| found.require_explicit_policy);
@@ -65,6 +67,7 @@ impl<'a> Policies<'a> {
                 "has none of the certificate policies that its chain requires; issue it again".to_owned()
             );
         }
+
         let next = |left: u32, limit: Option<u32>| left.saturating_sub(step).min(limit.unwrap_or(u32::MAX));
         self.until_required = next(self.until_required, required_after);
         self.until_no_mapping = next(self.until_no_mapping, no_mapping_after);
@@ -80,6 +83,7 @@ impl<'a> Policies<'a> {
         if expected.is_empty() {
             return Ok(());
         }
+
         for entry in sequences(&extension.value)? {
             let policy = entry.first().ok_or(MALFORMED)?.value();
             if policy == ANY {
@@ -103,6 +107,7 @@ impl<'a> Policies<'a> {
     fn map(&mut self, certificate: &'a Certificate) -> Result<(), String> {
         let extension = certificate.raw_extension(PolicyMappings::OID).filter(|_| !self.valid.is_empty());
         let Some(extension) = extension else { return Ok(()) };
+
         let mut mappings = BTreeMap::<_, BTreeSet<_>>::new();
         for entry in sequences(&extension.value)? {
             let [from, to] = &entry[..] else { return Err(MALFORMED.to_owned()) };
@@ -111,6 +116,7 @@ impl<'a> Policies<'a> {
             }
             mappings.entry(from.value()).or_default().insert(to.value());
         }
+
         for (from, to) in mappings {
             if self.until_no_mapping == 0 {
                 self.valid.remove(from);

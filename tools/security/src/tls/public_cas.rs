@@ -1,4 +1,4 @@
-//! The two lists that Java has about public CAs: those that it distrusts, and those that come with the system.
+//! The two lists of public CAs that Java's checks need: the distrusted CAs, and the CAs that come with the system.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -13,7 +13,7 @@ use crate::keystore::system_cas;
 pub(super) struct PublicCas {
     /// One SHA-256 fingerprint on each line, in upper case.
     pub(super) distrusted: Cow<'static, str>,
-    /// The counterpart of Java's `cacerts`. It is read on first use, which hardly any certificate causes.
+    /// The counterpart of Java's `cacerts`. It is read on first use, because few certificates need it.
     pub(super) system: OnceLock<Vec<CertificateDer<'static>>>,
 }
 

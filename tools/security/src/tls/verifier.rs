@@ -1,4 +1,6 @@
-//! Verifies a server's certificate and handshake.
+//! Verifies a server's certificate and its handshake signature, in place of rustls's own verifier.
+//!
+//! It checks the path to a trusted CA, the certificate's key usages and the host name, by the rules of Java or OpenSSL.
 
 use der::Decode;
 use der::asn1::{BitStringRef, ObjectIdentifier};
@@ -46,7 +48,8 @@ impl Verifier {
         Self { trusted, intermediates, public_cas: PublicCas::new(), rules, checks_name, peer }
     }
 
-    /// The server's certificate and its possible issuers. OpenSSL prefers the truststore's edition of a CA.
+    /// The server's certificate, followed by its possible issuers. If a CA was sent and is also in the truststore, the
+    /// stored certificate is used, as in OpenSSL.
     fn with_stored_intermediates(&self, sent: &[Certificate]) -> Vec<Certificate> {
         let is_stored =
             |one: &Certificate| self.intermediates.iter().any(|stored| stored.has_same_name_and_key(one));
@@ -54,7 +57,7 @@ impl Verifier {
         sent[..1].iter().chain(&self.intermediates).chain(others).cloned().collect()
     }
 
-    /// `sent` starts with the server's own certificate.
+    /// Verifies the certificates that a server has sent, which start with its own.
     fn verify(&self, sent: &[Certificate], name: &ServerName<'_>, now: UnixTime) -> Result<(), String> {
         let own = &sent[0];
         let about = |problem: String| self.peer.about(own, &problem);
@@ -63,12 +66,14 @@ impl Verifier {
                 "comes in a chain of more than {SENT_MAX}; remove the unused certificates"
             )));
         }
+
         let now_ms = now.as_secs().cast_signed() * 1000;
         let sent = &self.with_stored_intermediates(sent);
         let Self { trusted, public_cas, .. } = self;
         let validator = Validator { trusted, sent, public_cas, rules: self.rules, peer: self.peer, now_ms };
         let is_pinned = trusted.iter().any(|trusted| trusted.der == own.der);
         let anchor = if is_pinned { own } else { validator.validate()? };
+
         match (is_pinned, self.rules) {
             // In Java, a certificate that is itself in the truststore only needs the right name.
             (true, Rules::Java) => {}
@@ -80,15 +85,17 @@ impl Verifier {
                 };
                 check_server_usage(own, exchanges_keys).map_err(about)?;
             }
-            // With ECDHE, the only key exchange offered, the server signs.
+            // The only key exchange that we offer is ECDHE, in which the server's key must sign.
             (false, _) => check_server_usage(own, KeyUsage::digital_signature).map_err(about)?,
         }
+
         let is_public = || self.public_cas.contains(anchor);
         if self.checks_name { host::check(own, name, self.rules, &is_public).map_err(about) } else { Ok(()) }
     }
 }
 
-/// The rules of Java's `EndEntityChecker`. An error continues a sentence about the certificate.
+/// Checks that a certificate may be used by a server, as Java's `EndEntityChecker` does. The caller adds the
+/// certificate's name to an error.
 fn check_server_usage(certificate: &Certificate, is_usable: fn(&KeyUsage) -> bool) -> Result<(), String> {
     let lacks = |usage: &str| Err(format!("lacks {usage}; issue it again"));
     if certificate.extension::<KeyUsage>()?.is_some_and(|usage| !is_usable(&usage)) {
@@ -138,7 +145,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let mut sent = vec![Certificate::parse(certificate).ok_or(CertificateError::BadEncoding)?];
-        // One that cannot be parsed is in no path.
+        // A certificate that cannot be parsed is ignored, because it cannot be part of a path.
         sent.extend(intermediates.iter().filter_map(Certificate::parse));
         self.verify(&sent, name, now).map(|()| ServerCertVerified::assertion()).map_err(explained)
     }

@@ -1,7 +1,7 @@
-//! AWS credentials from the environment, a profile or a command.
+//! Gets AWS credentials from the environment, a profile or a command.
 //!
-//! AWS's libraries also ask STS, SSO and the metadata addresses of instances and containers. For those sources, the error
-//! gives the command that exports their credentials.
+//! AWS's own libraries also ask STS, SSO and the metadata addresses of instances and containers. This module makes no
+//! such requests. Where one would be needed, its error gives the command that exports the credentials.
 
 use serde_json::Value;
 
@@ -23,20 +23,21 @@ pub(super) struct Credentials {
     pub(super) session_token: Option<String>,
 }
 
+/// Where the credentials come from.
 pub(super) enum Source {
     Command(Command),
     /// The profile in `awsProfileName`. If it disappears, no other identity takes its place.
     Profile(String),
-    /// The environment, in place of this profile, which needs a request to AWS.
+    /// The environment, as a substitute for the named profile, whose credentials would need a request to AWS.
     ExportedFor(String),
-    /// The environment, and then the profile that it selects.
+    /// The environment, or else the profile that `AWS_PROFILE` selects.
     DefaultChain,
 }
 
 type Fetched = Result<Lease<Credentials>, LoginError>;
 
 impl Source {
-    /// Follows the order of AWS's login module, and warns where that falls back to another identity.
+    /// Chooses the source in the order of AWS's login module. Warns where that order falls back to another identity.
     pub(super) fn new(
         settings: &mut Settings<'_>,
         profile: Option<String>,
@@ -45,6 +46,7 @@ impl Source {
         let Settings { file, jaas, .. } = settings;
         let role = jaas.take("awsRoleArn");
         let may_fall_back = jaas.take_choice("awsAddDefaultProviders", &["true", "false"])? == "true";
+
         let name = match (command, profile, role) {
             (Some(command), ..) => return Ok(Self::Command(command)),
             (None, Some(name), _) if is_local(&name) => return Ok(Self::Profile(name)),
@@ -59,6 +61,8 @@ impl Source {
                 );
             }
         };
+
+        // The named profile has no credentials that can be used without a request to AWS.
         let (source, problem, substitute) = match Profile::read(&name) {
             Ok(found) if may_fall_back && found.is_empty() => {
                 (Self::DefaultChain, ABSENT, "the default credentials")
@@ -66,9 +70,10 @@ impl Source {
             Ok(_) if may_fall_back => {
                 (Self::ExportedFor(name), "has no usable keys", "those in the environment")
             }
-            // The first fetch says why it is unusable.
+            // The first fetch will report why the profile is unusable.
             _ => return Ok(Self::Profile(name)),
         };
+
         file.warnings.push(format!(
             "the profile in awsProfileName {problem}; trying {substitute}, which may be another identity \
              (awsAddDefaultProviders=false forbids this)"
@@ -95,10 +100,11 @@ impl Source {
 }
 
 fn from_selected_profile(before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
-    // Java prefers a web identity to the profile.
+    // AWS's Java library prefers a web identity to the profile, so using the profile would change the identity.
     if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
         return Err(missing(None));
     }
+
     let name = selected_name();
     let profile = Profile::read(&name)?;
     if profile.is_empty() && name != "default" {
@@ -113,7 +119,9 @@ fn from_environment() -> Option<Fetched> {
         secret_access_key: variable("AWS_SECRET_ACCESS_KEY")?,
         session_token: variable("AWS_SESSION_TOKEN"),
     };
-    // `aws configure export-credentials` sets it. It may be left over from keys that were replaced by permanent ones.
+
+    // `aws configure export-credentials` sets this variable. Without a session token the keys are permanent, so the
+    // variable is left over from earlier keys.
     let expiry = variable("AWS_CREDENTIAL_EXPIRATION").filter(|_| value.session_token.is_some());
     Some(Ok(Lease { value, expires_ms: expiry.as_deref().and_then(parse_time) }))
 }
@@ -126,11 +134,12 @@ fn is_local(name: &str) -> bool {
     })
 }
 
-/// The keys in a profile with a role or a single sign-on only serve to get the real credentials.
+/// Whether a profile has a role or a single sign-on. Its own keys then only serve to request the real credentials.
 fn needs_request(profile: &Profile) -> bool {
     ["role_arn", "sso_account_id", "sso_role_name"].iter().any(|key| profile.get(key).is_some())
 }
 
+/// Returns `None` if the profile has no credentials that work without a request to AWS.
 fn from_profile(profile: &Profile, before_spawn: BeforeSpawn, cancel: &Cancel) -> Option<Fetched> {
     if needs_request(profile) {
         return None;
@@ -143,6 +152,7 @@ fn from_profile(profile: &Profile, before_spawn: BeforeSpawn, cancel: &Cancel) -
             cancel,
         ));
     }
+
     let value = Credentials {
         access_key_id: profile.get("aws_access_key_id")?.to_owned(),
         secret_access_key: profile.get("aws_secret_access_key")?.to_owned(),
@@ -207,7 +217,7 @@ fn missing(profile: Option<&str>) -> LoginError {
 }
 
 fn assume_role_advice(role: &str, has_external_id: bool) -> String {
-    // Anything else may be a secret that a missing quote has joined to the value.
+    // Quote only an ARN. Any other value may include a secret that a missing quote has joined to it.
     let is_arn = role.starts_with("arn:") && !role.contains(char::is_whitespace);
     let command = format!(
         "aws sts assume-role --role-arn {} --role-session-name redrive{} --output json",

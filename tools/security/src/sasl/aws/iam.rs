@@ -1,4 +1,5 @@
-//! The login with IAM credentials, as `AWS_MSK_IAM` or as OAUTHBEARER.
+//! The login to Amazon MSK with IAM credentials, under the mechanism `AWS_MSK_IAM` or OAUTHBEARER. It finds the
+//! broker's region, and signs one message for each connection.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,7 +17,8 @@ use crate::sasl::token::{Provider, bearer_message};
 
 const REGION: &str =
     r"\b(eusc-)?[a-z]{2}(-gov|-iso[a-z]?)?-(central|east|west|(north|south)(east|west)?)-[0-9]+\b";
-/// The regions that count in a name outside Amazon's domains, where `qa-east-1` may be anything.
+/// The regions that are recognised in a host name outside Amazon's domains, where a label such as `qa-east-1` need not
+/// be a region.
 const KNOWN_REGIONS: &str = "af-south-1 ap-east-1 ap-east-2 ap-northeast-1 ap-northeast-2 ap-northeast-3 ap-south-1 \
     ap-south-2 ap-southeast-1 ap-southeast-2 ap-southeast-3 ap-southeast-4 ap-southeast-5 ap-southeast-6 ap-southeast-7 \
     ca-central-1 ca-west-1 cn-north-1 cn-northwest-1 eu-central-1 eu-central-2 eu-isoe-west-1 eu-north-1 eu-south-1 \
@@ -26,6 +28,7 @@ const KNOWN_REGIONS: &str = "af-south-1 ap-east-1 ap-east-2 ap-northeast-1 ap-no
 
 pub(in crate::sasl) struct Iam {
     credentials: Cache<Credentials>,
+    /// Whether the mechanism is OAUTHBEARER.
     is_bearer: bool,
     region_pattern: Regex,
     /// `awsProfileName`.
@@ -52,7 +55,7 @@ impl Iam {
         })
     }
 
-    /// The region in the broker's name, or else the configured one.
+    /// The region in the broker's name, or else in the environment or a profile.
     fn region(&self, host: &str) -> Result<String, LoginError> {
         let configured = || variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
         if let Some(region) = region_in(&self.region_pattern, host).or_else(configured) {
@@ -67,7 +70,8 @@ impl Iam {
     }
 }
 
-/// Takes the last match, because the cluster's own name comes first and may look like a region.
+/// Finds the region in a host name. It takes the last match, because the cluster's own name comes first and may look
+/// like a region.
 fn region_in(pattern: &Regex, host: &str) -> Option<String> {
     let regions = pattern.find_iter(host).filter(|region| {
         let is_amazons = host[region.end()..].starts_with(".amazonaws.");

@@ -1,4 +1,4 @@
-//! AWS's shared `config` and `credentials` files.
+//! Reads a profile from AWS's shared `config` and `credentials` files.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -46,7 +46,7 @@ impl Profile {
     /// Adds the settings of a profile from one file. In `config`, its section is `[profile NAME]` or `[default]`.
     pub(super) fn add(&mut self, text: &str, name: &str, is_config: bool) {
         let mut is_inside = false;
-        // The indentation of the last setting. A line with more continues that setting, as under `s3 =`.
+        // The indentation of the last setting. A line that is indented further continues that setting, as under `s3 =`.
         let mut indentation = usize::MAX;
         for line in text.lines() {
             let content = line.trim();
@@ -71,6 +71,7 @@ impl Profile {
     }
 }
 
+/// The path in the environment variable `key`, or else that of `file` in `~/.aws`.
 fn path(key: &str, file: &str) -> Option<PathBuf> {
     let path = variable(key).unwrap_or_else(|| format!("~/.aws/{file}"));
     match path.strip_prefix("~/") {

@@ -1,6 +1,6 @@
-//! The presigned request with which a client connects to MSK: AWS Signature Version 4 over a fixed query.
+//! Signs the request with which a client connects to MSK: AWS Signature Version 4 over a fixed query.
 //!
-//! AWS's `aws-sigv4` crate signs it. That crate has no code that looks for credentials or opens a connection.
+//! The signing is done by AWS's `aws-sigv4` crate, which has no code that looks for credentials or opens a connection.
 
 use std::time::{Duration, SystemTime};
 
@@ -36,7 +36,8 @@ pub(super) fn payload(
     Some(Value::from(fields.collect::<Map<_, _>>()).to_string())
 }
 
-/// The token of the OAUTHBEARER form: the URL of a request to the region's endpoint, in base64. It is never requested.
+/// The token for the OAUTHBEARER mechanism: the signed URL of a request to the region's endpoint, in base64. This
+/// program never requests that URL.
 pub(super) fn bearer_token(credentials: &Credentials, region: &str, now: SystemTime) -> Option<String> {
     let host = format!("kafka.{region}.amazonaws.com");
     let mut parameters = presign(credentials, &host, region, now)?;
@@ -46,7 +47,7 @@ pub(super) fn bearer_token(credentials: &Credentials, region: &str, now: SystemT
     Some(URL_SAFE_NO_PAD.encode(format!("https://{host}?{query}")))
 }
 
-/// Returns `None` if `host` cannot be the value of an HTTP header.
+/// Returns the query parameters of the signed request, or `None` if `host` cannot be the value of an HTTP header.
 fn presign(credentials: &Credentials, host: &str, region: &str, now: SystemTime) -> Option<Parameters> {
     let Credentials { access_key_id, secret_access_key, session_token } = credentials.clone();
     let identity = aws_credential_types::Credentials::new(
@@ -63,11 +64,11 @@ fn presign(credentials: &Credentials, host: &str, region: &str, now: SystemTime)
     let signing = SigningParams::builder().identity(&identity).region(region).name(SERVICE).time(now);
     let signing = signing.settings(settings).build().expect("every field is set").into();
 
-    // The host is a header, because a URL could not hold every name that a broker may advertise.
+    // The host goes in a header, because a URL could not hold every name that a broker may advertise.
     let target = format!("/?Action={}", percent_encode(ACTION));
     let request =
         SignableRequest::new("GET", target, [("host", host)].into_iter(), SignableBody::empty()).ok()?;
-    // The crate would log the request, which has the session token.
+    // Silence the crate's logging, which would include the session token.
     let signed = with_default(NoSubscriber::new(), || sign(request, &signing)).ok()?;
 
     let mut parameters = vec![("Action", ACTION.to_owned())];
