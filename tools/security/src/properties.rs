@@ -71,17 +71,7 @@ impl Properties {
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
         if is_librdkafka {
-            let text = decode(bytes);
-            values.clear();
-            let lines = text.lines().map(trim).zip(1..);
-            for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
-                // Ignoring a line such as "security.protocol: SSL" would weaken the connection.
-                let pair = line.split_once('=').filter(|(key, _)| !trim(key).contains([':', ' ', '\t']));
-                let (key, value) = pair.ok_or_else(|| {
-                    format!("line {number} is not key=value, which a file with librdkafka's settings needs")
-                })?;
-                values.insert(trim(key).to_owned(), value.to_owned());
-            }
+            values = parse_librdkafka(&decode(bytes))?;
         } else if let Some((key, _)) =
             values.iter().find(|(key, value)| is_name(key) && value.contains('\u{fffd}'))
         {
@@ -191,6 +181,21 @@ impl FromIterator<(String, String)> for Properties {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
         Self { values: settings.into_iter().collect(), ..Self::default() }
     }
+}
+
+/// Parses librdkafka's format: lines of `key=value`, without escapes.
+fn parse_librdkafka(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let mut values = BTreeMap::new();
+    let lines = text.lines().map(trim).zip(1..);
+    for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
+        // Ignoring a line such as "security.protocol: SSL" would weaken the connection.
+        let pair = line.split_once('=').filter(|(key, _)| !trim(key).contains([':', ' ', '\t']));
+        let (key, value) = pair.ok_or_else(|| {
+            format!("line {number} is not key=value, which a file with librdkafka's settings needs")
+        })?;
+        values.insert(trim(key).to_owned(), value.to_owned());
+    }
+    Ok(values)
 }
 
 /// Replaces the no-break and invisible spaces before each line's value. Otherwise a key such as `security.protocol`

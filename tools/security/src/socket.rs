@@ -42,7 +42,8 @@ impl Wait {
     /// Adds the time since `started`, up to `max`, and returns it.
     fn add_silence(&mut self, started: Instant, max: Duration) -> Duration {
         let time = started.elapsed().min(max);
-        (self.silence, self.silent_at) = (self.silence + time, Some(started + time));
+        self.silence = self.silence + time;
+        self.silent_at = Some(started + time);
         time
     }
 }
@@ -59,7 +60,8 @@ impl Socket {
             return Err(io::Error::other("interrupted"));
         }
 
-        let (started, limit) = (Instant::now(), timeout.min(CONNECT_TIMEOUT));
+        let started = Instant::now();
+        let limit = timeout.min(CONNECT_TIMEOUT);
         let stream = connect_tcp(address, limit).inspect_err(|error| {
             if error.kind() != ErrorKind::ConnectionRefused {
                 wait.lock().add_silence(started, limit);

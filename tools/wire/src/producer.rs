@@ -15,6 +15,9 @@ use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEnc
 
 use crate::routing::{Client, RequestError, check, first, text, unanswered};
 
+/// The value of `acks` that waits for all in-sync replicas.
+const ACKS_ALL: i16 = -1;
+
 /// The transaction protocol (KIP-890).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -86,7 +89,7 @@ impl Producer {
                     TopicProduceData::default().with_name(text(topic).into()).with_partition_data(batches);
                 let request = ProduceRequest::default()
                     .with_transactional_id(Some(self.id.clone()))
-                    .with_acks(-1)
+                    .with_acks(ACKS_ALL)
                     .with_timeout_ms(30_000)
                     .with_topic_data(vec![data]);
                 let results = first(client.call(leader, &request, version)?.responses)?.partition_responses;
@@ -113,7 +116,8 @@ impl Producer {
 
         self.added.clear();
         if self.protocol == Protocol::V2 {
-            (self.producer_id, self.epoch) = (response.producer_id, response.producer_epoch);
+            self.producer_id = response.producer_id;
+            self.epoch = response.producer_epoch;
             self.sequences.clear();
         }
         Ok(())

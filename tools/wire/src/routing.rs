@@ -18,6 +18,11 @@ use kafka_protocol::records::RecordBatchDecoder;
 
 use crate::client::Connection;
 
+/// The isolation level `read_committed` in a Fetch request.
+const READ_COMMITTED: i8 = 1;
+/// The key type of a transactional id in a FindCoordinator request.
+const TRANSACTION_KEY: i8 = 1;
+
 /// A request that failed permanently, or whose retries ran out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -101,7 +106,8 @@ impl Client {
     /// Returns the committed values of an uncompressed partition that starts at offset 0. Retries while a transaction
     /// is open, and finally fails with `OffsetNotAvailable`.
     pub fn read_committed(&mut self, topic: &str, partition: i32) -> Result<Vec<Bytes>, RequestError> {
-        let (mut offset, mut values) = (0, Vec::new());
+        let mut offset = 0;
+        let mut values = Vec::new();
         loop {
             let data = self.retry(|client| client.fetch(topic, partition, offset))?;
             if offset >= data.high_watermark {
@@ -118,7 +124,7 @@ impl Client {
             .with_fetch_offset(offset)
             .with_partition_max_bytes(1 << 20);
         let topic = FetchTopic::default().with_topic(text(topic).into()).with_partitions(vec![partition]);
-        let request = FetchRequest::default().with_isolation_level(1).with_topics(vec![topic]);
+        let request = FetchRequest::default().with_isolation_level(READ_COMMITTED).with_topics(vec![topic]);
         let data = first(first(self.call(leader, &request, 11)?.responses)?.partitions)?;
         check(data.error_code)?;
         if (data.last_stable_offset..data.high_watermark).contains(&offset) {
@@ -194,8 +200,10 @@ impl Client {
         if let Some(address) = self.coordinators.get(id) {
             return Ok(*address);
         }
-        let found =
-            self.call_any(&FindCoordinatorRequest::default().with_key(text(id)).with_key_type(1), 2)?;
+        let found = self.call_any(
+            &FindCoordinatorRequest::default().with_key(text(id)).with_key_type(TRANSACTION_KEY),
+            2,
+        )?;
         check(found.error_code)?;
         let address = resolve(&found.host, found.port)?;
         self.coordinators.insert(id.to_owned(), address);
@@ -228,7 +236,8 @@ fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64,
     let mut bytes = data.records.unwrap_or_default();
     let mut aborted = data.aborted_transactions.unwrap_or_default();
     aborted.sort_by_key(|transaction| -transaction.first_offset);
-    let (mut aborting, mut next) = (HashSet::new(), None);
+    let mut aborting = HashSet::new();
+    let mut next = None;
 
     // The last batch may be incomplete, so an error ends the loop. A corrupt batch comes first in the next fetch, which
     // then fails.

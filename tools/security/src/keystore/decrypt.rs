@@ -32,13 +32,16 @@ pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], passwor
         Ok::<_, StoreError>((parameters.salt.as_bytes().to_vec(), parameters.iterations))
     };
     let pkcs12 = |key_bytes, cipher: fn(&[u8], &[u8], &[u8]) -> Decrypted| {
-        let ((salt, iterations), password) = (salted()?, utf16(&format!("{password}\0")));
+        let (salt, iterations) = salted()?;
+        let password = utf16(&format!("{password}\0"));
         let derive = |kind, len| derive_key::<Sha1>(&password, &salt, kind, iterations, len);
         cipher(&derive(Pkcs12KeyType::EncryptionKey, key_bytes)?, &derive(Pkcs12KeyType::Iv, 8)?, data)
     };
 
     match algorithm.oid.to_string().as_str() {
+        // PBES2, the default of current tools.
         "1.2.840.113549.1.5.13" => pbes2(&parameters, data, password),
+        // The ciphers of PKCS12: 3DES with three keys or two, and RC2 with 128 bits or 40.
         "1.2.840.113549.1.12.1.3" => pkcs12(24, cbc::<TdesEde3>),
         "1.2.840.113549.1.12.1.4" => pkcs12(16, cbc::<TdesEde2>),
         "1.2.840.113549.1.12.1.5" => pkcs12(16, cbc::<Rc2>),

@@ -15,19 +15,31 @@ use sha1::{Digest, Sha1};
 use super::decrypt::utf16;
 use super::store::{Store, StoreError, StoredKey};
 
+const PRIVATE_KEY_TAG: usize = 1;
+const CERTIFICATE_TAG: usize = 2;
+const SECRET_KEY_TAG: usize = 3;
+const SHA1_BYTES: usize = 20;
+
+/// Parses a file, and checks its integrity if there is a password.
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, StoreError> {
-    let (mut store, mut reader) = (Store::default(), Reader(bytes));
-    let (_magic, version) = (reader.take(4)?, reader.number(4)?);
+    let mut store = Store::default();
+    let mut reader = Reader(bytes);
+    let _magic = reader.take(4)?;
+    let version = reader.number(4)?;
 
     for _ in 0..reader.number(4)? {
-        let (tag, _alias, _time) = (reader.number(4)?, reader.sized(2)?, reader.take(8)?);
+        let tag = reader.number(4)?;
+        let _alias = reader.sized(2)?;
+        let _time = reader.take(8)?;
         let certificates = match tag {
-            1 => {
+            PRIVATE_KEY_TAG => {
                 store.keys.push(StoredKey::Encrypted(reader.sized(4)?.to_vec()));
                 reader.number(4)?
             }
-            2 => 1,
-            3 => return Err(StoreError::Unsupported("a JCEKS store with a secret key".to_owned())),
+            CERTIFICATE_TAG => 1,
+            SECRET_KEY_TAG => {
+                return Err(StoreError::Unsupported("a JCEKS store with a secret key".to_owned()));
+            }
             _ => return Err(StoreError::Malformed),
         };
         for _ in 0..certificates {
@@ -38,7 +50,8 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
         }
     }
 
-    let (content, digest) = (&bytes[..bytes.len() - reader.0.len()], reader.take(20)?);
+    let content = &bytes[..bytes.len() - reader.0.len()];
+    let digest = reader.take(SHA1_BYTES)?;
     let expected = |password| Sha1::digest([&utf16(password)[..], b"Mighty Aphrodite", content].concat());
     if password.is_some_and(|password| expected(password)[..] != *digest) {
         return Err(StoreError::Password);

@@ -15,7 +15,8 @@ pub(super) fn parse_file(bytes: &[u8]) -> Result<Store, StoreError> {
 
 pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
     let text = plain_spaces(text);
-    let (mut store, mut blocks) = (Store::default(), text.split("-----BEGIN ").skip(1).peekable());
+    let mut store = Store::default();
+    let mut blocks = text.split("-----BEGIN ").skip(1).peekable();
     blocks.peek().ok_or(StoreError::Malformed)?;
 
     for block in blocks {

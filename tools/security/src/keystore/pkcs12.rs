@@ -20,7 +20,8 @@ use super::decrypt::{check_iterations, decrypt, utf16};
 use super::store::{Store, StoreError, StoredKey};
 
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, StoreError> {
-    let (mut store, pfx) = (Store::default(), Pfx::from_ber(bytes)?);
+    let mut store = Store::default();
+    let pfx = Pfx::from_ber(bytes)?;
     let content = octets(&pfx.auth_safe)?;
     if let (Some(mac), Some(password)) = (&pfx.mac_data, password) {
         check_mac(mac, &content, password)?;

@@ -26,7 +26,7 @@ pub(crate) enum Rules {
 }
 
 /// A setting whose value is a path if its name ends in `.location`, and otherwise PEM text.
-struct Source {
+struct StoreSource {
     key: &'static str,
     value: String,
 }
@@ -37,9 +37,9 @@ pub(crate) fn truststore(
 ) -> Result<(Vec<CertificateDer<'static>>, Rules), String> {
     let password = store_password(properties, "ssl.truststore")?;
     let keys = ["ssl.truststore.location", "ssl.truststore.certificates", "ssl.ca.location", "ssl.ca.pem"];
-    let source = Source::first(properties, &keys);
+    let source = StoreSource::first(properties, &keys);
     let certificates = match &source {
-        Some(Source { key: "ssl.ca.location", value }) if Path::new(value).is_dir() => {
+        Some(StoreSource { key: "ssl.ca.location", value }) if Path::new(value).is_dir() => {
             system::in_directory(Path::new(value))
         }
         // In librdkafka, "probe" asks for the system's CAs.
@@ -53,7 +53,7 @@ pub(crate) fn truststore(
     let rules = if is_java { Rules::Java } else { Rules::OpenSsl };
     match source {
         _ if !certificates.is_empty() => Ok((certificates, rules)),
-        Some(Source { key, value }) if Path::new(&value).is_dir() => {
+        Some(StoreSource { key, value }) if Path::new(&value).is_dir() => {
             Err(format!("found no CA certificate in {key}; run openssl rehash on that directory"))
         }
         Some(source) => Err(format!("found no CA certificate in {}", source.key)),
@@ -66,12 +66,12 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
     let password = store_password(properties, "ssl.keystore")?;
 
     // The settings name either one store, or a key and its certificates separately.
-    let whole = Source::first(properties, &["ssl.keystore.location"]);
+    let whole = StoreSource::first(properties, &["ssl.keystore.location"]);
     let parts = [
         ["ssl.keystore.key", "ssl.key.location", "ssl.key.pem"],
         ["ssl.keystore.certificate.chain", "ssl.certificate.location", "ssl.certificate.pem"],
     ]
-    .map(|keys| Source::first(properties, &keys));
+    .map(|keys| StoreSource::first(properties, &keys));
     let sources = whole.map_or_else(|| parts.into_iter().flatten().collect(), |whole| vec![whole]);
     if sources.is_empty() {
         return Ok(None);
@@ -85,11 +85,13 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
 
     let key_password = properties.take("ssl.key.password");
     let opened = store.keys.iter().map(|key| {
-        let with_store_password = || key.open(password.as_deref().unwrap_or_default());
-        key_password
-            .as_ref()
-            .and_then(|password| key.open(password).ok())
-            .map_or_else(with_store_password, Ok)
+        // Try the key's own password first, and then the store's.
+        if let Some(key_password) = &key_password
+            && let Ok(opened) = key.open(key_password)
+        {
+            return Ok(opened);
+        }
+        key.open(password.as_deref().unwrap_or_default())
     });
 
     let (keys, errors): (Vec<_>, Vec<_>) = opened.partition(Result::is_ok);
@@ -113,7 +115,7 @@ fn store_password(properties: &mut Properties, prefix: &str) -> Result<Option<St
     Ok(properties.take(&format!("{prefix}.password")))
 }
 
-impl Source {
+impl StoreSource {
     /// Removes all of `keys`, and returns the first that is set.
     fn first(properties: &mut Properties, keys: &[&'static str]) -> Option<Self> {
         let set: Vec<_> =

@@ -17,7 +17,8 @@ pub(super) fn options(config: &str) -> Result<Options, &'static str> {
 }
 
 fn parse(config: &str, is_lenient: bool) -> Result<Options, &'static str> {
-    let (mut tokens, mut options) = (Tokens { rest: config, is_lenient }, Options::new());
+    let mut tokens = Tokens { rest: config, is_lenient };
+    let mut options = Options::new();
     let flags = ["required", "requisite", "sufficient", "optional"];
     match (tokens.next()?, tokens.next()?) {
         (Token::Text(_), Token::Text(flag)) if flags.contains(&&*flag.to_lowercase()) => {}

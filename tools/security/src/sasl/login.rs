@@ -31,14 +31,14 @@ const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 /// A mechanism and its credentials, which all connections to a cluster share.
 pub struct Sasl {
     mechanism: &'static str,
-    credentials: Credentials,
+    credentials: LoginCredentials,
     /// A starting broker can reject valid credentials, so a failure after a success is retried.
     has_succeeded: AtomicBool,
     /// No login starts before this time.
     paused_until: Mutex<Instant>,
 }
 
-enum Credentials {
+enum LoginCredentials {
     Password(Password),
     Renewable(Box<dyn Provider>),
 }
@@ -70,12 +70,12 @@ impl Sasl {
                     false => Box::new(Bearer::new(&mut settings, command, timeout)?),
                 };
                 settings.file.unused_jaas = settings.jaas.into_keys().collect();
-                Credentials::Renewable(provider)
+                LoginCredentials::Renewable(provider)
             }
             _ if command.is_some() => {
                 return Err(format!("--token-command needs sasl.mechanism=OAUTHBEARER, not {mechanism}"));
             }
-            _ => Credentials::Password(Password::new(properties)?),
+            _ => LoginCredentials::Password(Password::new(properties)?),
         };
         Ok(Self { mechanism, credentials, has_succeeded: false.into(), paused_until: Instant::now().into() })
     }
@@ -90,13 +90,13 @@ impl Sasl {
         }
 
         let exchange = match &self.credentials {
-            Credentials::Password(password) if self.mechanism == "PLAIN" => {
+            LoginCredentials::Password(password) if self.mechanism == "PLAIN" => {
                 Exchange::OneMessage(password.plain_message())
             }
-            Credentials::Password(password) => {
+            LoginCredentials::Password(password) => {
                 Exchange::Scram(Scram::new(password).map_err(|error| self.failed(error))?)
             }
-            Credentials::Renewable(provider) => match provider.message(host, cancel) {
+            LoginCredentials::Renewable(provider) => match provider.message(host, cancel) {
                 Ok(message) => Exchange::OneMessage(message),
                 Err(LoginError::Fatal(reason)) => return Err(self.failed(reason)),
                 Err(error) => return Err(error.map(|reason| self.failure_text(reason))),
@@ -120,7 +120,7 @@ impl Sasl {
 
         let lifetime_ms = last.session_lifetime_ms;
         let lifetime = (lifetime_ms > 0).then(|| Duration::from_millis(lifetime_ms.unsigned_abs()));
-        if let (Credentials::Renewable(provider), Some(lifetime)) = (&self.credentials, lifetime) {
+        if let (LoginCredentials::Renewable(provider), Some(lifetime)) = (&self.credentials, lifetime) {
             provider.limit_unknown_lifetime(lifetime);
         }
         Ok(lifetime)
@@ -203,8 +203,8 @@ impl Sasl {
     /// The error for credentials that the broker has rejected, with their remedy.
     fn rejected(&self, reason: impl Display) -> LoginError {
         let remedy = match &self.credentials {
-            Credentials::Password(password) => &password.remedy,
-            Credentials::Renewable(provider) => {
+            LoginCredentials::Password(password) => &password.remedy,
+            LoginCredentials::Renewable(provider) => {
                 // The credentials may have been revoked before their expiry.
                 provider.renew_by(Instant::now());
                 provider.remedy()

@@ -69,21 +69,22 @@ impl Proxy {
 fn is_exempt(host: &str, list: &str) -> bool {
     let dotted = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
     let covers = |entry: &str| match host.parse() {
-        Ok(address) => is_in_network(address, entry) == Some(true),
+        Ok(address) => is_in_network(address, entry),
         Err(_) => dotted(host).ends_with(&dotted(entry)),
     };
     list == "*" || list.split([',', ' ', '\t']).any(covers)
 }
 
-fn is_in_network(address: IpAddr, network: &str) -> Option<bool> {
+/// `network` is an address, with or without a prefix length. A malformed network contains no address.
+fn is_in_network(address: IpAddr, network: &str) -> bool {
     let all_bits = if address.is_ipv4() { "32" } else { "128" };
     let (base, prefix_bits) = network.split_once('/').unwrap_or((network, all_bits));
-    let common_bits = match (address, base.parse().ok()?) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
-        (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
-        _ => return None,
+    let common_bits = match (address, base.parse()) {
+        (IpAddr::V4(a), Ok(IpAddr::V4(b))) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        (IpAddr::V6(a), Ok(IpAddr::V6(b))) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        _ => return false,
     };
-    Some(common_bits >= prefix_bits.parse().ok()?)
+    prefix_bits.parse::<u32>().is_ok_and(|prefix_bits| common_bits >= prefix_bits)
 }
 
 #[cfg(test)]

@@ -38,11 +38,12 @@ impl<'a> Settings<'a> {
     ) -> Result<Self, String> {
         let mut handler = Handler::Kafka;
         for key in [CLIENT_HANDLER, LOGIN_HANDLER, "sasl.login.class"] {
-            match file.take(key).map(|class| known_handler(&class)) {
-                None | Some(Some(Handler::Kafka)) => {}
-                Some(Some(known)) => handler = known,
-                Some(None) if has_command => {}
-                Some(None) => return Err(unknown_class(key)),
+            let Some(class) = file.take(key) else { continue };
+            match known_handler(&class) {
+                Some(Handler::Kafka) => {}
+                Some(known) => handler = known,
+                None if has_command => {}
+                None => return Err(unknown_class(key)),
             }
         }
 

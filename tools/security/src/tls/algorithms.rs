@@ -39,7 +39,7 @@ pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>
     let mut all: Vec<_> = schemes.chain(ring.all.iter().map(|one| (None, *one))).collect();
 
     let mut add = |scheme, key, signature, verify: Box<Verify>| {
-        all.push((Some(scheme), Box::leak(Box::new(Added { key, signature, verify })) as Algorithm));
+        all.push((Some(scheme), Box::leak(Box::new(AddedAlgorithm { key, signature, verify })) as Algorithm));
     };
     macro_rules! ecdsa {
         ($scheme:ident, $curve:ident, $key:ident, $hash:ident, $signature:ident) => {
@@ -96,21 +96,26 @@ pub(super) fn for_handshake(scheme: SignatureScheme, key: &[u8], is_tls13: bool)
         ECDSA_NISTP521_SHA512 => *key == *alg_id::ECDSA_P521,
         _ => true,
     };
-    let found = ALGORITHMS.iter().find(|one| one.0 == Some(scheme) && *one.1.public_key_alg_id() == *key);
-    found.filter(|_| is_allowed).map(|one| one.1)
+    if !is_allowed {
+        return None;
+    }
+    let found = ALGORITHMS
+        .iter()
+        .find(|(own, algorithm)| *own == Some(scheme) && *algorithm.public_key_alg_id() == *key);
+    found.map(|(_, algorithm)| *algorithm)
 }
 
 /// Verifies a signature. The arguments are a public key, a message and the signature.
 type Verify = dyn Fn(&[u8], &[u8], &[u8]) -> Option<()> + Send + Sync;
 
 /// A signature algorithm that ring lacks.
-struct Added {
+struct AddedAlgorithm {
     key: AlgorithmIdentifier,
     signature: AlgorithmIdentifier,
     verify: Box<Verify>,
 }
 
-impl SignatureVerificationAlgorithm for Added {
+impl SignatureVerificationAlgorithm for AddedAlgorithm {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         (self.verify)(key, message, signature).ok_or(InvalidSignature)
     }
@@ -124,7 +129,7 @@ impl SignatureVerificationAlgorithm for Added {
     }
 }
 
-impl fmt::Debug for Added {
+impl fmt::Debug for AddedAlgorithm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} with {:?}", self.signature, self.key)
     }
@@ -170,7 +175,7 @@ fn ecdsa_key(sec1: &[u8], curve: Option<ObjectIdentifier>) -> Option<(Arc<dyn Si
                 let signature: Result<$curve::ecdsa::Signature, _> = key.try_sign(message);
                 Ok(signature.map_err(|error| Error::General(error.to_string()))?.to_der().as_bytes().to_vec())
             };
-            Some((Arc::new(OneScheme { scheme: $scheme, sign: Arc::new(sign) }) as _, public))
+            Some((Arc::new(SingleSchemeKey { scheme: $scheme, sign: Arc::new(sign) }) as _, public))
         }};
     }
     match curve {
@@ -187,19 +192,19 @@ pub(super) fn restricted_to_pss(key: &dyn SigningKey, algorithm: &[u8]) -> Optio
     let (ordinary, scheme) =
         PSS_SCHEMES.into_iter().find(|one| for_handshake(one.1, algorithm, true).is_some())?;
     let signer = key.choose_scheme(&[ordinary])?;
-    Some(Arc::new(OneScheme { scheme, sign: Arc::new(move |message| signer.sign(message)) }))
+    Some(Arc::new(SingleSchemeKey { scheme, sign: Arc::new(move |message| signer.sign(message)) }))
 }
 
 type Sign = dyn Fn(&[u8]) -> Result<Vec<u8>, Error> + Send + Sync;
 
 /// A private key that signs under exactly one scheme.
 #[derive(Clone)]
-struct OneScheme {
+struct SingleSchemeKey {
     scheme: SignatureScheme,
     sign: Arc<Sign>,
 }
 
-impl SigningKey for OneScheme {
+impl SigningKey for SingleSchemeKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered.contains(&self.scheme).then(|| Box::new(self.clone()) as _)
     }
@@ -209,7 +214,7 @@ impl SigningKey for OneScheme {
     }
 }
 
-impl Signer for OneScheme {
+impl Signer for SingleSchemeKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         (self.sign)(message)
     }
@@ -219,7 +224,7 @@ impl Signer for OneScheme {
     }
 }
 
-impl fmt::Debug for OneScheme {
+impl fmt::Debug for SingleSchemeKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.scheme.fmt(f)
     }

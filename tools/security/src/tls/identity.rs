@@ -40,7 +40,8 @@ impl Identities {
     /// Pairs each key with its certificates, and orders each chain from the leaf up.
     pub(super) fn new(Keystore { source, certificates, keys }: Keystore) -> Result<Self, String> {
         let pool: Vec<_> = certificates.iter().filter_map(Certificate::parse).collect();
-        let (mut all, mut error) = (Vec::new(), "belongs to none of its certificates");
+        let mut all = Vec::new();
+        let mut error = "belongs to none of its certificates";
         // `error` keeps the latest reason why a key is unusable, in case no key is usable.
         for key in &keys {
             let Ok((key, public)) = signing_key(key).inspect_err(|reason| error = reason) else { continue };

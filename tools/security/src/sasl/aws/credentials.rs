@@ -24,7 +24,7 @@ pub(super) struct Credentials {
 }
 
 /// Where the credentials come from.
-pub(super) enum Source {
+pub(super) enum CredentialSource {
     Command(Command),
     /// The profile in `awsProfileName`. If it disappears, no other identity takes its place.
     Profile(String),
@@ -36,7 +36,7 @@ pub(super) enum Source {
 
 type Fetched = Result<Lease<Credentials>, LoginError>;
 
-impl Source {
+impl CredentialSource {
     /// Chooses the source in the order of AWS's login module. Warns where that order falls back to another identity.
     pub(super) fn new(
         settings: &mut Settings<'_>,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use regex_lite::Regex;
 
-use super::credentials::{Credentials, Source};
+use super::credentials::{CredentialSource, Credentials};
 use super::profile::{Profile, selected_name, variable};
 use super::signature::{bearer_token, payload};
 use crate::cancel::Cancel;
@@ -42,7 +42,7 @@ impl Iam {
         command: Option<Command>,
     ) -> Result<Self, String> {
         let profile = settings.jaas.take("awsProfileName");
-        let source = Source::new(settings, profile.clone(), command)?;
+        let source = CredentialSource::new(settings, profile.clone(), command)?;
         let before_spawn = settings.before_spawn;
         Ok(Self {
             credentials: Cache::new(
