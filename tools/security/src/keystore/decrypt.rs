@@ -14,7 +14,7 @@ use rc2::Rc2;
 use sha1::{Digest, Sha1};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
-use super::store::StoreError;
+use super::error::StoreError;
 
 /// The most iterations of a key derivation, as in Java.
 const ITERATIONS_MAX: i64 = 5_000_000;

@@ -13,7 +13,8 @@
 use sha1::{Digest, Sha1};
 
 use super::decrypt::utf16;
-use super::store::{Store, StoreError, StoredKey};
+use super::error::StoreError;
+use super::store::{Store, StoredKey};
 
 const PRIVATE_KEY_TAG: usize = 1;
 const CERTIFICATE_TAG: usize = 2;

@@ -6,6 +6,8 @@
 //! and passes it to `jks`, `pkcs12` or `pem`. Each returns a `Store`, whose keys `decrypt` opens.
 
 mod decrypt;
+mod error;
+mod format;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod jks;

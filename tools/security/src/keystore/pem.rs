@@ -3,7 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::store::{Store, StoreError, StoredKey};
+use super::error::StoreError;
+use super::store::{Store, StoredKey};
 use crate::encoding::{decode_plain, plain_spaces};
 
 /// Parses a PEM file. Lines that start with `#` are ignored, so a block whose first line is commented out is skipped.

@@ -17,7 +17,8 @@ use pkcs12::safe_bag::SafeContents;
 use pkcs12::{CertBag, MacData};
 
 use super::decrypt::{check_iterations, decrypt, utf16};
-use super::store::{Store, StoreError, StoredKey};
+use super::error::StoreError;
+use super::store::{Store, StoredKey};
 
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, StoreError> {
     let mut store = Store::default();

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::store::{Store, StoreError};
+use super::error::StoreError;
+use super::store::Store;
 use super::system;
 use crate::properties::{Properties, read_file};
 
