@@ -1,4 +1,7 @@
-//! Command errors and exit statuses.
+//! How a command ends, and the exit status for each ending.
+//!
+//! A command that runs to completion returns a [`Status`], even if it has found a problem. One that cannot finish
+//! returns a [`Failure`].
 
 use std::fmt;
 use std::io;
@@ -29,7 +32,7 @@ impl Status {
         }
     }
 
-    /// The one with the higher exit status.
+    /// Of two statuses, returns that with the higher exit status.
     pub(crate) fn worst(self, other: Self) -> Self {
         if other.code() > self.code() { other } else { self }
     }

@@ -1,9 +1,10 @@
-//! A model of the time and heap that Kafka's coordinators need to load a log.
+//! A model of the time and heap that Kafka's coordinators need to load a log. `redrive profile` uses it to estimate a
+//! load without running Kafka.
 //!
-//! Kafka decodes every record into objects, with one more for each partition of the transaction. Superseded objects die
-//! young, while the collector has to copy the live ones. The time is therefore close to linear in five counts. The
-//! `kafka-model` benchmark fits the coefficients, and checks them on other logs. The measurements behind these
-//! coefficients are in `bench-harness/src/scenarios/kafka_model/fitted.json`.
+//! Kafka decodes every record into objects, with one more object for each partition of the transaction. Superseded
+//! objects die young, while the garbage collector has to copy the live ones. The time for the transaction log is
+//! therefore close to linear in five counts. The `kafka-model` benchmark fits their coefficients, and checks them on
+//! other logs. Its measurements are in `bench-harness/src/scenarios/kafka_model/fitted.json`.
 
 use std::iter::Sum;
 use std::mem;
@@ -11,15 +12,17 @@ use std::ops::{Add, AddAssign, Sub};
 
 use serde::Serialize;
 
-/// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
+/// Nanoseconds for each of the first five fields of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
 const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
-/// Nanoseconds for each record, byte, batch, transactional record, marker, live key, [scattered
-/// update](scattered_updates), collection and [scrubbed collection](scrubbed_collections) of `__consumer_offsets`, for
-/// Kafka 3.9 and 4.4. The `offsets-model` benchmark prints a new fit in this order. The measurements behind these are in
+/// The coefficients for `__consumer_offsets`, for Kafka 3.9 and 4.4. They are the nanoseconds for each record, byte,
+/// batch, transactional record, marker, live key, [scattered update](scattered_updates),
+/// [collection](Work::collections) and [scrubbed collection](scrubbed_collections).
+///
+/// The `offsets-model` benchmark prints a new fit in this order. Its measurements are in
 /// `bench-harness/src/scenarios/offsets_fitted.json`.
 const GROUP3_NANOSECONDS: [f64; 9] = [199.5, 3.0, 626.6, 389.2, 0.0, 4220.5, 1413.4, 0.0, 0.0];
 const GROUP4_NANOSECONDS: [f64; 9] = [7.3, 4.7, 0.0, 0.0, 0.0, 1200.2, 2210.2, 905.8, 6127.3];
-/// In a heap of 4 GiB, the cost per collection stopped rising at about this many in a partition.
+/// With a heap of 4 GiB, the cost per collection stopped rising at about this many collections in a partition.
 const SATURATED_COLLECTIONS: f64 = 3_500_000.0;
 /// With this many live keys, half of the updates count as scattered. It is assumed, not fitted.
 const HALF_SCATTERED_KEYS: f64 = 30_000.0;
@@ -27,15 +30,16 @@ const HALF_SCATTERED_KEYS: f64 = 30_000.0;
 const PARTITION_SECONDS: f64 = 0.001;
 /// The additional time for a JVM's first load, however small.
 const CLASS_LOADING_SECONDS: f64 = 0.025;
-/// Until the JIT compiler has caught up, a load runs at half speed. It loses at most this time. This is an assumption:
-/// it is smaller than the noise of a fit.
+/// The most time that a load loses by running at half speed until the JIT compiler has caught up. This is an
+/// assumption, because the effect is smaller than the noise of a fit.
 const WARM_UP_SECONDS: f64 = 0.2;
 
-/// Heap sizes from a class histogram, with compressed object pointers. An idle broker's is mostly the cleaner's buffer.
+/// The heap of an idle broker, which is mostly the cleaner's buffer. This and the following sizes come from a class
+/// histogram, with compressed object pointers.
 const IDLE_HEAP_BYTES: u64 = 185_000_000;
 const ID_HEAP_BYTES: u64 = 280;
 const PARTITION_HEAP_BYTES: u64 = 70;
-/// For each committed offset without metadata. The keys of a group share its id.
+/// The heap for each committed offset without metadata. The offsets of a group share one copy of the group's id.
 const GROUP3_OFFSET_HEAP_BYTES: u64 = 250;
 const GROUP4_OFFSET_HEAP_BYTES: u64 = 280;
 /// Up to this share of the heap, live data does not slow a load.
@@ -63,33 +67,35 @@ pub(crate) struct Work {
     pub(crate) bytes: u64,
     /// The topic partitions that the records list.
     pub(crate) topic_partitions: u64,
-    /// The records that stay in the map.
+    /// The live ids, whose records stay in the coordinator's map.
     pub(crate) ids: u64,
-    /// The topic partitions that those records list.
+    /// The topic partitions that the records of the live ids list.
     pub(crate) live_topic_partitions: u64,
-    /// The total length of their ids.
+    /// The total length of the live ids.
     pub(crate) id_bytes: u64,
     /// This and the following counts are only for `__consumer_offsets`, whose `ids` are its live keys.
     pub(crate) batches: u64,
     pub(crate) transactional_records: u64,
-    /// They also count as records and batches.
+    /// Transaction markers, which also count as records and batches.
     pub(crate) markers: u64,
     pub(crate) groups: u64,
     /// The maps and sets that Kafka 4.x creates for the transactional records, and drops at their markers.
     pub(crate) collections: u64,
 }
 
-/// Weights the superseded offset commits by the size of the map. In a large one, an update misses the CPU's caches, and its
-/// value lives long enough for the collector to copy it.
+/// The number of superseded offset commits, weighted by the size of the map. In a large map, an update misses the CPU's
+/// caches, and its value lives long enough for the garbage collector to copy it.
 pub fn scattered_updates(records: u64, markers: u64, keys: u64) -> u64 {
     let updates = records.saturating_sub(markers).saturating_sub(keys);
     (updates as f64 * keys as f64 / (keys as f64 + HALF_SCATTERED_KEYS)) as u64
 }
 
-/// Weights the collections of one partition by the length of the list in which Kafka 4.x keeps them.
+/// The number of maps and sets that Kafka 4.x creates for one partition's transactions, weighted by the cost of
+/// scrubbing them.
 ///
-/// SnapshotRegistry has a weak reference to every collection, and copies that list after each 10,000 new ones. Dead
-/// collections stay in it until the collector clears them, so the cost first grows with the square of their number.
+/// Kafka's `SnapshotRegistry` has a list of weak references to all such collections, and copies ("scrubs") that list
+/// after each 10,000 new entries. Dead collections stay in the list until the garbage collector clears them, so at
+/// first the cost grows with the square of their number.
 pub fn scrubbed_collections(collections: u64) -> u64 {
     (collections as f64 * (collections as f64 / SATURATED_COLLECTIONS).min(1.0)) as u64
 }
@@ -111,6 +117,7 @@ impl Loader {
             work.collections,
             scrubbed,
         ];
+
         let (counts, nanos): (&[u64], &[f64]) = match self {
             Self::Transaction => {
                 (&[records, bytes, work.topic_partitions, ids, work.live_topic_partitions], &NANOSECONDS)
@@ -208,7 +215,8 @@ impl Model {
             *loaded += work;
             let warmed = |work| self.loader.seconds(work).min(WARM_UP_SECONDS);
             let warm_up = warmed(*loaded) - warmed(before);
-            // The heap fills during the load.
+
+            // The heap fills during the load, so average its slowdown over five points.
             let slowdowns = [0.1, 0.3, 0.5, 0.7, 0.9].map(|done| self.slowdown(before + work.scaled(done)));
             let slowdown = slowdowns.iter().sum::<f64>() / slowdowns.len() as f64;
             Some(
@@ -226,6 +234,8 @@ impl Model {
         self.heap.map_or(0.0, |heap| self.loader.heap_bytes(loaded) as f64 / heap as f64)
     }
 
+    /// The factor by which a nearly full heap slows the load. It rises linearly from `EASY_OCCUPANCY` to
+    /// `FULL_OCCUPANCY`.
     fn slowdown(self, loaded: Work) -> f64 {
         let pressure = (self.occupancy(loaded) - EASY_OCCUPANCY) / (FULL_OCCUPANCY - EASY_OCCUPANCY);
         1.0 + (FULL_HEAP_SLOWDOWN - 1.0) * pressure.clamp(0.0, 1.0)

@@ -10,7 +10,7 @@ use crate::output::text::{duration, sanitize, short, size};
 
 /// The delay before the first drawing, and the interval between drawings.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The message has a fixed width so that the bar does not change its own. The line fits 80 columns.
+/// The message has a fixed width, so that the bar's width stays constant. The line fits 80 columns.
 const TEMPLATE: &str = "  {prefix}\n  {wide_bar} {percent:>3} %  {msg:58}";
 
 /// A progress bar on standard error. Any thread may update it; dropping it clears it.
@@ -46,6 +46,7 @@ impl Bar {
         self.update(|state| (state.progress.partitions, state.progress.partitions_total) = (done, total));
     }
 
+    /// Applies a change, and redraws the bar if that is due. `progress.elapsed` keeps the time of the last drawing.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let Some(mut state) = self.state.as_ref().map(Mutex::lock) else { return };
         let (last_drawn, elapsed) = (state.progress.elapsed, self.started.elapsed());
@@ -56,6 +57,7 @@ impl Bar {
             return;
         }
         progress.elapsed = elapsed;
+
         let (done, total) = match progress.bytes_total {
             0 => (progress.partitions as u64, progress.partitions_total as u64),
             total => (progress.bytes, total),
@@ -66,6 +68,7 @@ impl Bar {
             ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr())
                 .with_style(style.progress_chars("█▉▊▋▌▍▎▏ "))
         });
+
         let heading = [
             (progress.partitions_total > 0)
                 .then(|| format!("{} of {} partitions", progress.partitions, progress.partitions_total)),

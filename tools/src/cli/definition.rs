@@ -1,4 +1,4 @@
-//! The commands and their help.
+//! Declares the commands for clap. The doc comments in this file are the text of `--help`.
 
 use std::path::PathBuf;
 
@@ -126,7 +126,7 @@ pub enum Command {
     Man(ManArgs),
 }
 
-// Programs may match on `Command` exhaustively, so further subcommands go here.
+// Other programs may match on the public `Command` exhaustively, so new subcommands go here instead.
 #[derive(Debug, Subcommand)]
 pub(super) enum AddedCommand {
     #[command(after_help = EXIT_STATUS)]

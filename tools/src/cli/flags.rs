@@ -1,7 +1,7 @@
 //! Options and spellings that the binary accepts in addition to the public argument structs.
 //!
-//! Programs can build those structs field by field, so a new field would break them. New options are separate structs,
-//! which [`definition`] adds to their commands.
+//! Other programs can build those structs field by field, so a new field would break them. New options therefore go in
+//! separate structs, named `…Flags`, which [`definition`] adds to their commands.
 
 use std::ffi::OsString;
 
@@ -114,7 +114,8 @@ fn add<T: Args>(command: Command) -> Command {
 fn or_live(command: Command, input: &str, needs_files: &[&'static str]) -> Command {
     command.mut_arg(input, |arg| arg.required(false).required_unless_present("bootstrap_server")).mut_args(
         |arg| match arg.get_id().as_str() {
-            // Clap drops their need for --bootstrap-server when that option would conflict.
+            // Each connection option needs its own conflict. Clap stops requiring `--bootstrap-server` for them
+            // whenever that option would conflict.
             "bootstrap_server" | "command_config" | "token_command" | "timeout" => {
                 arg.conflicts_with_all(needs_files)
             }
@@ -140,16 +141,18 @@ fn spellings(arg: Arg) -> Arg {
     }
 }
 
-/// Rewrites lists of partitions or files as repeated options, because a clap parser yields only one value and a range is many.
-/// An invalid list is left for clap to report.
+/// Rewrites lists of partitions or files as repeated options: `--partition 0-1` becomes `--partition=0 --partition=1`.
+/// A clap value parser cannot do that, because it yields only one value. An invalid list is left for clap to report.
 pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let (mut args, mut expanded) = (args.into_iter().peekable(), Vec::new());
     while let Some(arg) = args.next_if(|arg| arg != "--") {
         let text = arg.to_str().unwrap_or_default();
         let next = args.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with('-'));
         let (name, list) = text.split_once('=').unwrap_or((text, next.unwrap_or_default()));
+
         if name == "--broker-log" {
-            // The files of a shell glob. The option cannot take several values, because LOG_DIR may follow it.
+            // A shell glob gives several files. The option cannot simply take several values, because LOG_DIR may
+            // follow it.
             let value = args.next_if(|_| name == text);
             expanded.extend([arg].into_iter().chain(value));
             while let Some(file) = args.next_if(|next| is_other_file(next.as_ref())) {
@@ -157,6 +160,7 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
             }
             continue;
         }
+
         let values = match name {
             "--partition" => {
                 partition_numbers(list).map(|numbers| numbers.iter().map(i32::to_string).collect())
@@ -168,6 +172,7 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
             None => expanded.push(arg),
             Some(values) => {
                 expanded.extend(values.iter().map(|value| format!("{name}={value}").into()));
+                // Skip the list too, if it was a separate argument.
                 args.next_if(|_| name == text);
             }
         }

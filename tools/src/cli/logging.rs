@@ -27,15 +27,18 @@ pub(super) fn start(verbosity: u8, console: &mut Console) {
         (2, targets) => targets.unwrap_or_default().with_default(LevelFilter::DEBUG),
         (_, targets) => targets.unwrap_or_default().with_default(LevelFilter::TRACE),
     };
-    // The bar would overwrite log lines.
+
+    // The progress bar would overwrite log lines.
     console.shows_progress = false;
-    // Any crate in the build can enable the `ansi` feature, whose colour codes would be escaped.
+
+    // Turn colours off explicitly. Any crate in the build can enable the `ansi` feature, and `SanitizedLines` would
+    // then escape the colour codes.
     let layer = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .with_writer(|| SanitizedLines)
         .log_internal_errors(false);
-    // A program that calls `run` keeps the subscriber that it has installed. Unlike `try_init`, this does not forward
-    // the `log` crate, through which the HTTP client traces its bytes, with their secrets.
+    // This fails, harmlessly, if a program that calls `run` has installed its own subscriber. Do not use `try_init`: it
+    // also forwards the `log` crate, to which the HTTP client writes its bytes, including secrets.
     let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer).with(targets));
 }
 

@@ -1,4 +1,7 @@
-//! Command line parsing and dispatch.
+//! Parses the command line, prepares the process, and runs the command.
+//!
+//! `definition` declares the commands. `flags` adds further options to them, and `help` adds examples. After parsing,
+//! `logging` starts, `resolve` turns path arguments into log directories, and `dispatch` below calls the command.
 
 pub(crate) mod definition;
 mod flags;
@@ -47,9 +50,11 @@ fn execute(args: Vec<OsString>, is_bounded: bool) -> ExitCode {
         Ok(matches) => matches,
         Err(error) => return explain(&error, ColorChoice::guess(&args)),
     };
+
     allow_files();
     let color = matches.get_one("color").copied().unwrap_or_default();
     let mut console = Console::new(color, matches.get_flag("quiet"));
+
     match prepare_process(&matches, is_bounded).and_then(|()| dispatch(&matches, &mut console)) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
@@ -64,12 +69,15 @@ fn execute(args: Vec<OsString>, is_bounded: bool) -> ExitCode {
     }
 }
 
+/// Installs the signal handlers and, if `is_bounded`, the memory limit.
 fn prepare_process(root: &ArgMatches, is_bounded: bool) -> Result<(), Failure> {
     signals::handle_all()?;
     let Some((name, matches)) = root.subcommand().filter(|_| is_bounded) else { return Ok(()) };
-    // A command without the option needs next to no memory.
+    // A command without `--memory` needs almost no memory.
     let Ok(limit) = matches.try_get_one::<u64>("memory") else { return Ok(()) };
-    // These can run for weeks, in memory that does not grow with the log. What is free at their start says little.
+
+    // These commands can run for weeks, and their memory does not grow with the log. They get no default limit, because
+    // the memory that is free at their start says little about later.
     let is_service = ["mirror", "probe"].contains(&name);
     let is_recovering = name == "recover" && matches.get_flag("in_place");
     let aftermath = if is_recovering { ". It is safe to run the recovery again" } else { "" };
@@ -79,6 +87,7 @@ fn prepare_process(root: &ArgMatches, is_bounded: bool) -> Result<(), Failure> {
 fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
     let (name, matches) = root.subcommand().unwrap_or(("", root));
     logging::start(parsed::<GlobalFlags>(matches)?.verbose, console);
+
     if AddedCommand::has_subcommand(name) {
         return match parsed(root)? {
             AddedCommand::Checkpoint(args) => checkpoint::run(&args, console),
@@ -87,6 +96,7 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
             AddedCommand::Probe(args) => probe::run(&args, console),
         };
     }
+
     let mut command = parsed(root)?;
     resolve::inputs(&mut command, matches, console)?;
     match &command {
@@ -120,7 +130,7 @@ fn allow_files() {
     if let Ok((now, most)) = getrlimit(Resource::RLIMIT_NOFILE)
         && now < most
     {
-        // The current limit is usually enough.
+        // An error is ignored, because the current limit is usually enough.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
     }
 }
@@ -131,13 +141,14 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     let is_terminal = if is_wrong { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
     let plain = error.render().to_string();
     let mut text = if plain.lines().any(|line| line.contains(is_hostile)) {
-        // The message quotes the user's arguments.
+        // The message quotes the user's arguments, which may have control characters.
         plain.lines().map(|line| sanitize(line) + "\n").collect()
     } else if color.applies(is_terminal) {
         error.render().ansi().to_string()
     } else {
         plain
     };
+
     if error.kind() == ErrorKind::UnknownArgument
         && text.lines().take(1).any(|line| line.contains("--bootstrap-server"))
     {
@@ -146,6 +157,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
              `redrive mirror` makes one.\n",
         );
     }
+
     // A closed pipe is not an error here.
     let _ = if is_wrong {
         io::stderr().write_all(text.as_bytes())

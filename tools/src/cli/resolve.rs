@@ -1,4 +1,7 @@
-//! Replaces each command's path arguments with the directories that they stand for.
+//! Replaces each command's path arguments with the log directories that they stand for.
+//!
+//! A user may also pass a `server.properties`, a partition directory or a parent of several log directories. The
+//! commands themselves then see only log directories.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -27,7 +30,7 @@ pub(super) fn inputs(
         Command::FindHanging(args) => {
             args.directories = resolve(&args.directories, Access::Partitions, console)?
         }
-        // With a live cluster, the first argument is an id too.
+        // With a live cluster there is no directory, so the first positional argument is also an id.
         Command::Describe(args) if matches.contains_id("bootstrap_server") => {
             if matches.value_source("directory") == Some(ValueSource::CommandLine) {
                 args.ids.insert(0, mem::take(&mut args.directory).into());
@@ -38,14 +41,16 @@ pub(super) fn inputs(
             args.log_dir = resolve(&args.log_dir, Access::Records, console)?;
             args.directory = args.log_dir.remove(0);
         }
-        // These two resolve their path when they choose a replica.
+        // These two commands resolve their path later, when they choose a replica.
         Command::Read(args) => parsed::<PartitionFlags>(matches)?.apply(&mut args.partition),
         Command::DescribeProducers(args) => parsed::<PartitionFlags>(matches)?.apply(&mut args.partition),
         Command::Abort(args) => {
             let place = &mut args.place;
             parsed::<PartitionFlags>(matches)?.apply(place);
             let all = resolve(slice::from_ref(&place.directory), Access::Write, console)?;
-            // Of a broker's directories, one holds the partition and any may hold its coordinator.
+
+            // If a broker has several directories, one holds the partition, and any of the others may hold its
+            // coordinator.
             let holds = |dir: &PathBuf| {
                 place.partition.as_ref().is_some_and(|name| dir.join(name.to_string()).exists())
             };
@@ -60,7 +65,8 @@ pub(super) fn inputs(
                 args.into.as_ref().map(|into| resolve_one(into, Access::Write, console)).transpose()?;
         }
         Command::Dump(args) => {
-            // In a list, the command reports and skips the files that it does not know.
+            // Refuse an archive only if it is the sole file. In a list, the command reports and skips the files that it
+            // does not know.
             if let Some(advice) =
                 unpack_advice(Path::new(&args.files)).filter(|_| !args.files.as_bytes().contains(&b','))
             {

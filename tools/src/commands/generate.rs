@@ -212,6 +212,7 @@ impl GenerateFlags {
             ("prepare-abort", content.prepare_abort.is_some()),
             ("empty", content.empty.is_some()),
         ];
+
         let (foreign, other) =
             coordinator.choose((&of_group[..], "group"), (&of_transaction[..], "transaction"));
         match foreign.iter().find(|(_, is_given)| *is_given) {
@@ -221,6 +222,7 @@ impl GenerateFlags {
     }
 }
 
+/// Overrides a default if the user has given the option.
 fn set<T>(field: &mut T, given: Option<T>) {
     if let Some(given) = given {
         *field = given;
@@ -228,7 +230,7 @@ fn set<T>(field: &mut T, given: Option<T>) {
 }
 
 impl GenerateArgs {
-    /// Takes the options that both logs have from `common`.
+    /// Builds the specification for `__consumer_offsets`. The options that both logs have come from `common`.
     fn offsets_spec(&self, flags: &GenerateFlags, common: &Spec) -> OffsetsSpec {
         let mut spec = OffsetsSpec::new(self.scenario, common.seed, common.now_ms);
         (spec.partitions, spec.segment_bytes, spec.threads) =
@@ -246,6 +248,7 @@ impl GenerateArgs {
         spec
     }
 
+    /// Builds the specification for the transaction log, from the scenario's defaults and the options.
     fn spec(&self, topic: &str) -> Result<Spec, Failure> {
         let (size, content) = (&self.size, &self.content);
         let mut spec = Spec::new(self.scenario, content.seed, content.now.unwrap_or_else(now_ms));
@@ -259,6 +262,7 @@ impl GenerateArgs {
         })?;
         spec.threads = threads_or_cores(size.threads);
         spec.value_versions = content.value_version;
+
         set(&mut spec.transactions, size.transactions);
         set(&mut spec.partitions, size.partitions.and_then(NonZero::new));
         set(&mut spec.id_shape, content.id_shape);
@@ -270,9 +274,10 @@ impl GenerateArgs {
         set(&mut spec.ends.prepare_commit, content.prepare_commit);
         set(&mut spec.ends.prepare_abort, content.prepare_abort);
         set(&mut spec.ends.empty, content.empty);
+
         if let (Some(broker_dir), None) = (&self.into, size.partitions) {
             let found = partitions_of(broker_dir, topic)?;
-            // A directory without any, or with too many, is refused with a better sentence later.
+            // If the broker has no partitions or too many, the generator refuses it later, with a better message.
             set(&mut spec.partitions, u32::try_from(found).ok().and_then(NonZero::new));
         }
         Ok(spec)
@@ -296,6 +301,7 @@ pub(crate) fn run_with(
     let coordinator = flags.coordinator(&args.content)?;
     let spec = args.spec(coordinator.topic())?;
     let offsets = (coordinator == Coordinator::Group).then(|| args.offsets_spec(flags, &spec));
+
     let started = Instant::now();
     let mut watch =
         Watch { bar: Bar::new(coordinator.topic(), console.shows_progress), cancel, backup: None };
@@ -312,6 +318,7 @@ pub(crate) fn run_with(
         console.say(Style::Warning, format!("backup of the previous {log} log: {}", backup.display()));
     }
     let summary = result?;
+
     let elapsed = started.elapsed();
     let out = &mut *console.out;
     let written = match args.format {
@@ -325,7 +332,7 @@ pub(crate) fn run_with(
     console.finish(written, Status::Fine)
 }
 
-/// Draws the progress, and asks whether Ctrl-C was pressed.
+/// Draws the generator's progress, and cancels it after Ctrl-C.
 struct Watch {
     bar: Bar,
     cancel: Cancel,
@@ -362,7 +369,7 @@ impl From<GenerateError> for Failure {
     }
 }
 
-/// Ids by state, those that there are.
+/// The number of ids in each state that occurs.
 fn states(part: &PartitionSummary) -> impl Iterator<Item = (TransactionState, u64)> {
     let counted = TransactionState::ALL.into_iter().map(|state| (state, part.in_state(state)));
     counted.filter(|&(_, count)| count > 0)
@@ -389,6 +396,7 @@ fn write_text(
         size(total.bytes),
         duration(elapsed),
     )?;
+
     writeln!(
         out,
         "\n  {} {}    records {}    tombstones {}    segments {}    offsets missing {}",
@@ -399,6 +407,7 @@ fn write_text(
         count(total.segments),
         count(total.gap_offsets),
     )?;
+
     if coordinator == Coordinator::Group {
         return Ok(());
     }
@@ -406,7 +415,7 @@ fn write_text(
     writeln!(out, "  states  {}", if states.is_empty() { "none".to_owned() } else { states.join(" · ") })
 }
 
-/// The whole document.
+/// The document of `--format json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct GenerateJson {
@@ -462,7 +471,7 @@ struct CountsJson {
     tombstones: u64,
     gaps: u64,
     gap_offsets: u64,
-    /// These two are only for `__transaction_state`.
+    /// This field and the next are only for `__transaction_state`.
     #[serde(skip_serializing_if = "Option::is_none")]
     live_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]

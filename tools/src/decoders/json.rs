@@ -1,4 +1,7 @@
-//! Serialization for `dump`. Values are streamed into text, so a record needs a small multiple of its size in memory.
+//! Formats JSON for `dump`, with the same escapes as `kafka-dump-log`, or with further escapes for a terminal.
+//!
+//! Values are written straight into text, without a tree in between. So a record needs only a small multiple of its
+//! size in memory.
 
 use std::io::{self, Write};
 
@@ -16,9 +19,9 @@ use crate::output::text::is_hostile;
 /// Which characters of a string are escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// As Kafka's tool writes: quotation mark, backslash, and what is below U+0020.
+    /// The same characters as in Kafka's tool: the quotation mark, the backslash, and those below U+0020.
     Kafka,
-    /// Also everything that can confuse a terminal or a reader; see [`is_hostile`](crate::output::text::is_hostile).
+    /// Also every character that can confuse a terminal or a reader; see [`is_hostile`].
     Safe,
 }
 
@@ -50,10 +53,11 @@ impl Serialize for Raw {
     }
 }
 
-/// Formats JSON, or a flat object as `{ name=value name=value}`.
+/// A serde formatter that writes either JSON, or a flat object as the text `{ name=value name=value}`.
 pub(crate) struct Style {
     dialect: Dialect,
     is_text: bool,
+    /// Whether a member's name is being written as text, which has no quotes.
     in_name: bool,
 }
 
@@ -114,7 +118,7 @@ impl Formatter for Style {
     }
 }
 
-/// The JSON object of a message of a known version. The text is at most about twenty times the bytes.
+/// Decodes a message of a known version to a JSON object. The text is at most about twenty times as long as the bytes.
 pub(crate) fn message(
     table: &Message,
     version: i16,
@@ -174,7 +178,7 @@ fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
     out.push_str(&Style::json(dialect).format(decode_utf8(bytes)));
 }
 
-/// Appends a comma unless `out` ends where a first element stands, then the name of a member.
+/// Appends the name of a member, after a comma if one is needed.
 fn push_name(out: &mut String, name: &str) {
     separate(out);
     out.push('"');
@@ -182,7 +186,7 @@ fn push_name(out: &mut String, name: &str) {
     out.push_str("\":");
 }
 
-/// Appends a comma unless `out` ends where a first element stands.
+/// Appends a comma, unless `out` is empty or ends with an opening bracket or a member's name.
 fn separate(out: &mut String) {
     if !matches!(out.as_bytes().last(), None | Some(b'{' | b'[' | b':')) {
         out.push(',');

@@ -1,4 +1,6 @@
 //! Decodes the records of Kafka's internal topics to JSON, as `kafka-dump-log` prints them.
+//!
+//! `record` decides what a record is, and `json` formats it.
 
 #![allow(non_camel_case_types, reason = "`object!` names each type parameter after its field")]
 

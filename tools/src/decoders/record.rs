@@ -1,5 +1,5 @@
-//! Keys and values of the internal topics as text (CoordinatorRecordMessageFormatter and the decoders of Kafka's dump
-//! tool).
+//! Decodes a record of `__transaction_state` or `__consumer_offsets`, or a KRaft control record, to JSON text. The text
+//! and the error messages are those of `kafka-dump-log` (Kafka's `CoordinatorRecordMessageFormatter`).
 
 use redrive::internals::{group_record, kraft_record};
 use redrive::transaction_log::{Key, Value, decode_utf8};
@@ -10,11 +10,11 @@ use crate::output::json::base64_unless_text;
 /// How keys and values are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DecoderKind {
-    /// As bytes.
+    /// As plain bytes.
     Plain,
-    /// As those of `__transaction_state`.
+    /// As records of `__transaction_state`.
     TransactionLog,
-    /// As those of `__consumer_offsets`.
+    /// As records of `__consumer_offsets`.
     Offsets,
 }
 
@@ -34,9 +34,9 @@ pub(crate) enum Decoded {
     Failed(String),
 }
 
-/// Reads the record at `offset`.
+/// Decodes a record. `offset` is only for messages.
 ///
-/// [`Dialect::Safe`] also puts ids and topics that are not UTF-8 beside their text, in base64.
+/// With [`Dialect::Safe`], an id or topic that is not UTF-8 is also given in base64, next to its text.
 pub(crate) fn decode(
     kind: DecoderKind,
     offset: i64,
@@ -48,6 +48,7 @@ pub(crate) fn decode(
         DecoderKind::TransactionLog => transaction_log(key, value, dialect),
         _ => offsets(key, value, dialect),
     };
+
     let error = |what: String| format!("Error at offset {offset}, skipping. {what}");
     match read {
         Ok((key, value)) => Decoded::Record { key, value },
@@ -68,8 +69,11 @@ pub(crate) fn decode(
 
 /// Why a record is skipped.
 enum Skipped {
+    /// The key's record type is unknown.
     Type(i16),
+    /// The value's version, and the record type for which that version is unknown.
     Version(i16, i16),
+    /// The named part, "key" or "value", is too short to have a version.
     NoVersion(&'static str),
     Damaged { part: &'static str, version: i16, why: String },
 }
@@ -80,6 +84,7 @@ impl Skipped {
     }
 }
 
+/// The JSON of a key, and of its value unless the record is a tombstone.
 type Texts = (String, Option<String>);
 
 /// Takes the version off the front of a key or value.
@@ -94,6 +99,7 @@ fn offsets(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result<Texts, 
     let data = message(key_message, 0, body, dialect)
         .map_err(|fault| Skipped::damaged("key", record_type, fault))?;
     let key_text = format!(r#"{{"type":"{record_type}","data":{data}}}"#);
+
     let Some(value) = value else { return Ok((key_text, None)) };
     let (version, body) = split_version(value, "value")?;
     if !(0..=value_message.version_max).contains(&version) {
@@ -111,12 +117,14 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
         Ok(Key::Unknown { version }) => return Err(Skipped::Type(version)),
         Err(fault) => return Err(Skipped::damaged("key", record_type, fault)),
     };
+
     let base64 = |bytes| base64_unless_text(bytes).filter(|_| dialect == Dialect::Safe);
     let data = object! {
         transactional_id: decode_utf8(id),
         #[optional] transactional_id_base64: base64(id),
     };
     let key_text = Style::json(dialect).format(object! { r#type: record_type.to_string(), data: data });
+
     let Some(value) = value else { return Ok((key_text, None)) };
     let (version, _) = split_version(value, "value")?;
     let value = match Value::parse(value).map_err(|fault| Skipped::damaged("value", version, fault))? {
@@ -132,7 +140,8 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
             }
         }))
     });
-    // Kafka's schema order. Tagged fields appear only if they differ from their defaults.
+
+    // The fields are in the order of Kafka's schema. Tagged fields appear only if they differ from their defaults.
     let data = object! {
         producer_id: value.producer_id.0,
         #[optional] previous_producer_id: Some(value.previous_producer_id.0).filter(|&n| n != -1),
@@ -149,10 +158,11 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
     Ok((key_text, Some(Style::json(dialect).format(object! { version: version.to_string(), data: data }))))
 }
 
-/// The message of a KRaft control record (types 2 to 6) as JSON, with the word before it; `None` for other types.
+/// Decodes a KRaft control record (types 2 to 6). Returns the label that Kafka prints before it, and its JSON. Returns
+/// `None` for other types.
 ///
 /// # Errors
-/// Why the value is no such message.
+/// The reason why the value is not a valid message of that type.
 pub(crate) fn kraft_control(
     record_type: i16,
     value: Option<&[u8]>,
@@ -166,11 +176,12 @@ pub(crate) fn kraft_control(
         5 => "KRaftVersion",
         _ => "KRaftVoters",
     };
+
     let value = value.unwrap_or_default();
     let Some((version, _)) = value.split_first_chunk() else {
         return Some(Err(format!("value of {} bytes is too short for its version", value.len())));
     };
-    // The version is a field of the message itself; what is out of range is read as the nearest, as Kafka does.
+    // The version is the message's own first field. Like Kafka, read an unknown version as the nearest known version.
     let version = i16::from_be_bytes(*version).clamp(0, table.version_max);
     Some(message(table, version, value, dialect).map(|text| (label, text)).map_err(|fault| fault.to_string()))
 }

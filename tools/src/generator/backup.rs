@@ -1,8 +1,8 @@
 //! Backs up the transaction log that `generate --into` replaces.
 //!
-//! A broker does not start with a foreign directory in its log directory, so the backup goes next to it. If that is
-//! read-only or another file system, it goes inside partition 0, where a broker ignores subdirectories. Files are hard
-//! links where possible.
+//! A broker does not start with a foreign directory in its log directory, so the backup goes next to the log directory.
+//! If the parent is read-only or on another file system, the backup goes inside partition 0, where a broker ignores
+//! subdirectories. Files are hard links where possible.
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
 
-/// Creates a durable log directory with these files of each partition, and returns its path.
+/// Backs up the listed files of each partition, and the checkpoint files, as a durable log directory. Returns its path.
 pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Result<PathBuf, GenerateError> {
     let backup = create(root, partitions[0].0).map_err(GenerateError::io("create a backup of", root))?;
     let fill = || {
@@ -31,12 +31,14 @@ pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Resu
     Ok(backup)
 }
 
+/// Creates an empty backup directory, with the first unused number in its name.
 fn create(root: &Path, first_partition: &Path) -> io::Result<PathBuf> {
     let numbered = |parent: &Path, name: &str| {
         let mut paths = (1..=u32::MAX).map(|number| parent.join(format!("{name}.{number}")));
         let path = paths.find(|path| fs::symlink_metadata(path).is_err()).unwrap_or_default();
         create_like(&path, root).map(|()| path)
     };
+
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let name = format!("{}.redrive-backup", root.file_name().unwrap_or_default().display());
     let beside = root.parent().filter(|parent| device(parent) == device(root));
@@ -50,7 +52,7 @@ fn create_like(path: &Path, model: &Path) -> io::Result<()> {
     copy_ownership(model, path)
 }
 
-/// Keeps a backup that root made usable by the broker.
+/// Copies the mode and, when running as root, the owner, so that the broker can use the backup.
 fn copy_ownership(from: &Path, to: &Path) -> io::Result<()> {
     let model = fs::metadata(from)?;
     fs::set_permissions(to, model.permissions())?;

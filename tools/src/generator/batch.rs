@@ -1,4 +1,5 @@
-//! Encodes generated records as a coordinator appends them. Partition lists are pre-encoded, so a state change allocates nothing.
+//! Encodes generated `__transaction_state` records, in batches like those that a coordinator appends. Partition lists
+//! are encoded in advance, so a state change allocates nothing.
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::internals::CoordinatorBatches;
@@ -19,9 +20,8 @@ pub(super) struct Image<'a> {
     pub(super) partitions: &'a [u8],
     pub(super) last_update_ms: i64,
     pub(super) start_ms: i64,
-    /// Version 1 only, as all that follow. −1 = none.
+    /// This and the following fields exist only in version 1. A producer id of −1 means none.
     pub(super) previous_producer_id: i64,
-    /// −1 = none.
     pub(super) next_producer_id: i64,
     pub(super) client_version: i16,
 }
@@ -39,6 +39,8 @@ impl Image<'_> {
         if self.version == ValueVersion::V0 {
             return;
         }
+
+        // Version 1 ends with the number of tagged fields, and then each field's tag, size and value.
         let has_previous = self.previous_producer_id != NO_PRODUCER_ID;
         let has_next = self.next_producer_id != NO_PRODUCER_ID;
         let has_client_version = self.client_version != 0;
@@ -79,7 +81,7 @@ impl StateEncoder {
     }
 }
 
-/// Appends one batch with a tombstone for each key, at consecutive offsets: what an expiry appends.
+/// Appends one batch with a tombstone for each key, as a coordinator does when ids expire.
 pub(super) fn write_tombstones(
     out: &mut Vec<u8>,
     offset: i64,
@@ -96,7 +98,7 @@ pub(super) fn write_tombstones(
     out.extend_from_slice(&builder.build().expect("no codec, and few bytes"));
 }
 
-/// Replaces `key` by the key of an id.
+/// Overwrites `key` with the record key of a transactional id.
 pub(super) fn set_key(key: &mut Vec<u8>, id: &[u8]) {
     key.clear();
     encode_key(id, key).expect("ids are shorter than 32 KiB");
@@ -159,6 +161,7 @@ mod tests {
                 assert_eq!(out, by_the_engine(1 << 40, 1_700_000_000_125, &key, &image), "{image:?}");
             }
         }
+
         let mut key = Vec::new();
         set_key(&mut key, b"id");
         let image = Image {

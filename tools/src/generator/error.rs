@@ -1,4 +1,4 @@
-//! Generator errors.
+//! The ways in which generating a log can fail.
 
 use std::io;
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ pub enum GenerateError {
 }
 
 impl GenerateError {
-    /// An [`Io`](Self::Io) error maker for `map_err`.
+    /// Returns a function for `map_err` that makes an [`Io`](Self::Io) error.
     pub(super) fn io(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { operation, path, source }

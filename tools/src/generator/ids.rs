@@ -1,4 +1,7 @@
-//! The transactional ids: a name for every number, no two alike.
+//! Makes up realistic transactional ids.
+//!
+//! The generator refers to an id by a number, and computes its text when needed, so that it stores no strings.
+//! Different numbers always give different ids.
 
 use super::random::{mix, mix_32};
 use super::spec::{FLINK_SUBTASKS, IdShape, Scenario};
@@ -7,6 +10,7 @@ use super::spec::{FLINK_SUBTASKS, IdShape, Scenario};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ids {
     style: Style,
+    /// Derived from the seed, so that each seed has its own ids.
     key: u64,
 }
 
@@ -22,7 +26,7 @@ enum Style {
 const PREFIX: &[u8] = b"order-processing-service-";
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// 32 service domains.
+/// The first word of a service's name.
 const SUBJECTS: [&str; 32] = [
     "orders",
     "payments",
@@ -57,7 +61,7 @@ const SUBJECTS: [&str; 32] = [
     "claims",
     "metering",
 ];
-/// 16 service roles.
+/// The second word of a service's name.
 const ROLES: [&str; 16] = [
     "service",
     "writer",
@@ -76,7 +80,7 @@ const ROLES: [&str; 16] = [
     "outbox",
     "gateway",
 ];
-/// Names of applications of Kafka Streams: 8 of them.
+/// The names of Kafka Streams applications.
 const APPLICATIONS: [&str; 8] = [
     "order-enrichment",
     "payment-matching",
@@ -87,7 +91,7 @@ const APPLICATIONS: [&str; 8] = [
     "customer-360",
     "price-alerts",
 ];
-/// Stream threads of one process.
+/// The number of stream threads in one process.
 const STREAM_THREADS: u32 = 4;
 
 impl Ids {
@@ -102,8 +106,8 @@ impl Ids {
         Self { style, key: mix(seed ^ 0x1d5) }
     }
 
-    /// Appends the id of a number: ASCII, at most 70 bytes. Different numbers have different ids, because every step
-    /// from the number to the text can be undone.
+    /// Appends the id for a number, which is ASCII and has at most 70 bytes. Different numbers have different ids,
+    /// because every step from the number to the text is reversible.
     pub(super) fn write(&self, number: u32, out: &mut Vec<u8>) {
         let mixed = mix(u64::from(number) ^ self.key);
         match self.style {
@@ -113,7 +117,8 @@ impl Ids {
             }
             Style::Random => push_uuid(mixed, out),
             Style::Service => {
-                // Upper half of the key: 32 bits that are enough to be another seed's.
+                // Each of these 32 bits appears in the id: 5 in the subject, 4 in the role, 7 in the number and 16 in
+                // the suffix.
                 let bits = mix_32(number ^ (self.key >> 32) as u32);
                 out.extend_from_slice(SUBJECTS[(bits & 31) as usize].as_bytes());
                 out.push(b'-');
@@ -124,7 +129,7 @@ impl Ids {
                 push_hex(u64::from(bits >> 16), 4, out);
             }
             Style::Streams => {
-                // The application's name, its process, and the thread (StreamsProducer).
+                // Kafka Streams names a producer after its application, its process and its thread.
                 let process = mix(u64::from(number / STREAM_THREADS) ^ self.key);
                 out.extend_from_slice(APPLICATIONS[(process >> 61) as usize].as_bytes());
                 out.push(b'-');
@@ -133,7 +138,7 @@ impl Ids {
                 push_decimal(number % STREAM_THREADS + 1, out);
             }
             Style::Flink => {
-                // Prefix, subtask, checkpoint (TransactionalIdFactory).
+                // Flink names a producer after a prefix, its subtask and the checkpoint.
                 out.extend_from_slice(b"kafka-sink-");
                 push_hex(self.key >> 48, 4, out);
                 out.push(b'-');
@@ -145,13 +150,13 @@ impl Ids {
     }
 }
 
-/// The lowest `digits` hexadecimal digits.
+/// Appends the lowest `digits` hexadecimal digits of a number.
 fn push_hex(number: u64, digits: u32, out: &mut Vec<u8>) {
     out.extend((0..digits).rev().map(|digit| HEX[(number >> (4 * digit) & 15) as usize]));
 }
 
-/// 128 bits in the grouping of a UUID. Its version and variant are left to chance too, so that the number can be
-/// recovered from its first half.
+/// Appends 128 bits, grouped like a UUID. The first half is `first`, unchanged. No version or variant bits are set,
+/// because they would make two numbers give the same text.
 fn push_uuid(first: u64, out: &mut Vec<u8>) {
     let second = mix(first ^ 0x0dd_ba11);
     push_hex(first >> 32, 8, out);
@@ -167,7 +172,6 @@ fn push_decimal(number: u32, out: &mut Vec<u8>) {
     let mut rest = number;
     loop {
         first -= 1;
-        // Below ten.
         digits[first] = b'0' + (rest % 10) as u8;
         rest /= 10;
         if rest == 0 {

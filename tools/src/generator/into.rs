@@ -1,7 +1,8 @@
 //! Replaces a coordinator log of a stopped broker.
 //!
-//! A broker serves only partitions whose topic id the cluster knows, so the segments go into its existing directories. They
-//! are staged as `.cleaned`, which startup deletes. Once they are synced and the old log is backed up:
+//! A broker serves only partitions whose topic id the cluster knows, so the new segments go into its existing
+//! directories. They are first written with the suffix `.cleaned`, so that a starting broker would delete them. Once
+//! they are synced and the old log is backed up:
 //!
 //! 1. The clean-shutdown marker is removed.
 //! 2. Each partition's segments, snapshots and leader epochs are replaced.
@@ -70,6 +71,7 @@ pub fn generate_offsets_into(
     replace(&OffsetsPlan::new(spec)?, broker_dir, observer)
 }
 
+/// Takes the steps that the module's documentation lists.
 fn replace(
     workload: &impl Workload,
     broker_dir: &Path,
@@ -78,6 +80,7 @@ fn replace(
     let layout = workload.layout();
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
     let partitions = find_partitions(&dir, layout)?;
+
     let held = || GenerateError::Held { path: broker_dir.to_path_buf() };
     let storage = preflight(&dir, &partitions, false).map_err(|error| match error {
         redrive::Error::HeldByBroker { .. } => held(),
@@ -87,18 +90,23 @@ fn replace(
         io::ErrorKind::WouldBlock => held(),
         _ => GenerateError::io("lock", broker_dir)(e),
     })?;
+
+    // Read and validate everything before the first write.
     let destinations = destinations(&storage, &partitions)?;
     let checkpoints = Checkpoints::read(dir.root())?;
     let old_files = partitions.iter().map(|path| Ok((*path, log_files(path)?)));
     let old_files = old_files.collect::<Result<Vec<_>, GenerateError>>()?;
+
     let assignment = assign(workload, observer)?;
     let staged = Staged(&destinations);
     let written = write_all(workload, &assignment, &destinations, observer)?;
+
     let root = dir.root();
     let backup = back_up(root, &old_files)?;
     tracing::info!(?backup, layout.topic, "backed up the log");
     observer.backed_up(&backup);
-    // The staged files must survive any later failure.
+
+    // From here on, a failure must leave the staged files in place.
     std::mem::forget(staged);
     exchange(&*storage, root, layout.topic, &destinations, &written, checkpoints).map_err(|source| {
         GenerateError::HalfReplaced { path: root.to_path_buf(), source: Box::new(source) }
@@ -106,7 +114,7 @@ fn replace(
     Ok(summarize(written))
 }
 
-/// Partitions of a topic in a log directory.
+/// The number of a topic's partitions in a log directory.
 ///
 /// # Errors
 /// [`GenerateError::Engine`].
@@ -115,7 +123,7 @@ pub(crate) fn partitions_of(broker_dir: &Path, topic: &str) -> Result<usize, Gen
     Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).count())
 }
 
-/// The directories of the topic, by partition.
+/// The directories of the topic, in the order of their partitions. Fails unless it has exactly the planned partitions.
 fn find_partitions(dir: &LogDir, layout: Layout) -> Result<Vec<&Path>, GenerateError> {
     let topic = layout.topic;
     let directories: Vec<&PartitionDir> =
@@ -155,6 +163,7 @@ fn log_files(partition: &Path) -> Result<Vec<PathBuf>, GenerateError> {
         .collect())
 }
 
+/// Checks that all partitions belong to one topic id, and finds the latest leader epoch of each.
 fn destinations(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<Destination>, GenerateError> {
     let mut topic_id = None;
     let mut destinations = Vec::new();
@@ -165,6 +174,7 @@ fn destinations(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<
                 "it is a symlink; replace it with the directory or a bind mount".to_owned(),
             ));
         }
+
         let read = |name: &str| read_if_there(&path.join(name));
         let Some(identity) = read(PARTITION_METADATA)? else {
             return Err(unfit(
@@ -177,6 +187,7 @@ fn destinations(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<
         if *topic_id.get_or_insert(identity.topic_id) != identity.topic_id {
             return Err(unfit(path, "its topic id differs from that of partition 0".to_owned()));
         }
+
         let epochs = LeaderEpochCheckpoint::parse(&read(LEADER_EPOCHS)?.unwrap_or_default())
             .map_err(|fault| unfit(path, format!("its {LEADER_EPOCHS} cannot be read: {fault}")))?;
         destinations.push(Destination {
@@ -203,7 +214,7 @@ struct Staged<'a>(&'a [Destination]);
 impl Drop for Staged<'_> {
     fn drop(&mut self) {
         for destination in self.0 {
-            // The broker deletes any that remain.
+            // Errors are ignored, because the broker deletes any `.cleaned` files that remain.
             for path in segment_files(&destination.directory).into_iter().flatten() {
                 if path.0.state == SegmentFileState::Cleaned {
                     let _ = fs::remove_file(path.1);
@@ -226,9 +237,9 @@ fn segment_files(directory: &Path) -> Result<Vec<(SegmentFileName, PathBuf)>, Ge
     Ok(files)
 }
 
-/// The checkpoint files of the root, as they were.
+/// The log directory's offset checkpoints and clean-shutdown marker, as they were before the replacement.
 struct Checkpoints {
-    /// By name.
+    /// Each offset checkpoint with its file name.
     files: Vec<(&'static str, OffsetCheckpoint)>,
     clean_shutdown: Option<Vec<u8>>,
 }
@@ -249,7 +260,7 @@ impl Checkpoints {
     }
 }
 
-/// Swaps in the new files.
+/// Takes steps 1 to 4, which replace the old log with the staged files.
 fn exchange(
     storage: &dyn Storage,
     root: &Path,
@@ -263,10 +274,12 @@ fn exchange(
         fs::remove_file(&mark).map_err(GenerateError::io("remove", &mark))?;
         sync(root)?;
     }
+
     for (destination, written) in destinations.iter().zip(written) {
         exchange_segments(destination, written)?;
         finish_partition(destination, written)?;
     }
+
     for (name, mut checkpoint) in checkpoints.files {
         checkpoint.entries.retain(|(partition, _)| partition.topic != topic);
         if matches!(name, RECOVERY_POINTS | HIGH_WATERMARKS) {
@@ -293,6 +306,7 @@ fn exchange_segments(destination: &Destination, written: &Written) -> Result<(),
             fs::remove_file(&path).map_err(GenerateError::io("remove", path))?;
         }
     }
+
     for &base in &written.bases {
         for kind in KINDS {
             let path = destination.path(base, kind).with_extension("");

@@ -1,14 +1,16 @@
-//! The records of one id's transactions, as a coordinator writes them (TransactionMetadata, KIP-98, KIP-890).
+//! The sequence of records that a coordinator writes for one transaction (Kafka's `TransactionMetadata`; KIP-98 and
+//! KIP-890).
 //!
 //! | step | older clients | clients of KIP-890 |
 //! |---|---|---|
-//! | InitProducerId | Empty, epoch + 1 | the same |
-//! | partitions added, two or three times | Ongoing, more partitions each time | the same |
-//! | EndTxn | PrepareCommit or PrepareAbort | the same, epoch + 1 |
-//! | all markers written | CompleteCommit or CompleteAbort, no partitions | the same |
+//! | InitProducerId | Empty, epoch + 1 | Empty, epoch + 1 |
+//! | partitions added, two or three times | Ongoing, more partitions each time | as for older clients |
+//! | EndTxn | PrepareCommit or PrepareAbort | as for older clients, with epoch + 1 |
+//! | all markers written | CompleteCommit or CompleteAbort, no partitions | as for older clients |
 //!
-//! An id whose epochs are used up (32766) continues with a new producer id and epoch 0: older clients at their next
-//! InitProducerId, newer ones when the transaction completes, with the new producer id announced before.
+//! An id that reaches epoch 32766 continues with a new producer id and epoch 0. For an older client, that happens at
+//! its next InitProducerId. For a newer client, the Prepare record announces the new producer id, and the Complete
+//! record starts to use it.
 
 use redrive::transaction_log::{TransactionState, ValueVersion};
 
@@ -18,15 +20,15 @@ use super::topics::TopicSets;
 /// From this epoch on a producer id is used up.
 const EPOCH_EXHAUSTED: i16 = i16::MAX - 1;
 const NO_PRODUCER_ID: i64 = -1;
-/// Before the first InitProducerId.
+/// The epoch of an id before its first InitProducerId.
 const NO_EPOCH: i16 = -1;
 
-/// The state of an id between transactions.
+/// The state that an id keeps over its whole life, from one transaction to the next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Life {
-    /// Names the id.
+    /// The number from which the id's text is computed.
     pub(super) number: u32,
-    /// Completed transactions.
+    /// The number of completed transactions.
     pub(super) done: u32,
     producer_id: i64,
     last_update_ms: i64,
@@ -45,7 +47,7 @@ impl Life {
     }
 }
 
-/// How an id ends.
+/// The state in which an id is left at the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Complete,
@@ -57,7 +59,7 @@ pub(super) enum End {
 }
 
 impl End {
-    /// Whether the last transaction stays open, as it does at the end of a log only.
+    /// Whether the id's last transaction stays open. That happens only at the end of a log.
     pub(super) fn is_open(self) -> bool {
         matches!(self, Self::Ongoing | Self::PrepareCommit | Self::PrepareAbort)
     }
@@ -68,7 +70,7 @@ impl End {
 enum Step {
     /// InitProducerId before a transaction.
     Init,
-    /// An addition of partitions, from 1.
+    /// The nth addition of partitions, counted from 1.
     Add(usize),
     Prepare,
     Complete,
@@ -76,16 +78,16 @@ enum Step {
     InitAgain,
 }
 
-/// The state of a transaction after its newest record.
+/// What follows the record that a transaction has just written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// More will follow.
+    /// The transaction has more records.
     GoesOn,
-    /// Nothing will follow in this transaction, but the id has more of them.
+    /// The transaction is complete, and the id has further transactions.
     Done,
-    /// That was the id's last record, and leaves it in this state.
+    /// The record was the id's last, and leaves the id in this state.
     Ended(TransactionState),
-    /// That was the id's last record but the tombstone.
+    /// Only the id's tombstone follows.
     Expires,
 }
 
@@ -94,14 +96,14 @@ pub(super) enum Progress {
 pub(super) struct Transaction {
     /// The record key of the id.
     pub(super) key: Vec<u8>,
-    /// Index of the id's life.
+    /// The index of the id's [`Life`] in the caller's list.
     pub(super) life: usize,
     step: Step,
-    /// Additions of partitions, at least 1.
+    /// How many times the transaction adds partitions, at least 1.
     adds: usize,
     topic_set: usize,
     commits: bool,
-    /// Speaks the protocol of KIP-890.
+    /// Whether the client uses the protocol of KIP-890.
     is_newer_client: bool,
     /// How the id ends, if this is its last transaction.
     end: Option<End>,
@@ -112,7 +114,7 @@ pub(super) struct Transaction {
 /// The random choices for a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choices {
-    /// The client starts again before it.
+    /// Whether the client restarts before the transaction.
     pub(super) restarts: bool,
     pub(super) adds: usize,
     pub(super) topic_set: usize,
@@ -121,18 +123,19 @@ pub(super) struct Choices {
     pub(super) end: Option<End>,
 }
 
-/// The context of a record.
+/// The circumstances in which a record is written.
 #[derive(Debug)]
 pub(super) struct Moment<'a> {
     pub(super) version: ValueVersion,
     pub(super) timeout_ms: i32,
-    /// Time of the state change, ms.
+    /// The time of the state change, as Unix time in ms.
     pub(super) now_ms: i64,
     pub(super) topics: &'a TopicSets,
 }
 
 impl Transaction {
-    /// Begins a transaction, reusing this one's memory. The caller sets `key`.
+    /// Begins a transaction of the id whose state is `life`. `key` is the id's record key, and `index` is the position
+    /// of `life` in the caller's list.
     pub(super) fn begin(key: Vec<u8>, index: usize, life: &Life, choices: Choices) -> Self {
         let commits = match choices.end {
             Some(End::PrepareCommit) => true,
@@ -153,14 +156,14 @@ impl Transaction {
         }
     }
 
-    /// Returns the next record and the resulting progress. `allocate` returns an unused producer id.
+    /// Returns the next record, and what follows it. `allocate` returns an unused producer id.
     pub(super) fn advance<'a>(
         &mut self,
         life: &mut Life,
         moment: &Moment<'a>,
         allocate: impl FnOnce() -> i64,
     ) -> (Image<'a>, Progress) {
-        // A coordinator's image names the producer id before the change; only a rotation makes the two differ.
+        // The record names the producer id from before this change, which differs only when the epoch is exhausted.
         let previous_producer_id = life.producer_id;
         let last_update_ms = moment.now_ms.max(life.last_update_ms);
         life.last_update_ms = last_update_ms;

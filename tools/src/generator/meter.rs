@@ -1,4 +1,4 @@
-//! Counts the progress of all threads.
+//! Sums up the progress of the threads that write partitions, and tells them when to stop.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 

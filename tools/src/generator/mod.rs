@@ -5,6 +5,13 @@
 //! batch and segment writers. [`generate_offsets`] and [`generate_offsets_into`] do the same for `__consumer_offsets`.
 //!
 //! Partitions share only the seed, so the output does not depend on the thread count.
+//!
+//! In the order of the data:
+//!
+//! 1. `spec` says what to generate, and `plan` derives the counts and assigns `ids` to partitions.
+//! 2. `run` writes the partitions in parallel. In each, `schedule` interleaves transactions, `life` gives the states of
+//!    one transaction, and `batch` encodes them. `offsets` does all that for `__consumer_offsets`.
+//! 3. `segments` writes the files. `out` puts them in a new directory, and `into` in a broker's, after a `backup`.
 
 mod backup;
 mod batch;

@@ -1,7 +1,8 @@
-//! The records of a generated `__consumer_offsets`.
+//! Generates the records of `__consumer_offsets`.
 //!
-//! Each batch is one commit request of one simple group. Every key is first committed once, group by group. The other
-//! commits go to random groups and keys, and the log ends with the tombstones.
+//! A *key* is a group, topic and partition. Each batch is one commit request of one group, which has no members. Every
+//! key is first committed once, group by group. The remaining commits go to random groups and keys, and the log ends
+//! with the tombstones.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -111,9 +112,11 @@ impl<'a> OffsetsPlan<'a> {
     pub(super) fn new(spec: &'a OffsetsSpec) -> Result<Self, GenerateError> {
         let OffsetsSpec { volume, partitions, segment_bytes, now_ms, batch_records, metadata_bytes, .. } =
             *spec;
+        // The settings that both logs have are checked as for the transaction log.
         let ends = EndShares { tombstones: spec.tombstones, ..EndShares::COMPLETE };
         let common = Spec::new(Scenario::UpdateHeavy, spec.seed, now_ms);
         Spec { volume, partitions, segment_bytes, ends, aborts: spec.transactional, ..common }.check()?;
+
         let refuse = |sentence: String| Err(GenerateError::Spec(sentence));
         if batch_records.get() > BATCH_RECORDS_MAX {
             return refuse(format!("at most {BATCH_RECORDS_MAX} records in a batch, not {batch_records}"));
@@ -125,6 +128,8 @@ impl<'a> OffsetsPlan<'a> {
         if i32::try_from(topic_partitions.get()).is_err() {
             return refuse(format!("at most {} partitions in a topic, not {topic_partitions}", i32::MAX));
         }
+
+        // Estimate the bytes per key, to convert between a number of keys and a size.
         let batch_bytes = HEADER_BYTES + spec.transactional * redrive::internals::MARKER_LEN as f64;
         let commit_bytes = RECORD_BYTES
             + f64::from(metadata_bytes + 18 * u16::from(spec.has_topic_ids))
@@ -181,6 +186,7 @@ impl Workload for OffsetsPlan<'_> {
             if u64::from(group) + 1 == assignment.numbers_end { (self.keys - 1) % full + 1 } else { full }
         };
         let keys: u64 = groups.iter().map(|group| keys_of(*group)).sum();
+
         let mut writer = Writer {
             plan: self,
             log,
@@ -193,12 +199,15 @@ impl Workload for OffsetsPlan<'_> {
             open: VecDeque::new(),
             ended: VecDeque::new(),
         };
+
+        // First commit every key once, then random keys, and finally delete some keys.
         let in_batches =
             |keys: u64| (0..keys).step_by(size as usize).map(move |first| first..keys.min(first + size));
         for &group in groups {
             in_batches(keys_of(group)).try_for_each(|keys| writer.batch(group, keys, false))?;
             writer.summary.ids += keys_of(group);
         }
+
         while writer.summary.records < writer.commits {
             let group = groups[writer.random.below(groups.len())];
             let (keys, left) = (keys_of(group), writer.commits - writer.summary.records);
@@ -210,22 +219,25 @@ impl Workload for OffsetsPlan<'_> {
                 false,
             )?;
         }
+
         while !writer.open.is_empty() {
             writer.commit_oldest()?;
         }
+
         let deleted = Chance::new(spec.tombstones);
         for &group in groups.iter().filter(|_| !deleted.is_never()) {
             let is_deleted = |key: &u64| deleted.happens(mix(mix(u64::from(group) << 32 | key) ^ spec.seed));
             in_batches(keys_of(group))
                 .try_for_each(|keys: Range<u64>| writer.batch(group, keys.filter(is_deleted), true))?;
         }
+
         writer.summary.segments = writer.log.segments();
         meter.report(&mut writer.reported, &writer.summary)?;
         Ok((writer.summary, writer.ended.into()))
     }
 }
 
-/// One partition while it is written.
+/// The state of one partition of `__consumer_offsets` while it is written.
 struct Writer<'a> {
     plan: &'a OffsetsPlan<'a>,
     log: &'a mut LogWriter,
@@ -236,12 +248,14 @@ struct Writer<'a> {
     commits: u64,
     summary: PartitionSummary,
     reported: PartitionSummary,
-    /// The producers with an open transaction, oldest first, and the others.
+    /// The producers with an open transaction, oldest first.
     open: VecDeque<ProducerEntry>,
+    /// The producers whose transaction has ended, which are used again.
     ended: VecDeque<ProducerEntry>,
 }
 
 impl Writer<'_> {
+    /// The time of the next record. The commits are spread evenly over one day.
     fn now_ms(&self) -> i64 {
         let left = 1.0 - (self.summary.records as f64 / self.commits as f64).min(1.0);
         self.plan.spec.now_ms - (left * DAY_MS as f64) as i64
@@ -259,6 +273,7 @@ impl Writer<'_> {
         self.plan.name(group, &mut name);
         let mut commit = OffsetCommit::new(0, timestamp);
         (commit.leader_epoch, commit.metadata) = (0, "m".repeat(spec.metadata_bytes.into()));
+
         let (mut builder, mut count) = (BatchBuilder::new(base), 0);
         let topic_partitions = u64::from(spec.topic_partitions.get());
         for number in keys {
@@ -282,6 +297,7 @@ impl Writer<'_> {
         if count == 0 {
             return Ok(());
         }
+
         // Kafka gives every batch sequence 0, with or without a producer.
         builder.leader_epoch(self.leader_epoch).producer(ProducerId::NONE, -1, 0);
         if !deletes && Chance::new(spec.transactional).happens(self.random.next()) {
@@ -299,6 +315,7 @@ impl Writer<'_> {
                 current_txn_first_offset: None,
             });
         }
+
         self.summary.records += count.unsigned_abs();
         if deletes {
             self.summary.tombstones += count.unsigned_abs();
@@ -309,6 +326,7 @@ impl Writer<'_> {
         if self.open.len() >= spec.window.get() as usize { self.commit_oldest() } else { Ok(()) }
     }
 
+    /// Writes the COMMIT marker of the oldest open transaction.
     fn commit_oldest(&mut self) -> Result<(), GenerateError> {
         let Some(producer) = self.open.pop_front() else { return Ok(()) };
         let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };

@@ -1,4 +1,4 @@
-//! Generates a new log directory.
+//! Generates a log into a new log directory, with the checkpoint and metadata files that a broker would have.
 
 use std::fs;
 use std::path::Path;
@@ -25,7 +25,7 @@ use super::summary::Summary;
 use super::workload::{Layout, Workload};
 use crate::output::staging::Target;
 
-/// Stream of the seed that makes the topic's id.
+/// The number of the random stream from which the topic id is drawn.
 const STREAM: u64 = u64::MAX - 1;
 
 /// Creates a log directory as a broker leaves it after a clean shutdown, but without `meta.properties`.
@@ -80,10 +80,12 @@ fn create(
             leader_epoch: 0,
         });
     }
+
     let written = write_all(workload, &assignment, &destinations, observer)?;
     for (destination, written) in destinations.iter().zip(&written) {
         finish_partition(destination, written)?;
     }
+
     let ends = OffsetCheckpoint { entries: end_offsets(topic, &written).collect(), repeated: Vec::new() };
     for (name, checkpoint) in [
         (RECOVERY_POINTS, &ends),
@@ -101,7 +103,7 @@ fn create(
 fn topic_id(seed: u64) -> PartitionMetadata {
     let mut random = Random::new(seed, STREAM);
     let bits = u128::from(random.next()) << 64 | u128::from(random.next());
-    // A random UUID has its version and variant; it is never the zero that Kafka keeps for itself.
+    // Set the version and variant bits of a random UUID. That also rules out the zero UUID, which Kafka reserves.
     let bits = bits & !(0xf << 76) & !(0x3 << 62) | 4 << 76 | 2 << 62;
     PartitionMetadata { version: 0, topic_id: Uuid(bits.to_be_bytes()) }
 }

@@ -1,4 +1,7 @@
-//! Derives counts, times and the assignment of ids to partitions from a specification.
+//! Turns a [`Spec`] into a plan: how many ids and transactions there are, which time they span, and which ids belong to
+//! which partition.
+//!
+//! An id is represented by a number, from which [`Ids`] computes its text.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -15,13 +18,13 @@ use super::workload::{Layout, Workload};
 
 /// The partition that has most ids in [`Scenario::HotPartition`].
 const HOT_PARTITION: u32 = 0;
-/// Its share of them.
+/// The hot partition's share of all ids.
 const HOT_SHARE: f64 = 0.9;
-/// Ids of [`Scenario::Streams`] where a number of bytes was asked for.
+/// The number of ids in [`Scenario::Streams`], if the size is given in bytes.
 const STREAMS_IDS: u64 = 256;
-/// Ids between cancellation checks.
+/// The number of ids that are assigned between two checks for cancellation.
 const CANCEL_CHECK_INTERVAL: u64 = 1 << 20;
-/// One id in this many belongs to a client that is not of KIP-890.
+/// One id in this many belongs to a client from before KIP-890.
 const OLDER_CLIENTS: u64 = 8;
 
 /// Everything that the partitions have in common.
@@ -33,11 +36,11 @@ pub(super) struct Plan {
     pub(super) segment_bytes: u32,
     pub(super) value_versions: ValueVersions,
     pub(super) threads: NonZero<usize>,
-    /// Ids of all partitions.
+    /// The number of ids in all partitions.
     pub(super) ids: u64,
-    /// Of each id.
+    /// The number of transactions of each id.
     pub(super) transactions: u32,
-    /// Open at once in all partitions.
+    /// The number of transactions that are open at once, in all partitions.
     pub(super) window: u64,
     pub(super) timeout_ms: i32,
     pub(super) start_ms: i64,
@@ -46,28 +49,28 @@ pub(super) struct Plan {
     pub(super) gaps: Chance,
     pub(super) topics: TopicSets,
     pub(super) names: Ids,
-    /// About the bytes of all log files.
+    /// The estimated size of all log files.
     pub(super) bytes: u64,
-    /// Running sums of the shares, in the order of [`ENDS`].
+    /// The cumulative shares of the final states, in the order of [`ENDS`].
     ends: [Chance; ENDS.len()],
 }
 
-/// The ends that have a share of their own.
+/// The final states whose share the specification sets. All other ids end with a completed transaction.
 const ENDS: [End; 5] = [End::Tombstone, End::Ongoing, End::PrepareCommit, End::PrepareAbort, End::Empty];
 
-/// The ids of every partition, by their numbers, ascending.
+/// The numbers of each partition's ids, in ascending order.
 #[derive(Debug, Default)]
 pub(super) struct Assignment {
     pub(super) partitions: Vec<Vec<u32>>,
-    /// Above all numbers.
+    /// One more than the highest number.
     pub(super) numbers_end: u64,
 }
 
 impl Plan {
-    /// `weight` is the number of bytes per transaction.
+    /// Plans a log. `weight` is the number of bytes per transaction, by which a size is converted to counts.
     pub(super) fn new(spec: &Spec, weight: f64) -> Result<Self, GenerateError> {
         let transactions = f64::from(spec.transactions.get());
-        // Sizes and counts that are estimates anyway; casts from floats saturate.
+        // These counts are estimates, so rounding does not matter. A cast from a float saturates.
         let (ids, transactions) = match (spec.volume, spec.scenario) {
             (Volume::Ids(ids), _) => (ids, spec.transactions.get()),
             (Volume::Bytes(bytes), Scenario::Streams) => {
@@ -88,12 +91,14 @@ impl Plan {
         Ok(Self::with(spec, ids, transactions, bytes))
     }
 
+    /// Plans a log with the given counts.
     pub(super) fn with(spec: &Spec, ids: u64, transactions: u32, bytes: u64) -> Self {
         let window = u64::from(spec.window.get()).min(ids);
         let transaction_ms = if spec.scenario == Scenario::Flink { 10_000 } else { 100 };
         let span_ms = u128::from(ids) * u128::from(transactions) * transaction_ms / u128::from(window);
-        // A day at most: ids that were last used a week ago would expire as soon as a broker has them.
+        // The log spans at most a day, because a broker would at once expire ids that were last used a week ago.
         let span_ms = i64::try_from(span_ms).unwrap_or(DAY_MS).clamp(1000, DAY_MS);
+
         let mut sum = 0.0;
         let shares = &spec.ends;
         let ends =
@@ -102,6 +107,7 @@ impl Plan {
                     sum += share;
                     Chance::new(sum.min(1.0))
                 });
+
         Self {
             scenario: spec.scenario,
             seed: spec.seed,
@@ -135,7 +141,7 @@ impl Plan {
         at.map_or(End::Complete, |at| ENDS[at])
     }
 
-    /// Whether the id of this number has a client that speaks the protocol of KIP-890, if the cluster does.
+    /// Whether the id with this number has a client that uses KIP-890, provided that the cluster supports it.
     pub(super) fn is_newer_client(&self, number: u32) -> bool {
         !mix(mix(u64::from(number)) ^ self.seed ^ 0xc11).is_multiple_of(OLDER_CLIENTS)
     }
@@ -156,7 +162,8 @@ impl Plan {
     }
 }
 
-/// Assigns `count` of the names that `name` writes to their partitions.
+/// Picks `count` names, and assigns each to the partition that Kafka would hash it to. `name` writes the name for a
+/// number.
 pub(super) fn assign_names(
     layout: &Layout,
     scenario: Scenario,
@@ -165,10 +172,11 @@ pub(super) fn assign_names(
     mut check_cancelled: impl FnMut() -> ControlFlow<()>,
 ) -> Result<Assignment, GenerateError> {
     let mut partitions = vec![Vec::new(); layout.partitions.get() as usize];
-    // For each name of the hot partition there comes one of every other, and of all those only so many are taken.
+    // Names hash evenly to partitions. To make one partition hot, keep all its names but only a fraction of the others.
     let others = f64::from((layout.partitions.get() - 1).max(1));
     let is_hot = scenario == Scenario::HotPartition && layout.partitions.get() > 1;
     let kept = Chance::new(if is_hot { (1.0 - HOT_SHARE) / HOT_SHARE / others } else { 1.0 });
+
     let mut id = Vec::new();
     let mut taken = 0;
     let mut numbers_end = 0;
@@ -180,6 +188,7 @@ pub(super) fn assign_names(
             let sentence = format!("there are not enough names for {count} ids with a hot partition");
             return Err(GenerateError::Spec(sentence));
         };
+
         numbers_end += 1;
         id.clear();
         name(number, &mut id);

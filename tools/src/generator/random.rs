@@ -8,7 +8,7 @@ pub(super) struct Random(u64);
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Random {
-    /// The sequence number `stream` of a seed.
+    /// One of a seed's independent sequences, selected by `stream`.
     pub(super) fn new(seed: u64, stream: u64) -> Self {
         Self(mix(seed ^ mix(stream)))
     }
@@ -24,13 +24,13 @@ impl Random {
     }
 }
 
-/// Brings a random number below `bound`, by its upper bits.
+/// Maps a random number to the range `0..bound`, using its upper bits.
 pub(super) fn scale(random: u64, bound: usize) -> usize {
     let product = u128::from(random) * bound as u128;
     usize::try_from(product >> 64).expect("below a usize")
 }
 
-/// A one-to-one map of 64-bit numbers that leaves no trace of their order.
+/// Scrambles a number. The function is one-to-one.
 pub(super) fn mix(number: u64) -> u64 {
     let mut mixed = number;
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -38,7 +38,7 @@ pub(super) fn mix(number: u64) -> u64 {
     mixed ^ mixed >> 31
 }
 
-/// The same for 32-bit numbers: each step can be undone.
+/// Like [`mix`], for 32 bits. It is one-to-one because each step is reversible.
 pub(super) fn mix_32(number: u32) -> u32 {
     let mut mixed = number;
     mixed = (mixed ^ mixed >> 16).wrapping_mul(0x7feb_352d);
@@ -46,16 +46,16 @@ pub(super) fn mix_32(number: u32) -> u32 {
     mixed ^ mixed >> 16
 }
 
-/// A probability from 0 to 1, both exact.
+/// A probability from 0 to 1. An event with probability 0 never happens, and with 1 it always happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Chance(u64);
 
 impl Chance {
     const ONE: f64 = (1u64 << 53) as f64;
 
-    /// A share that was checked to be between 0 and 1.
+    /// `share` must be between 0 and 1.
     pub(super) fn new(share: f64) -> Self {
-        // In range by the check; the truncated part is below 2^-53.
+        // The cast loses less than 2^-53.
         Self((share * Self::ONE) as u64)
     }
 
@@ -63,7 +63,7 @@ impl Chance {
         self.0 == 0
     }
 
-    /// Whether it happens, decided by 64 random bits.
+    /// Decides by a random number whether the event happens.
     pub(super) fn happens(self, random: u64) -> bool {
         random >> 11 < self.0
     }

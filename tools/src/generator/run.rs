@@ -1,4 +1,5 @@
-//! Writes partitions in parallel.
+//! Writes the partitions of a generated log in parallel, while reporting progress to an [`Observer`] that may cancel
+//! the run.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -61,12 +62,12 @@ pub(super) struct Written {
     pub(super) producers: Vec<ProducerEntry>,
 }
 
-/// The summaries without the rest.
+/// Collects the counts of all partitions.
 pub(super) fn summarize(written: Vec<Written>) -> Summary {
     Summary { partitions: written.into_iter().map(|written| written.summary).collect() }
 }
 
-/// Finds the partition of every id, and asks the observer every now and then.
+/// Finds the partition of every id, and regularly lets the observer cancel.
 ///
 /// # Errors
 /// As [`Workload::assignment`].
@@ -97,6 +98,7 @@ pub(super) fn write_all(
     let started = Instant::now();
     let mut order: Vec<usize> = (0..destinations.len()).collect();
     order.cold_sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
+
     let progress = || Progress {
         bytes: meter.bytes.load(Ordering::Relaxed),
         bytes_total: plan.bytes.max(meter.bytes.load(Ordering::Relaxed)),
@@ -121,12 +123,14 @@ pub(super) fn write_all(
             meter.stop();
         }
     };
+
     let mut results =
         parallel_map(&order, plan.threads, report, |&n| write(n).inspect_err(|_| meter.stop()))?;
-    // A failure cancels the other partitions, and is the error to return.
+    // One partition's failure cancels the others. Sort it first, so that it is the error that is returned.
     results.cold_sort_by_key(|result| matches!(result, Err(GenerateError::Cancelled)));
     let mut written = results.into_iter().collect::<Result<Vec<_>, _>>()?;
     meter.check()?;
+
     let end = Progress { bytes_total: meter.bytes.load(Ordering::Relaxed), ..progress() };
     if observer.progress(&end).is_break() {
         return Err(GenerateError::Cancelled);

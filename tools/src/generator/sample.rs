@@ -1,4 +1,7 @@
-//! Sizes a plan from a small sample of its log.
+//! Plans a log of a requested size.
+//!
+//! The bytes per transaction depend on many settings. So they are measured, by generating a small sample without
+//! writing it.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;

@@ -1,8 +1,9 @@
-//! One partition: its ids interleaved, expired and compacted.
+//! Generates one partition of `__transaction_state`, by interleaving the transactions of its ids.
 //!
-//! A window of transactions is open at once; a random one of them writes its next record. Where one ends, a random id
-//! that has transactions left replaces it, so the updates of an id are spread over the log. Transactions that stay
-//! open begin last, as in a log that was copied from a running broker.
+//! A fixed number of transactions, the *window*, is open at once. In each step, a random open transaction writes its
+//! next record. When a transaction ends, a random id that has transactions left begins the next, so the updates of an
+//! id are spread over the log. Transactions that stay open begin last, as in a log that was copied from a running
+//! broker. Expired ids get tombstones, and some superseded records are left out, as if compacted.
 
 use redrive::internals::BatchFacts;
 use redrive::transaction_log::ValueVersion;
@@ -21,16 +22,16 @@ use super::topics::{ADDS_MAX, TopicSets};
 
 /// One transaction in this many is the first after a restart of its client.
 const RESTARTS: u64 = 64;
-/// One transaction in this many adds partitions once more than the others, which do it twice.
+/// One transaction in this many adds partitions three times. The others do so twice.
 const THIRD_ADDS: u64 = 4;
 /// Records between progress reports and cancellation checks.
 const REPORT_EVERY: u64 = 4096;
 /// Largest batch of tombstones.
 const TOMBSTONES_MAX: usize = 100;
-/// Fractions of a millisecond, in bits.
+/// The clock counts ticks of 2^-`TICK_BITS` ms, because many records fall in one millisecond.
 const TICK_BITS: u32 = 20;
 
-/// Writes a partition, all but the end of its last segment.
+/// Generates a partition's records. The caller must then finish `log`.
 ///
 /// # Errors
 /// [`GenerateError::Io`]; [`GenerateError::Cancelled`].
@@ -51,7 +52,7 @@ pub(super) fn write_partition(
     Ok(writer.summary)
 }
 
-/// The log, and what was counted of it.
+/// A partition's log, with the counts of what was appended to it.
 struct Writer<'a> {
     log: &'a mut LogWriter,
     summary: PartitionSummary,
@@ -72,6 +73,7 @@ impl Writer<'_> {
             summary.gaps += 1;
             summary.gap_offsets += missing;
         }
+
         let end_offset = offset + records.cast_signed();
         let (base_offset, last_offset, size) = (Offset(offset), Offset(end_offset - 1), batch.len() as u32);
         self.log.append(batch, BatchFacts { size, base_offset, last_offset, max_timestamp: timestamp_ms })?;
@@ -89,23 +91,25 @@ struct Schedule<'a> {
     encoder: StateEncoder,
     /// Every id of the partition.
     lives: Vec<Life>,
-    /// Ids with transactions left that are not in flight.
+    /// The indexes in `lives` of the ids that have transactions left, and none in flight.
     waiting: Vec<usize>,
-    /// The last of them is the next, not any.
+    /// Whether the next id is taken from the end of `waiting`, instead of at random.
     is_in_order: bool,
-    /// Ids whose last transaction stays open: they wait for the end of the log.
+    /// The ids whose last transaction stays open. They wait for the end of the log.
     held_back: Vec<usize>,
+    /// Whether the ids in `held_back` have been released.
     is_closing: bool,
-    /// Transactions begun, and all there will be.
+    /// The number of transactions that have begun.
     begun: u64,
+    /// The total number of transactions.
     transactions: u64,
     /// Keys of ids that expired and whose tombstones are not written yet.
     expired: Vec<Vec<u8>>,
-    /// How many of them make a batch.
+    /// How many expired ids make the next batch of tombstones.
     expired_batch: usize,
     /// Offset of the next record, written or compacted away.
     offset: i64,
-    /// Time since the start, and what each record adds, in fractions of ms.
+    /// The time since the start of the log, and the time that each record adds.
     ticks: u64,
     ticks_per_record: u64,
     next_producer_id: i64,
@@ -119,15 +123,19 @@ impl<'a> Schedule<'a> {
         let mut numbers = numbers.to_vec();
         let is_in_order = plan.scenario == Scenario::Flink || plan.transactions == 1;
         if plan.scenario != Scenario::Flink && is_in_order {
-            // Ids that are used once are drawn beforehand: in the loop each would cost two misses of the cache.
+            // Shuffle ids that are used only once in advance. Drawing each in the main loop would cost two cache
+            // misses.
             for last in (1..numbers.len()).rev() {
                 numbers.swap(last, random.below(last + 1));
             }
         }
+
         let lives: Vec<Life> = numbers.iter().map(|&number| Life::new(number, i64::from(number))).collect();
         let waiting = (0..lives.len()).rev().collect();
         let transactions = lives.len() as u64 * u64::from(plan.transactions);
-        // Two additions and a part of a third, decision, completion; then the restarts, and a start for each id.
+
+        // Estimate the records: two or three Ongoing, a Prepare and a Complete for each transaction, and an Empty for
+        // each restart and each id.
         let records =
             transactions * 4 + transactions / THIRD_ADDS + transactions / RESTARTS + lives.len() as u64;
         let span = (plan.end_ms - plan.start_ms).unsigned_abs() << TICK_BITS;
@@ -146,16 +154,17 @@ impl<'a> Schedule<'a> {
             expired_batch: TOMBSTONES_MAX,
             offset: 0,
             ticks: 0,
-            // A little less than a fair share, so that the log does not end before its last records.
+            // Round down a little, so that the clock does not reach the end before the last records.
             ticks_per_record: span / (records + records / 64).max(1),
-            // First producer ids are the ids' numbers; later ones are above all of them, and each partition has its own.
+            // An id's first producer id is its number. Later producer ids start above all numbers, and are interleaved
+            // between the partitions.
             next_producer_id: numbers_end.cast_signed() + i64::from(partition),
             id: Vec::new(),
         }
     }
 
     fn run(&mut self, writer: &mut Writer<'_>, meter: &Meter) -> Result<(), GenerateError> {
-        // The partition's share of the transactions that are open everywhere.
+        // The partition gets its share of the window, in proportion to its ids.
         let ids = self.lives.len() as u128;
         let window = u128::from(self.plan.window) * ids / u128::from(self.plan.ids.max(1));
         let window = usize::try_from(window.clamp(1, ids.max(1))).expect("not more than there are ids");
@@ -165,6 +174,7 @@ impl<'a> Schedule<'a> {
         {
             open.push(transaction);
         }
+
         let mut reported = PartitionSummary::default();
         let mut until_report = REPORT_EVERY;
         while !open.is_empty() {
@@ -183,6 +193,7 @@ impl<'a> Schedule<'a> {
                 meter.report(&mut reported, &writer.summary)?;
             }
         }
+
         self.write_tombstones(writer)?;
         meter.report(&mut reported, &writer.summary)
     }
@@ -201,8 +212,8 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Writes the next record of a transaction, unless compaction has removed it. The state change was `lag_ms`
-    /// before the append.
+    /// Writes the next record of a transaction, unless it is to look compacted away. The state changed `lag_ms` before
+    /// the append.
     fn advance(
         &mut self,
         transaction: &mut Transaction,
@@ -217,6 +228,7 @@ impl<'a> Schedule<'a> {
             now_ms: timestamp_ms - lag_ms.cast_signed(),
             topics: &self.plan.topics,
         };
+
         let step = i64::from(self.plan.partitions.get());
         let next_producer_id = &mut self.next_producer_id;
         let allocate = || {
@@ -225,13 +237,16 @@ impl<'a> Schedule<'a> {
             allocated
         };
         let (image, progress) = transaction.advance(&mut self.lives[transaction.life], &moment, allocate);
+
         let offset = self.offset;
         self.offset += 1;
+        // Compaction never removes an id's newest record.
         let is_newest = matches!(progress, Progress::Ended(_));
         let gaps = self.plan.gaps;
         if !is_newest && !gaps.is_never() && gaps.happens(self.random.next()) {
             return Ok(progress);
         }
+
         let batch = self.encoder.encode(offset, timestamp_ms, &transaction.key, &image);
         if let Progress::Ended(state) = progress {
             writer.summary.count_state(state, batch.len() as u64);
@@ -257,7 +272,7 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Begins a transaction of an id that has one left; `key` is memory to use.
+    /// Begins a transaction of an id that has one left. `key` is a buffer to reuse.
     fn begin(&mut self, mut key: Vec<u8>) -> Option<Transaction> {
         let index = self.pick()?;
         let plan = self.plan;
@@ -267,6 +282,7 @@ impl<'a> Schedule<'a> {
         self.id.clear();
         plan.names.write(life.number, &mut self.id);
         set_key(&mut key, &self.id);
+
         let random = self.random.next();
         let choices = Choices {
             restarts: random.is_multiple_of(RESTARTS),
@@ -283,6 +299,7 @@ impl<'a> Schedule<'a> {
         self.lives[index].done + 1 == self.plan.transactions
     }
 
+    /// Chooses the id for the next transaction, and returns its index in `lives`.
     fn pick(&mut self) -> Option<usize> {
         loop {
             if self.waiting.is_empty() {
@@ -306,7 +323,7 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Writes the tombstones of all that expired.
+    /// Writes one batch with the tombstones of all expired ids.
     fn write_tombstones(&mut self, writer: &mut Writer<'_>) -> Result<(), GenerateError> {
         let count = self.expired.len() as u64;
         if count == 0 {

@@ -14,7 +14,8 @@ use super::error::GenerateError;
 
 /// Size of each write.
 const WRITE_BYTES: usize = 1 << 20;
-/// Above this number of files the whole file system is synced, because each sync may cost a journal commit.
+/// With more files than this, the whole file system is synced once, because each file's sync may cost a commit of the
+/// file system's journal.
 const SYNCED_ALONE_MAX: usize = 16;
 /// The file extensions of a generated segment.
 pub(super) const KINDS: [&str; 3] = ["log", "index", "timeindex"];

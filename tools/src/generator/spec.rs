@@ -1,4 +1,4 @@
-//! The generator's specification.
+//! [`Spec`], which describes the transaction log to generate, with its defaults and limits.
 
 use std::num::NonZero;
 
@@ -129,6 +129,7 @@ pub struct Spec {
 /// The default of [`Spec::segment_bytes`], Kafka's own.
 pub(crate) const SEGMENT_BYTES: u32 = 104_857_600;
 
+/// Converts a constant that is known not to be zero.
 pub(super) const fn some(number: u32) -> NonZero<u32> {
     NonZero::new(number).expect("not zero")
 }
@@ -143,6 +144,7 @@ impl Spec {
             Scenario::Streams => (256, 1000, u32::MAX, IdShape::Real),
             Scenario::Flink => (100_000, 1, FLINK_SUBTASKS, IdShape::Real),
         };
+
         Self {
             scenario,
             seed,
@@ -191,17 +193,19 @@ impl Spec {
         if self.scenario == Scenario::Flink && self.transactions.get() > 1 {
             return refuse("a Flink id has one transaction; increase --ids instead".to_owned());
         }
+
         let is_share = |share: &f64| (0.0..=1.0).contains(share);
         let mut shares = self.ends.all().into_iter().chain([self.aborts, self.gaps]);
         if let Some(bad) = shares.find(|share| !is_share(share)) {
             return refuse(format!("a share must be from 0 to 1, not {bad}"));
         }
         let sum: f64 = self.ends.all().iter().sum();
-        // Decimal shares that make one whole may miss it by a rounding error.
+        // Decimal shares that add up to 1 may exceed it by a rounding error.
         if sum > 1.0 + 1e-9 {
             return refuse(format!("the shares of final states add up to {sum}, which is more than 1"));
         }
-        // Logs go back by a day at most; the upper margin keeps sums of times in range.
+
+        // A log starts at most a day before its end. The upper bound keeps sums of times from overflowing.
         if !(DAY_MS * 2..=i64::MAX / 4).contains(&self.now_ms) {
             return refuse(format!(
                 "the end time {} is out of range; pass a Unix time in ms after 1970-01-03",
@@ -215,5 +219,5 @@ impl Spec {
 /// Milliseconds of a day.
 pub(super) const DAY_MS: i64 = 86_400_000;
 
-/// Subtasks that write in parallel, each with an id per checkpoint.
+/// The number of Flink subtasks that write in parallel. Each takes a new id for every checkpoint.
 pub(super) const FLINK_SUBTASKS: u32 = 64;

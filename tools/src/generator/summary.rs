@@ -1,4 +1,4 @@
-//! Counts of the generated data.
+//! Counts of what the generator has written. Tests and benchmarks compare them with the result of a load.
 
 use redrive::transaction_log::TransactionState;
 
@@ -28,7 +28,7 @@ pub struct PartitionSummary {
     pub tombstoned_ids: u64,
     /// Ids by the code of their state.
     pub by_state: [u64; TransactionState::ALL.len()],
-    /// Bytes of the batches with the newest records of those ids.
+    /// Bytes of the batches that hold the newest record of each live id.
     pub live_bytes: u64,
     /// Offset after the last record.
     pub log_end_offset: i64,

@@ -1,4 +1,7 @@
-//! The partitions that transactions write to, encoded once.
+//! Makes up the partitions that generated transactions write to.
+//!
+//! Transactions choose from a fixed number of partition sets. Each set is encoded once, so that writing a record only
+//! copies its bytes.
 
 use redrive::transaction_log::{TopicPartitions, TransactionMetadata, TransactionState, ValueVersion};
 use redrive::types::ProducerId;
@@ -6,32 +9,32 @@ use redrive::types::ProducerId;
 use super::random::{Random, scale};
 use super::spec::Scenario;
 
-/// Different sets that transactions choose from.
+/// The number of sets that transactions choose from.
 const SETS: usize = 64;
-/// Most times that partitions are added to a transaction.
+/// The most times that a transaction adds partitions.
 pub(super) const ADDS_MAX: usize = 3;
-/// Stream of the seed that chooses the sets.
+/// The number of the random stream from which the sets are drawn.
 const STREAM: u64 = u64::MAX;
 
-/// The field `transactionPartitions` of a value, as bytes.
+/// The encoded field `transactionPartitions`, in both versions of a value.
 #[derive(Clone, Debug)]
 struct Field {
     v0: Vec<u8>,
     v1: Vec<u8>,
 }
 
-/// Sets of partitions, each as it grows with every addition.
+/// The encoded sets of partitions.
 #[derive(Clone, Debug)]
 pub(super) struct TopicSets {
-    /// By set, then by additions less one.
+    /// `sets[set][n - 1]` is a set as it is after `n` additions.
     sets: Vec<[Field; ADDS_MAX]>,
-    /// Of Empty.
+    /// The null list, for the state Empty.
     null: Field,
-    /// Of CompleteCommit and CompleteAbort.
+    /// The empty list, for CompleteCommit and CompleteAbort.
     none: Field,
 }
 
-/// Topics with the number of their partitions.
+/// A scenario's topics, each with its number of partitions.
 fn topics(scenario: Scenario) -> &'static [(&'static str, usize)] {
     match scenario {
         Scenario::UpdateHeavy | Scenario::Distinct | Scenario::HotPartition => &[
@@ -68,12 +71,13 @@ impl TopicSets {
         }
     }
 
-    /// A set for a transaction.
+    /// Chooses a transaction's set by a random number.
     pub(super) fn choose(random: u64) -> usize {
         scale(random, SETS)
     }
 
-    /// The field of a state after `adds` additions, 1 … [`ADDS_MAX`], from this set.
+    /// The encoded partitions for a record in `state`, whose transaction has made `adds` additions from `set`. `adds`
+    /// is from 1 to [`ADDS_MAX`].
     pub(super) fn field(
         &self,
         state: TransactionState,
@@ -95,7 +99,7 @@ impl TopicSets {
     }
 }
 
-/// Adds one or two partitions that are not there yet.
+/// Adds one or two random partitions that are not yet in `partitions`.
 fn add(topics: &[(&str, usize)], partitions: &mut Vec<TopicPartitions>, random: &mut Random) {
     let mut left = 1 + random.below(2);
     while left > 0 {
@@ -120,6 +124,7 @@ const BEFORE: usize = 17;
 const TIMES: usize = 16;
 
 impl Field {
+    /// Has the engine encode a whole value, and cuts the field out of it.
     fn encode(state: TransactionState, partitions: Option<Vec<TopicPartitions>>) -> Self {
         let metadata = TransactionMetadata {
             producer_id: ProducerId(0),
@@ -141,7 +146,7 @@ impl Field {
             value.truncate(value.len() - suffix_len);
             value.split_off(BEFORE)
         };
-        // Version 1 ends in the number of tagged fields, here 0 in one byte.
+        // Version 1 has one more byte at its end: the number of tagged fields, which is 0.
         Self { v0: encode(ValueVersion::V0, TIMES), v1: encode(ValueVersion::V1, TIMES + 1) }
     }
 }

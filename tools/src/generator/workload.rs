@@ -1,4 +1,5 @@
-//! What the generator needs to know about a kind of log, and its implementation for `__transaction_state`.
+//! [`Workload`], through which the same code writes the files of both coordinators' logs, and its implementation for
+//! `__transaction_state`.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -21,11 +22,11 @@ pub(super) struct Layout {
     pub(super) partitions: NonZero<u32>,
     pub(super) segment_bytes: u32,
     pub(super) threads: NonZero<usize>,
-    /// About the bytes of all log files.
+    /// The estimated size of all log files.
     pub(super) bytes: u64,
 }
 
-/// The records of a log.
+/// The source of a generated log's records.
 pub(super) trait Workload: Sync {
     fn layout(&self) -> Layout;
 
@@ -35,7 +36,7 @@ pub(super) trait Workload: Sync {
         check_cancelled: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Assignment, GenerateError>;
 
-    /// Writes one partition. Returns its counts, and its producers at the end.
+    /// Writes one partition. Returns its counts, and the state of its producers at the end of the log.
     fn write(
         &self,
         partition: u32,

@@ -1,4 +1,5 @@
-//! Standard output, standard error and colours.
+//! [`Console`], through which a command writes results to standard output and messages to standard error, with or
+//! without colours.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -32,7 +33,7 @@ impl ColorChoice {
         }
     }
 
-    /// Finds `--color` in a command line that failed to parse.
+    /// Finds `--color` in a command line that failed to parse, so that the usage error can respect it.
     pub fn guess(args: &[OsString]) -> Self {
         let mut choice = Self::default();
         for (i, arg) in args.iter().enumerate() {
@@ -135,7 +136,7 @@ impl Console {
         let _ = self.err.write_all(line.as_bytes());
     }
 
-    /// The width of sentences in `out`.
+    /// The width at which sentences in `out` are wrapped.
     pub(crate) fn wrap(&self) -> Wrap {
         Wrap::of(self.out_is_terminal)
     }

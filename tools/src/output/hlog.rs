@@ -1,4 +1,5 @@
-//! HdrHistogram interval logs, in version 1.3 of Java's HistogramLogWriter.
+//! Writes latency histograms as an HdrHistogram interval log (`.hlog`), which HdrHistogram's tools can plot. The format
+//! is version 1.3 of Java's `HistogramLogWriter`.
 
 use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
@@ -8,7 +9,7 @@ use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, IntervalLogWriterError, Tag};
 
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// Readers show the largest value of an interval in milliseconds.
+/// The format states the largest value of each interval in milliseconds.
 const MICROS_PER_MILLI: f64 = 1000.0;
 
 pub(crate) struct Interval {
@@ -31,6 +32,7 @@ pub(crate) fn write(mut out: &mut dyn Write, title: &str, intervals: &[Interval]
         .with_base_time(UNIX_EPOCH + millis(start_ms))
         .with_max_value_divisor(MICROS_PER_MILLI)
         .begin_log_with(&mut out, &mut serializer)?;
+
     for interval in intervals {
         log.write_comment(&format!("[{}]", interval.comment))?;
         let since = millis(interval.start_ms.saturating_sub(start_ms));

@@ -1,4 +1,5 @@
-//! JSON output that is safe to print on a terminal.
+//! Writes the commands' JSON so that it is safe to print on a terminal, and defines the JSON of errors, which all
+//! commands share.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -75,7 +76,7 @@ pub fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// A path in JSON; bytes that are not UTF-8 are U+FFFD.
+/// A path as text for JSON. Bytes that are not UTF-8 become U+FFFD.
 pub fn path_text(path: &OsStr) -> String {
     String::from_utf8_lossy(path.as_bytes()).into_owned()
 }
@@ -136,6 +137,7 @@ impl ErrorJson {
 impl From<&Error> for ErrorJson {
     fn from(error: &Error) -> Self {
         let mut json = Self::new(error.kind(), error.to_string());
+
         match error {
             Error::Corrupt(corruption) => {
                 json.path = Some(path_text(corruption.path.as_os_str()));

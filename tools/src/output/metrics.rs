@@ -1,4 +1,4 @@
-//! Metrics in the text formats of Prometheus and OpenMetrics.
+//! Writes metrics in the text formats of Prometheus and OpenMetrics.
 
 use std::io::{self, Write};
 
@@ -9,8 +9,9 @@ pub(crate) type Labels = Vec<(&'static str, String)>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// It declares a counter by the name of its samples, which ends in `_total`.
+    /// Prometheus declares a counter by the name of its samples, which ends in `_total`.
     Prometheus,
+    /// OpenMetrics declares a counter without that suffix.
     OpenMetrics,
 }
 

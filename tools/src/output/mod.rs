@@ -1,4 +1,9 @@
-//! Output shared by the commands: the console, text and JSON formatting, and output directories.
+//! Output shared by the commands. Ids and paths come from untrusted files, so everything here escapes them.
+//!
+//! - For people: `console` has the streams, `text` formats values, `wrap` breaks lines, `shell` quotes commands, and
+//!   `html` builds reports.
+//! - For programs: `json`, `row` (the state of one id), `metrics` and `hlog` (histograms).
+//! - `staging` creates the directory of an `--out` option.
 
 pub mod console;
 pub(crate) mod hlog;

@@ -1,4 +1,5 @@
-//! The JSON form of a transactional id's state. Fields have Kafka's schema names in camelCase.
+//! The JSON form of a transactional id's state, which several commands print. Fields have Kafka's schema names in
+//! camelCase.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -165,8 +166,8 @@ fn topics<'a>(view: &TransactionView<'a>) -> Vec<Topic<'a>> {
         .collect()
 }
 
-/// The JSON of the unknown tagged fields. `lastProducerEpoch` is derived from them, because programs may construct [`Fields`], so
-/// it cannot get another field.
+/// Serializes the unknown tagged fields, and `lastProducerEpoch`, which is one of them. That value cannot be a field of
+/// [`Fields`], because a new field would break programs that construct the struct.
 fn serialize_tagged<S: Serializer>(fields: &[Tagged], serializer: S) -> Result<S::Ok, S::Error> {
     let mut map = serializer.serialize_map(None)?;
     if let Some(epoch) = last_producer_epoch(fields) {

@@ -1,4 +1,5 @@
-//! Commands that are printed for the user to paste into a shell.
+//! Builds commands that are printed for the user to paste into a shell. Their arguments are quoted, because paths and
+//! ids may have any characters.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -14,7 +15,7 @@ pub fn shell_word(path: &OsStr) -> String {
         Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
         Some(text) => format!("'{}'", text.replace('\'', r"'\''")),
         None => {
-            // Only octal escapes, so that the word stays inert in a shell without this syntax.
+            // Use only octal escapes, so that the word is harmless even in a shell that lacks this syntax.
             let escape = |&byte: &u8| match char::from(byte) {
                 c if c.is_ascii() && is_plain(c) => c.to_string(),
                 _ => format!("\\{byte:03o}"),

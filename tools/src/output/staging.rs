@@ -1,4 +1,7 @@
-//! Output directories, which must be new or empty. A freshly formatted volume counts as empty.
+//! Creates the output directory of a command, which must be new or empty. A freshly formatted volume counts as empty.
+//!
+//! A command writes into a hidden *staging* directory, and *publishes* it when it is complete. So a failed or
+//! interrupted run leaves no partial output.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -16,7 +19,7 @@ pub(crate) enum StagingError {
     /// The path is occupied.
     #[error("{} is not an empty directory: choose a new or empty one", path.display())]
     Occupied {
-        /// As given.
+        /// The path as the user gave it.
         path: PathBuf,
     },
     /// The operating system refused.
@@ -24,7 +27,7 @@ pub(crate) enum StagingError {
     Io {
         /// The failed operation, as a verb.
         operation: &'static str,
-        /// On which file or directory.
+        /// The file or directory.
         path: PathBuf,
         /// The operating system error.
         source: io::Error,
@@ -70,20 +73,24 @@ impl Target {
         }
     }
 
-    /// Creates a staging directory next to the target, or inside it if it cannot be replaced.
+    /// Creates a staging directory next to the target, or inside the target if that cannot be replaced by a rename.
+    /// `doing` becomes part of its name.
     pub(crate) fn stage(self, doing: &str) -> Result<Staging, StagingError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let name = format!(".{name}.{doing}-{}", std::process::id());
         let (inside, beside) = (self.path.join(&name), self.parent.join(&name));
         let mut directory = if self.path.exists() { inside.clone() } else { beside.clone() };
         fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
-        // The rename fails for a mount point, and if the parent is not writable.
+
+        // Move it next to an existing target, to test whether a rename can publish it. That fails for a mount point,
+        // and if the parent is not writable.
         if directory == inside
             && fs::symlink_metadata(self.path.join(LOST_AND_FOUND)).is_err()
             && fs::rename(&inside, &beside).is_ok()
         {
             directory = beside;
         }
+
         let on_exit = Some(DeleteOnExit::new(&directory));
         Ok(Staging { directory, target: self, is_published: false, on_exit })
     }
@@ -118,17 +125,19 @@ impl Staging {
         &self.directory
     }
 
-    /// Durably gives the target the directory's contents, which must already be synced. This is atomic unless they
-    /// were staged inside the target.
+    /// Moves the staged contents to the target, durably. The contents must already be synced. The move is atomic,
+    /// unless they were staged inside the target.
     pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
         let Target { path, parent } = self.target.clone();
         let is_inside = self.directory.starts_with(&path);
         drop(self.on_exit.take());
+
         // A rename replaces only an empty directory.
         let moved =
             if is_inside { move_entries(&self.directory, &path) } else { fs::rename(&self.directory, &path) };
         moved.map_err(StagingError::io("create", &path))?;
         self.is_published = true;
+
         let changed = if is_inside { &path } else { &parent };
         File::open(changed)
             .and_then(|changed| changed.sync_all())
@@ -141,7 +150,8 @@ impl Staging {
 fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
     let mut names =
         fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
-    // Files first: after a kill, the checkpoints then show which partitions are absent.
+    // Move files before directories. If the process is killed, the checkpoint files then show which partitions are
+    // missing.
     names.sort_by_cached_key(|name| from.join(name).is_dir());
     for (number, name) in names.iter().enumerate() {
         let moved = match fs::symlink_metadata(to.join(name)) {
@@ -159,7 +169,7 @@ fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
 impl Drop for Staging {
     fn drop(&mut self) {
         if !self.is_published {
-            // The error that led here is the one to report.
+            // An error is ignored, so that the command reports the error that made it give up.
             let _ = fs::remove_dir_all(&self.directory);
         }
     }
@@ -181,7 +191,7 @@ pub(crate) fn create_empty_directory(out: &Path) -> Result<(), Failure> {
 }
 
 /// Refuses an `--out` whose `canonical` path is in one of `inputs` or in a broker's log directory. A broker does not
-/// start if that contains a directory other than a partition.
+/// start if its log directory contains a directory that is not a partition.
 pub(crate) fn check_outside_log_directories(
     out: &Path,
     canonical: &Path,

@@ -1,4 +1,6 @@
 //! Formats ids, numbers, sizes and times for a terminal.
+//!
+//! The `push_…` functions append to a string without allocating, for tables with millions of rows.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -11,8 +13,8 @@ use redrive::coordinator::{Clock, SystemClock};
 
 pub use crate::input::values::{parse_duration, parse_size};
 
-/// Whether a character must not reach a terminal as it is: control characters (C0, DEL, C1), and the invisible ones
-/// that reorder, join, hide or break text.
+/// Whether a character must be escaped before it reaches a terminal. These are the control characters (C0, DEL, C1),
+/// and the invisible characters that reorder, join, hide or break text.
 pub fn is_hostile(c: char) -> bool {
     c.is_control()
         || matches!(c,
@@ -78,7 +80,7 @@ pub fn cut(text: &str, chars_max: usize) -> String {
     shown
 }
 
-/// Appends [`cut`], without allocating for plain text.
+/// Appends the result of [`cut`], without allocating for plain text.
 pub(crate) fn push_cut(out: &mut String, text: &str, chars_max: usize) {
     if text.is_empty() || !is_plain(text.as_bytes()) {
         return out.push_str(&cut(text, chars_max));
@@ -171,7 +173,7 @@ pub fn duration(duration: Duration) -> String {
     collected(|text| push_duration(text, duration))
 }
 
-/// Appends [`duration`]. It rounds down, so that 59.96 s does not become 60 s.
+/// Appends the result of [`duration`]. It rounds down, so that 59.96 s does not become 60 s.
 pub(crate) fn push_duration(text: &mut String, duration: Duration) {
     let (seconds, ms) = (duration.as_secs(), u64::from(duration.subsec_millis()));
     let (large, unit, small, small_unit) = match seconds {

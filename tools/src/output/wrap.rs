@@ -31,8 +31,9 @@ impl Wrap {
         Self { columns: self.columns.min(columns) }
     }
 
-    /// Returns the lines of a text that is safe for a terminal. The first starts with `prefix`, and the others with
-    /// `indent` spaces. A longer word, or a `quoted command`, gets a line of its own.
+    /// Breaks a text, which must already be safe for a terminal, into lines. The first line starts with `prefix`, and
+    /// the others with `indent` spaces. A word or a command in backticks is never broken, even if it is longer than a
+    /// line.
     pub(crate) fn lines(self, prefix: &str, indent: usize, text: &str) -> Vec<String> {
         if self.columns == usize::MAX {
             return vec![format!("{prefix}{text}")];
@@ -82,7 +83,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The columns that a text takes. Its only escape sequences are colours, which end with `m` and take none.
+/// The number of columns that a text takes. Its only escape sequences are colours, which end with `m` and take no
+/// space.
 fn width(text: &str) -> usize {
     let mut columns = 0;
     let mut is_escape = false;

@@ -1,4 +1,6 @@
-//! Ending the process from any thread, without leaving unfinished directories.
+//! Ends the process at once from any thread, after a signal or when memory runs out.
+//!
+//! No destructors run then, so unfinished output directories are registered here, and deleted before the exit.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,16 +8,17 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
-/// A thread that has run out of memory may hold the lock for good.
+/// How long the exit waits for the list of directories. A thread that has run out of memory may never release it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// A thread that is still working may create a file while its directory is being deleted.
+/// A deletion is repeated, because a thread that is still working may create a file in the directory.
 const DELETE_ATTEMPTS: usize = 10;
 
 static UNFINISHED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// While this exists, [`exit_now`] deletes a directory. Dropping it deletes nothing.
+/// Registers a directory for [`exit_now`] to delete. Dropping this value only unregisters the directory.
 ///
-/// A drop never returns once the deletion has begun. So drop it before you publish the directory.
+/// Drop it before publishing the directory. If an exit has already begun, the drop blocks until the process ends, so a
+/// half-deleted directory is never published.
 #[derive(Debug)]
 pub(crate) struct DeleteOnExit(PathBuf);
 
@@ -34,7 +37,7 @@ impl Drop for DeleteOnExit {
 
 /// Deletes the unfinished directories, prints `message` as it is, and exits without running destructors.
 pub(super) fn exit_now(status: u8, message: &str) -> ! {
-    // Held until the exit, so that no directory is published half deleted.
+    // Hold the lock until the exit, so that no directory is published half deleted.
     let unfinished = UNFINISHED.try_lock_for(LOCK_TIMEOUT);
     for directory in unfinished.iter().flat_map(|directories| directories.iter()) {
         for _ in 0..DELETE_ATTEMPTS {
@@ -43,8 +46,9 @@ pub(super) fn exit_now(status: u8, message: &str) -> ! {
             }
         }
     }
+
     if !message.is_empty() {
-        // A stopped thread may hold the lock of `Stderr`. There is nowhere to report an error.
+        // Write directly, because a stopped thread may hold the lock of `Stderr`. There is nowhere to report an error.
         let _ = nix::unistd::write(io::stderr(), message.as_bytes());
     }
     signal_hook::low_level::exit(status.into())

@@ -1,7 +1,8 @@
-//! `--memory`: the bound on the process's anonymous memory, and the sizes that commands derive from it.
+//! Implements `--memory`, which bounds the anonymous memory of the process. The bound keeps a command from taking the
+//! memory of a broker on the same machine.
 //!
-//! The kernel enforces the bound, so it holds whatever a command allocates. The other functions here only help a
-//! command to stay below it and give an answer. If their estimates are too low, the command refuses.
+//! The kernel enforces the bound, so it holds whatever a command allocates. The other functions here help a command to
+//! stay below it, by choosing its threads and budgets. If their estimates are too low, the command stops with an error.
 
 use std::num::NonZero;
 use std::sync::OnceLock;
@@ -22,9 +23,9 @@ use crate::output::text::size;
 const ALLOWANCE: u64 = 32 << 20;
 /// The stack and the buffers of a worker thread.
 const THREAD_BYTES: u64 = 6 << 20;
-/// Threads get at most this part of the bound.
+/// The threads' stacks and buffers get at most the bound divided by this.
 const THREADS_DIVISOR: u64 = 4;
-/// With less than this left, a panic is taken for a failure to start a thread or to set up a codec.
+/// If less memory than this is left, a panic is assumed to come from a failure to start a thread or to set up a codec.
 const EXHAUSTED_BYTES: u64 = 4 << 20;
 
 /// The option of the commands that do not get it from [`LoadArgs`](crate::load::LoadArgs).
@@ -40,7 +41,7 @@ pub(crate) struct MemoryFlags {
 
 #[derive(Debug)]
 struct Bound {
-    /// With the allowance.
+    /// The bound, including [`ALLOWANCE`].
     bytes: u64,
     /// Names the limit, and says what to do about it.
     advice: String,
@@ -50,19 +51,23 @@ struct Bound {
 
 static BOUND: OnceLock<Bound> = OnceLock::new();
 
-/// Bounds this process by `--memory` or, if there is a container limit and `has_default`, by what is free.
+/// Bounds this process by `option`, the value of `--memory`. Without that, and if `has_default`, the bound is the free
+/// memory of the container, if there is one.
 ///
-/// `aftermath` is added to the advice in a refusal.
+/// `aftermath` is added to the advice that is printed when memory runs out.
 pub(crate) fn enforce(option: Option<u64>, has_default: bool, aftermath: &str) -> Result<(), Failure> {
     let Some((bytes, advice)) = option.map(of_option).or_else(|| has_default.then(of_container).flatten())
     else {
         return Ok(());
     };
+
     let advice = advice + aftermath;
     let refusal = format!("redrive: out of memory; any output is incomplete: {advice}\n");
     BOUND.get_or_init(|| Bound { bytes, advice, refusal });
     bound_memory(bytes, refuse)
         .map_err(|error| Failure::Input(format!("cannot limit the memory of this process: {error}")))?;
+
+    // Some libraries panic when an allocation fails. Report that as a lack of memory.
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         if memory_headroom().is_some_and(|headroom| headroom < EXHAUSTED_BYTES) {
@@ -89,7 +94,8 @@ fn of_container() -> Option<(u64, String)> {
     Some((container_bound(limit, free), advice))
 }
 
-/// Adds the allowance to `limit`. In an almost full container that would take the whole reserve, so an eighth stays free.
+/// Adds the allowance to `limit`. In an almost full container, the allowance would take the whole reserve, so an eighth
+/// of the free memory is always left.
 fn container_bound(limit: u64, free: u64) -> u64 {
     limit.saturating_add(ALLOWANCE).min(free - free / 8)
 }
@@ -109,18 +115,18 @@ pub(crate) fn is_cause_of(failure: &Failure) -> bool {
         || is_cause_in(&failure.to_string())
 }
 
-/// Whether a message reports a lack of memory. Many errors carry the operating system's only as text.
+/// Whether a message reports a lack of memory. Many errors carry the operating system's error only as text.
 pub(crate) fn is_cause_in(message: &str) -> bool {
     message.contains(&io::Error::from(Errno::ENOMEM).to_string())
 }
 
-/// Reduces a number of threads to those whose stacks and buffers leave most of the bound to the data.
+/// Reduces a number of threads, so that their stacks and buffers leave most of the bound to the data.
 pub(crate) fn cap_threads(threads: NonZero<usize>) -> NonZero<usize> {
     let Some(bound) = BOUND.get() else { return threads };
     at_most(threads, bound.bytes / THREADS_DIVISOR / THREAD_BYTES)
 }
 
-/// Reduces a number of threads to those that can each hold `bytes` in the memory that is left now.
+/// Reduces a number of threads, so that each can hold `bytes` in the memory that is left now.
 pub(crate) fn threads_holding(bytes: u64, threads: NonZero<usize>) -> NonZero<usize> {
     let Some(headroom) = memory_headroom() else { return threads };
     at_most(threads, headroom / bytes.saturating_add(THREAD_BYTES))
@@ -135,12 +141,12 @@ pub(crate) fn share(threads: NonZero<usize>) -> u64 {
 /// The budget for the maps of a load on `threads` threads, given the value of `--memory`.
 pub(crate) fn map_budget(option: Option<u64>, threads: NonZero<usize>) -> Option<u64> {
     let Some(headroom) = memory_headroom() else { return option.or_else(memory_limit) };
-    // Buffers are smaller for a small log, so in a small bound they must not take all of it.
+    // Leave at least half to the maps. Under a small bound the log is small too, and then so are the buffers.
     let buffers = (threads.get() as u64 * THREAD_BYTES).min(headroom / 2);
     Some((headroom - buffers).min(option.unwrap_or(u64::MAX)))
 }
 
-/// At least one.
+/// Limits `threads` to `max`, but never to less than one.
 fn at_most(threads: NonZero<usize>, max: u64) -> NonZero<usize> {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     threads.min(NonZero::new(max).unwrap_or(NonZero::<usize>::MIN))

@@ -1,9 +1,10 @@
-//! SIGINT, SIGTERM and SIGHUP.
+//! Handles SIGINT, SIGTERM and SIGHUP.
 //!
 //! Each of them cancels the command's work, or ends a command that has nothing to cancel. The exit status is 130.
 //!
-//! A cancelled command may be blocked, for example on its output. A user can press Ctrl-C again. The other two signals
-//! come from programs, which send them once, or twice at the same time, so those end the process after [`GRACE`].
+//! A cancelled command may be blocked, for example on its output. A user can then press Ctrl-C again to force the exit.
+//! SIGTERM and SIGHUP come from programs, which send them only once, or twice at the same time. So these two signals
+//! force the exit after [`GRACE`].
 
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -16,9 +17,9 @@ use signal_hook::iterator::{Handle, Signals};
 use super::exit::exit_now;
 use crate::failure::Failure;
 
-/// Docker sends SIGKILL after 10 s.
+/// The time that a cancelled command gets to end by itself. Docker sends SIGKILL after 10 s.
 const GRACE: Duration = Duration::from_secs(5);
-/// The stack counts towards the memory bound.
+/// The signal thread's stack is small, because it counts towards the memory bound.
 const STACK_BYTES: usize = 256 << 10;
 
 /// When the process may end without waiting for the command.
@@ -51,8 +52,8 @@ static STATE: Mutex<State> = Mutex::new(State {
     listener: None,
 });
 
-/// Handles all three signals from the start of a command line. A container's first process would otherwise not receive
-/// them.
+/// Handles all three signals, from the start of a command line. Without a handler, a container's first process would
+/// not receive them.
 pub(crate) fn handle_all() -> Result<(), Failure> {
     let mut state = STATE.lock();
     state.forced_exit = None;
@@ -65,7 +66,7 @@ pub(crate) fn handle_all() -> Result<(), Failure> {
     state.listen(SIGINT)
 }
 
-/// Returns a flag that the signals set. Outside a command line, only SIGINT does.
+/// Returns a flag that the signals set. If another program has called the command as a function, only SIGINT sets it.
 pub(crate) fn cancel_on_signal(forced_exit: ForcedExit) -> Result<Cancel, Failure> {
     let mut state = STATE.lock();
     let cancel = Cancel::new();
@@ -84,7 +85,7 @@ pub(crate) fn no_signals(source: io::Error) -> Failure {
 }
 
 impl State {
-    /// Adding a signal again has no effect.
+    /// Starts handling a signal. Adding a signal again has no effect.
     fn listen(&mut self, signal: i32) -> Result<(), Failure> {
         if let Some(listener) = &self.listener {
             return listener.add_signal(signal).map_err(no_signals);
@@ -101,12 +102,13 @@ impl State {
 fn respond(signal: i32) {
     let status = Failure::Interrupted.code();
     let mut state = STATE.lock();
-    // The lock keeps the command from beginning its work.
+    // The command has not begun its work, and cannot begin it while the lock is held.
     let Some(forced_exit) = state.forced_exit else { exit_now(status, "redrive: interrupted\n") };
     let is_second_interrupt = signal == SIGINT && state.has_signal;
     if forced_exit == ForcedExit::AtOnce || is_second_interrupt && forced_exit != ForcedExit::Never {
         exit_now(status, "");
     }
+
     state.has_signal = true;
     state.cancels.iter().for_each(Cancel::cancel);
     drop(state);

@@ -1,4 +1,4 @@
-//! Chart axes: units, ranges and ticks.
+//! The axes of charts: how they fit their range to the data, choose their ticks, and format values in a unit.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use plotters::coord::types::RangedCoordf64;
 
 use crate::output::text::{sanitize, utc};
 
-/// The distances between the ticks of a clock axis. Longer ones are multiples of the last.
+/// The possible distances between the ticks of a clock axis. Longer distances are whole days.
 const CLOCK_STEPS_MS: [u64; 21] = [
     10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 15_000, 30_000, 60_000, 120_000, 300_000, 600_000,
     1_800_000, 3_600_000, 10_800_000, 21_600_000, DAY_MS,
@@ -38,6 +38,8 @@ impl Unit {
             Self::Count => &[(1.0, ""), (1e3, " k"), (1e6, " M"), (1e9, " G")],
             Self::Ratio => &[(1.0, "×")],
         };
+
+        // Take the largest unit in which the value rounds to at least 1.
         let (step, suffix) = steps.iter().rfind(|(step, _)| value >= step * 0.9995).unwrap_or(&steps[0]);
         let scaled = value / step;
         let decimals = (2.0 - scaled.abs().log10().floor()).clamp(0.0, 6.0) as usize;
@@ -128,12 +130,15 @@ impl Ranged for Scale {
             let ticks = (origin_ms.next_multiple_of(step) - origin_ms..=length_ms).step_by(step as usize);
             return ticks.map(|ms| ms as f64 / 1000.0).collect();
         }
+
         if !self.axis.is_log || max == 0 {
             let mut ticks = RangedCoordf64::from(self.range()).key_points(max);
             let is_whole = matches!(self.axis.unit, Unit::Count | Unit::Bytes) && self.range.end >= 1.0;
             ticks.retain(|tick| !is_whole || (tick - tick.round()).abs() < 1e-6);
             return ticks;
         }
+
+        // A logarithmic axis has ticks at 1, 2 and 5 in each decade if they fit, and otherwise only at powers of ten.
         let ticks = |factors: &[f64]| -> Vec<f64> {
             let all =
                 (-12..=30).flat_map(|power| factors.iter().map(move |factor| factor * 10f64.powi(power)));
@@ -157,7 +162,7 @@ impl ValueFormatter<f64> for Scale {
     fn format_ext(&self, value: &f64) -> String {
         let Some(origin_ms) = self.axis.origin_ms else { return self.axis.unit.format(*value) };
         let text = utc((origin_ms + (value * 1000.0).round() as u64).cast_signed());
-        // Parts of `2026-11-30 20:25:01.123`.
+        // Show the part of `2026-11-30 20:25:01.123` that suits the length of the axis.
         let shown = match self.range.end {
             ..10.0 => 11..23,
             ..86_400.0 => 11..19,

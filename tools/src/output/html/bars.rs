@@ -1,4 +1,5 @@
-//! Horizontal bar charts, stacked bars and timelines.
+//! Draws charts with horizontal bars as SVG. A row has either one bar, or several spans, which make a stacked bar or a
+//! timeline.
 
 use std::io;
 
@@ -23,14 +24,16 @@ pub struct Bars {
 #[derive(Clone, Debug)]
 struct Row {
     label: String,
+    /// The colour, start and end of each span.
     spans: Vec<(RGBColor, f64, f64)>,
     /// A second bar, below the spans.
     beside: Option<(RGBColor, f64, f64)>,
+    /// The two ends of the whiskers.
     spread: Option<(f64, f64)>,
     note: String,
 }
 
-/// Sizes in pixels.
+/// The sizes of a chart's parts, in pixels.
 struct Layout {
     width: i32,
     /// The width of the label column, or `None` if the labels are so long that they are drawn above their bars.
@@ -124,12 +127,14 @@ impl Bars {
         });
         let scale = self.axis.fit(ends.flat_map(<[f64; 2]>::from).chain(self.reference));
         let left = layout.labels.unwrap_or(12);
+
         if let Some([labels, notes]) = &self.headings {
             let (side, x) = layout.labels.map_or((HPos::Left, left), |labels| (HPos::Right, labels - 8));
             canvas.draw_text(labels, &aligned(side), (x, 7))?;
             canvas.draw_text(notes, &aligned(HPos::Right), (layout.width - 2, 7))?;
             canvas.draw(&PathElement::new([(0, layout.top - 2), (layout.width, layout.top - 2)], GRID))?;
         }
+
         let canvas = &canvas.margin(layout.top, 0, 0, 0);
         let mut chart = ChartBuilder::on(canvas)
             .margin_left(left)
@@ -149,6 +154,7 @@ impl Bars {
             .label_style(font())
             .x_desc(&self.axis.title)
             .draw()?;
+
         let x = |value: f64| chart.backend_coord(&(value, 0.0)).0;
         for (row, number) in self.rows.iter().zip(1..) {
             row.draw(canvas, layout, &x, number * layout.row - layout.bar / 2 - 2)?;
@@ -161,6 +167,7 @@ impl Bars {
 }
 
 impl Row {
+    /// Draws the row, centred on the height `y`. `x` maps a value to its pixel column.
     fn draw(&self, canvas: &Canvas<'_>, layout: &Layout, x: &dyn Fn(f64) -> i32, y: i32) -> Drawn {
         let half = layout.bar / 2;
         let split = if self.beside.is_some() { y + 1 } else { y + half };
@@ -171,10 +178,12 @@ impl Row {
             let corners = [(x(from), top), (x(to).max(x(from) + 2), bottom)];
             canvas.draw(&Rectangle::new(corners, color.filled()))?;
         }
+
         if let Some((min, max)) = self.spread.map(|(min, max)| (x(min), x(max))) {
             let whiskers = [(min, y - 4), (min, y + 4), (min, y), (max, y), (max, y - 4), (max, y + 4)];
             canvas.draw(&PathElement::new(whiskers, INK))?;
         }
+
         let (side, at) = match layout.labels {
             Some(labels) => (HPos::Right, (labels - 8, y)),
             None => (HPos::Left, (x(0.0), y - half - 9)),

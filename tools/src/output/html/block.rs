@@ -1,4 +1,4 @@
-//! The blocks of a page, and their markup.
+//! The blocks that a report page consists of, such as headings, tables and charts, and the HTML for each.
 
 use std::fmt::{self, Display, Formatter, Write as _};
 
@@ -18,7 +18,7 @@ pub enum Tone {
 }
 
 impl Tone {
-    /// Its class in the style sheet.
+    /// The tone's class in the style sheet.
     fn class(self) -> &'static str {
         match self {
             Self::Good => "good",
@@ -28,8 +28,8 @@ impl Tone {
     }
 }
 
-/// Text from a caller, which may come from a log. It is displayed escaped, so it stays text in an element and in a
-/// quoted attribute.
+/// Text from a caller, which may come from a log. Its `Display` escapes it, so it is safe inside an element and inside
+/// a quoted attribute.
 #[derive(Debug, Default)]
 pub(super) struct Text(String);
 
@@ -53,8 +53,8 @@ impl Display for Text {
     }
 }
 
-/// A part of a page. Its only fields that are not [`Text`] are class names and the SVG of a chart, which the charting
-/// library has escaped.
+/// A part of a page. All its text is escaped [`Text`], except for class names and the SVG of a chart, which the
+/// charting library has escaped.
 #[derive(Debug)]
 pub(super) enum Block {
     Verdict { tone: Tone, headline: Text, detail: Text },

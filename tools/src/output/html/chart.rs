@@ -68,6 +68,7 @@ impl Legend {
         height: i32,
         plot: &dyn Fn(&Canvas<'_>) -> Drawn,
     ) -> io::Result<String> {
+        // Lay out the legend's entries from left to right, and start a new line where one does not fit.
         let (mut entries, mut x, mut y) = (Vec::new(), 2, LEGEND_LINE / 2);
         for (name, color) in self.0.iter().filter(|(name, _)| !name.is_empty()) {
             if x > 2 && x + 16 + text_width(name) > width as i32 {
@@ -77,6 +78,7 @@ impl Legend {
             x += 28 + text_width(name);
         }
         let top = if entries.is_empty() { 0 } else { y + LEGEND_LINE };
+
         let draw = |canvas: Canvas<'_>| {
             canvas.fill(&WHITE)?;
             for (name, color, x, y) in entries {
@@ -86,6 +88,7 @@ impl Legend {
             plot(&canvas.margin(top, 0, 0, 0))?;
             canvas.present()
         };
+
         let mut svg = String::new();
         draw(SVGBackend::with_string(&mut svg, (width, (top + height) as u32)).into_drawing_area())
             .map_err(io::Error::other)?;
@@ -93,7 +96,7 @@ impl Legend {
     }
 }
 
-/// Text of 12 pixels.
+/// The font of all charts, which comes out at 12 pixels.
 pub(super) fn font() -> TextStyle<'static> {
     ("Helvetica, Arial, sans-serif", 12.0 * 1.24).into_font().color(&INK)
 }
@@ -102,7 +105,8 @@ pub(super) fn aligned(side: HPos) -> TextStyle<'static> {
     font().pos(Pos::new(side, VPos::Center))
 }
 
-/// Estimates the pixels that text in [`font`] needs, from DejaVu Sans: the usual fallback on Linux, and wider than Arial.
+/// Estimates the width of text in [`font`], in pixels. The widths are those of DejaVu Sans, which is the usual fallback
+/// on Linux and is wider than Arial.
 pub(super) fn text_width(text: &str) -> i32 {
     let tenths = |c| match c {
         'i' | 'j' | 'l' | 'I' | 'J' | ' ' | '.' | ',' | '\'' => 39,

@@ -1,4 +1,4 @@
-//! Line charts.
+//! Draws line charts as SVG, for the HTML reports.
 
 use std::io;
 
@@ -49,6 +49,7 @@ impl Lines {
             .x_desc(&self.x.title)
             .y_desc(&self.y.title)
             .draw()?;
+
         for (color, points) in &self.lines {
             chart.draw_series(LineSeries::new(points.iter().copied(), color.stroke_width(2)))?;
             chart.draw_series(points.iter().map(|point| Circle::new(*point, 3, color.filled())))?;

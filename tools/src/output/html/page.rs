@@ -1,11 +1,12 @@
-//! A report page, built from blocks in reading order.
+//! [`Page`], which collects the blocks of an HTML report in reading order, and renders them as one document.
 
 use std::io;
 
 use super::block::{Block, Column, Text, Tone};
 use super::chart::Chart;
 
-/// Each chart is drawn at these widths and the style sheet shows one, because scaling would make its text illegible.
+/// Each chart is drawn at both these widths, and the style sheet shows the one that fits. Scaling a single drawing
+/// would make its text illegible.
 const CHART_WIDTHS: [u32; 2] = [880, 350];
 
 /// An HTML page.
@@ -64,7 +65,8 @@ impl Page {
         self.push(Block::Card { title: Text::new(title), badge: Text::new(badge), rows })
     }
 
-    /// Adds a table. A column is right-aligned if its name starts with `>`, and monospaced if with a backtick.
+    /// Adds a table. A column is right-aligned if its name starts with `>`, and monospaced if its name starts with a
+    /// backtick.
     pub fn table(
         &mut self,
         columns: &[&str],
