@@ -19,11 +19,11 @@ pub(crate) struct Bar {
     label: String,
     started: Instant,
     /// `None` if the bar is disabled.
-    state: Option<Mutex<State>>,
+    state: Option<Mutex<BarState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BarState {
     progress: Progress,
     cache: Option<&'static str>,
     drawn: Option<ProgressBar>,
@@ -35,7 +35,10 @@ impl Bar {
     }
 
     pub(crate) fn bytes(&self, done: u64, total: u64) {
-        self.update(|state| (state.progress.bytes, state.progress.bytes_total) = (done, total));
+        self.update(|state| {
+            state.progress.bytes = done;
+            state.progress.bytes_total = total;
+        });
     }
 
     pub(crate) fn add_bytes(&self, bytes: u64) {
@@ -43,15 +46,19 @@ impl Bar {
     }
 
     pub(crate) fn partitions(&self, done: usize, total: usize) {
-        self.update(|state| (state.progress.partitions, state.progress.partitions_total) = (done, total));
+        self.update(|state| {
+            state.progress.partitions = done;
+            state.progress.partitions_total = total;
+        });
     }
 
     /// Applies a change, and redraws the bar if that is due. `progress.elapsed` keeps the time of the last drawing.
-    fn update(&self, change: impl FnOnce(&mut State)) {
+    fn update(&self, change: impl FnOnce(&mut BarState)) {
         let Some(mut state) = self.state.as_ref().map(Mutex::lock) else { return };
-        let (last_drawn, elapsed) = (state.progress.elapsed, self.started.elapsed());
+        let last_drawn = state.progress.elapsed;
+        let elapsed = self.started.elapsed();
         change(&mut state);
-        let State { progress, cache, drawn } = &mut *state;
+        let BarState { progress, cache, drawn } = &mut *state;
         if elapsed < last_drawn + INTERVAL {
             progress.elapsed = last_drawn;
             return;
@@ -83,7 +90,7 @@ impl Bar {
     }
 }
 
-impl Drop for State {
+impl Drop for BarState {
     fn drop(&mut self) {
         if let Some(bar) = &self.drawn {
             bar.finish_and_clear();
@@ -127,7 +134,8 @@ mod tests {
         assert_eq!(message(&progress, 1, 3), "10 s left");
         progress.bytes = 8_900_000_000;
         assert_eq!(message(&progress, 89, 118), "8.9 GB · 1.8 GB/s · 2 s left");
-        (progress.records, progress.ids) = (43_100_000, 6_200_000);
+        progress.records = 43_100_000;
+        progress.ids = 6_200_000;
         assert_eq!(message(&progress, 89, 118), "8.9 GB · 43.1 M records · 6.2 M ids · 1.8 GB/s · 2 s left");
     }
 }

@@ -39,60 +39,63 @@ pub(super) struct GlobalFlags {
 pub(super) fn definition(root: Command) -> Command {
     // Global options come last in each command's help.
     let root = add::<GlobalFlags>(root).mut_args(|arg| spellings(arg).display_order(900));
-    with_examples(root).mut_subcommands(|command| {
-        let command = match command.get_name() {
-            "replay" => add::<QueryFlags>(command),
-            // The public field's type cannot hold Kafka's pattern syntax, so ListFlags takes over its option name.
-            "list" => {
-                let command = command.mut_arg("id_pattern", |arg| arg.long("regex-lite").hide(true));
-                or_live(
-                    add::<ListFlags>(command),
-                    "directories",
-                    &["directories", "markers", "topic", "checkpoint"],
-                )
-            }
-            "describe" => {
-                or_live(add::<DescribeFlags>(command), "directory", &["log_dir", "topic", "checkpoint"])
-                    // The public field needs a value, which is not used.
-                    .mut_arg("directory", |dir| {
-                        dir.default_value_if("bootstrap_server", ArgPredicate::IsPresent, ".")
-                    })
-                    .mut_arg("ids", |ids| {
-                        ids.required(false)
-                            .required_unless_present_any(["transactional_id", "bootstrap_server"])
-                    })
-            }
-            "find-hanging" => or_live(
-                add::<FindHangingFlags>(command),
+    with_examples(root)
+        .mut_subcommands(|command| with_examples(with_memory(with_own_flags(command)).mut_args(spellings)))
+}
+
+/// Adds the options that are particular to one command, and adjusts its public arguments to them.
+fn with_own_flags(command: Command) -> Command {
+    match command.get_name() {
+        "replay" => add::<QueryFlags>(command),
+        // The public field's type cannot hold Kafka's pattern syntax, so ListFlags takes over its option name.
+        "list" => {
+            let command = command.mut_arg("id_pattern", |arg| arg.long("regex-lite").hide(true));
+            or_live(
+                add::<ListFlags>(command),
                 "directories",
-                &["directories", "threads", "max_decompressed_message_bytes"],
-            ),
-            "offsets" => or_live(command, "directories", &["directories", "topic", "partition"]),
-            "read" => add::<ReadFlags>(command).mut_arg("topic", |topic| {
-                let help = "Topic; with --partition, replaces TOPIC-N; with --latest alone, selects all its partitions";
-                topic.requires(Resettable::Reset).help(help)
-            }),
-            "describe-producers" => add::<PartitionFlags>(command),
-            "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
-            "generate" => add::<GenerateFlags>(command),
-            "recover" => add::<RecoverFlags>(command),
-            // A checkpoint needs an exact replay of the whole log.
-            "checkpoint" => ["lenient", "identity", "checkpoint"]
-                .into_iter()
-                .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
-            "compact" => add::<LimitFlags>(command),
-            "verify" => add::<LimitFlags>(command),
-            "profile" => add::<ProfileFlags>(command).mut_arg("directories", |dirs| {
-                dirs.required(false)
-                    .required_unless_present_any(["broker_log", "bootstrap_server"])
-                    .conflicts_with("bootstrap_server")
-            }),
-            "dump" => add::<DumpFlags>(command)
-                .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
-            _ => command,
-        };
-        with_examples(with_memory(command).mut_args(spellings))
-    })
+                &["directories", "markers", "topic", "checkpoint"],
+            )
+        }
+        "describe" => {
+            or_live(add::<DescribeFlags>(command), "directory", &["log_dir", "topic", "checkpoint"])
+                // The public field needs a value, even with a live cluster, where it is not used.
+                .mut_arg("directory", |dir| {
+                    dir.default_value_if("bootstrap_server", ArgPredicate::IsPresent, ".")
+                })
+                .mut_arg("ids", |ids| {
+                    ids.required(false).required_unless_present_any(["transactional_id", "bootstrap_server"])
+                })
+        }
+        "find-hanging" => or_live(
+            add::<FindHangingFlags>(command),
+            "directories",
+            &["directories", "threads", "max_decompressed_message_bytes"],
+        ),
+        "offsets" => or_live(command, "directories", &["directories", "topic", "partition"]),
+        "read" => add::<ReadFlags>(command).mut_arg("topic", |topic| {
+            let help =
+                "Topic; with --partition, replaces TOPIC-N; with --latest alone, selects all its partitions";
+            topic.requires(Resettable::Reset).help(help)
+        }),
+        "describe-producers" => add::<PartitionFlags>(command),
+        "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
+        "generate" => add::<GenerateFlags>(command),
+        "recover" => add::<RecoverFlags>(command),
+        // Hide these options, because a checkpoint needs an exact replay of the whole log.
+        "checkpoint" => ["lenient", "identity", "checkpoint"]
+            .into_iter()
+            .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
+        "compact" => add::<LimitFlags>(command),
+        "verify" => add::<LimitFlags>(command),
+        "profile" => add::<ProfileFlags>(command).mut_arg("directories", |dirs| {
+            dirs.required(false)
+                .required_unless_present_any(["broker_log", "bootstrap_server"])
+                .conflicts_with("bootstrap_server")
+        }),
+        "dump" => add::<DumpFlags>(command)
+            .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
+        _ => command,
+    }
 }
 
 /// Gives `--memory` to each command that reads or writes a log, unless it has the option.
@@ -104,7 +107,8 @@ fn with_memory(command: Command) -> Command {
 
 /// Adds options to a command, keeping its description, which clap would replace with the doc comment of `T`.
 fn add<T: Args>(command: Command) -> Command {
-    let (about, long_about) = (command.get_about().cloned(), command.get_long_about().cloned());
+    let about = command.get_about().cloned();
+    let long_about = command.get_long_about().cloned();
     T::augment_args(command.next_help_heading(None))
         .about(Resettable::from(about))
         .long_about(Resettable::from(long_about))
@@ -144,7 +148,8 @@ fn spellings(arg: Arg) -> Arg {
 /// Rewrites lists of partitions or files as repeated options: `--partition 0-1` becomes `--partition=0 --partition=1`.
 /// A clap value parser cannot do that, because it yields only one value. An invalid list is left for clap to report.
 pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let (mut args, mut expanded) = (args.into_iter().peekable(), Vec::new());
+    let mut args = args.into_iter().peekable();
+    let mut expanded = Vec::new();
     while let Some(arg) = args.next_if(|arg| arg != "--") {
         let text = arg.to_str().unwrap_or_default();
         let next = args.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with('-'));

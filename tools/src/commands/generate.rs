@@ -233,8 +233,9 @@ impl GenerateArgs {
     /// Builds the specification for `__consumer_offsets`. The options that both logs have come from `common`.
     fn offsets_spec(&self, flags: &GenerateFlags, common: &Spec) -> OffsetsSpec {
         let mut spec = OffsetsSpec::new(self.scenario, common.seed, common.now_ms);
-        (spec.partitions, spec.segment_bytes, spec.threads) =
-            (common.partitions, common.segment_bytes, common.threads);
+        spec.partitions = common.partitions;
+        spec.segment_bytes = common.segment_bytes;
+        spec.threads = common.threads;
         set(&mut spec.volume, self.size.bytes.or(self.size.ids).map(|_| common.volume));
         set(&mut spec.commits, self.size.transactions);
         set(&mut spec.window, self.content.window);
@@ -250,7 +251,8 @@ impl GenerateArgs {
 
     /// Builds the specification for the transaction log, from the scenario's defaults and the options.
     fn spec(&self, topic: &str) -> Result<Spec, Failure> {
-        let (size, content) = (&self.size, &self.content);
+        let size = &self.size;
+        let content = &self.content;
         let mut spec = Spec::new(self.scenario, content.seed, content.now.unwrap_or_else(now_ms));
         spec.volume = match (size.ids, size.bytes) {
             (_, Some(bytes)) => Volume::Bytes(bytes),
@@ -327,7 +329,7 @@ pub(crate) fn run_with(
         Format::Ndjson => summary
             .partitions
             .iter()
-            .try_for_each(|part| write_line(out, &PartitionJson::new(coordinator, part))),
+            .try_for_each(|part| write_line(out, &GeneratedPartitionJson::new(coordinator, part))),
     };
     console.finish(written, Status::Fine)
 }
@@ -425,8 +427,8 @@ struct GenerateJson {
     now_ms: i64,
     seconds: f64,
     #[serde(flatten)]
-    total: CountsJson,
-    partitions: Vec<PartitionJson>,
+    total: GeneratedCountsJson,
+    partitions: Vec<GeneratedPartitionJson>,
 }
 
 impl GenerateJson {
@@ -437,24 +439,28 @@ impl GenerateJson {
             seed: spec.seed,
             now_ms: spec.now_ms,
             seconds: elapsed.as_secs_f64(),
-            total: CountsJson::new(coordinator, &summary.total()),
-            partitions: summary.partitions.iter().map(|part| PartitionJson::new(coordinator, part)).collect(),
+            total: GeneratedCountsJson::new(coordinator, &summary.total()),
+            partitions: summary
+                .partitions
+                .iter()
+                .map(|part| GeneratedPartitionJson::new(coordinator, part))
+                .collect(),
         }
     }
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct PartitionJson {
+struct GeneratedPartitionJson {
     partition: i32,
     log_end_offset: i64,
     #[serde(flatten)]
-    counts: CountsJson,
+    counts: GeneratedCountsJson,
 }
 
-impl PartitionJson {
+impl GeneratedPartitionJson {
     fn new(coordinator: Coordinator, part: &PartitionSummary) -> Self {
-        let counts = CountsJson::new(coordinator, part);
+        let counts = GeneratedCountsJson::new(coordinator, part);
         Self { partition: part.partition, log_end_offset: part.log_end_offset, counts }
     }
 }
@@ -462,7 +468,7 @@ impl PartitionJson {
 /// Uses the field names of `replay`, so that the outputs can be compared.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct CountsJson {
+struct GeneratedCountsJson {
     segments: u64,
     bytes: u64,
     batches: u64,
@@ -478,7 +484,7 @@ struct CountsJson {
     by_state: Option<serde_json::Map<String, serde_json::Value>>,
 }
 
-impl CountsJson {
+impl GeneratedCountsJson {
     fn new(coordinator: Coordinator, part: &PartitionSummary) -> Self {
         let by_state =
             TransactionState::ALL.into_iter().map(|s| (s.name().to_owned(), part.in_state(s).into()));

@@ -41,10 +41,13 @@ fn create(root: &Path, first_partition: &Path) -> io::Result<PathBuf> {
 
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let name = format!("{}.redrive-backup", root.file_name().unwrap_or_default().display());
-    let beside = root.parent().filter(|parent| device(parent) == device(root));
-    beside
-        .and_then(|parent| numbered(parent, &name).ok())
-        .map_or_else(|| numbered(first_partition, "redrive-backup"), Ok)
+    if let Some(parent) = root.parent()
+        && device(parent) == device(root)
+        && let Ok(beside) = numbered(parent, &name)
+    {
+        return Ok(beside);
+    }
+    numbered(first_partition, "redrive-backup")
 }
 
 fn create_like(path: &Path, model: &Path) -> io::Result<()> {

@@ -8,9 +8,14 @@ use redrive::types::Offset;
 
 const NO_PRODUCER_ID: i64 = -1;
 
+/// The tags of a value's tagged fields.
+const TAG_PREVIOUS_PRODUCER_ID: u8 = 0;
+const TAG_NEXT_PRODUCER_ID: u8 = 1;
+const TAG_CLIENT_VERSION: u8 = 2;
+
 /// The state that a coordinator stores for an id (Kafka's TxnTransitMetadata).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Image<'a> {
+pub(super) struct StateImage<'a> {
     pub(super) version: ValueVersion,
     pub(super) producer_id: i64,
     pub(super) producer_epoch: i16,
@@ -26,7 +31,7 @@ pub(super) struct Image<'a> {
     pub(super) client_version: i16,
 }
 
-impl Image<'_> {
+impl StateImage<'_> {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.version.code().to_be_bytes());
         out.extend_from_slice(&self.producer_id.to_be_bytes());
@@ -46,15 +51,15 @@ impl Image<'_> {
         let has_client_version = self.client_version != 0;
         out.push(u8::from(has_previous) + u8::from(has_next) + u8::from(has_client_version));
         if has_previous {
-            out.extend_from_slice(&[0, 8]);
+            out.extend_from_slice(&[TAG_PREVIOUS_PRODUCER_ID, size_of::<i64>() as u8]);
             out.extend_from_slice(&self.previous_producer_id.to_be_bytes());
         }
         if has_next {
-            out.extend_from_slice(&[1, 8]);
+            out.extend_from_slice(&[TAG_NEXT_PRODUCER_ID, size_of::<i64>() as u8]);
             out.extend_from_slice(&self.next_producer_id.to_be_bytes());
         }
         if has_client_version {
-            out.extend_from_slice(&[2, 2]);
+            out.extend_from_slice(&[TAG_CLIENT_VERSION, size_of::<i16>() as u8]);
             out.extend_from_slice(&self.client_version.to_be_bytes());
         }
     }
@@ -72,7 +77,13 @@ impl StateEncoder {
         Self { batches: CoordinatorBatches::new(Offset(0), leader_epoch), value: Vec::new(), leader_epoch }
     }
 
-    pub(super) fn encode(&mut self, offset: i64, timestamp_ms: i64, key: &[u8], image: &Image<'_>) -> &[u8] {
+    pub(super) fn encode(
+        &mut self,
+        offset: i64,
+        timestamp_ms: i64,
+        key: &[u8],
+        image: &StateImage<'_>,
+    ) -> &[u8] {
         self.value.clear();
         image.write(&mut self.value);
         self.batches.restart(Offset(offset), self.leader_epoch);
@@ -113,7 +124,7 @@ mod tests {
     use super::*;
 
     /// Encodes the same record through `TransactionMetadata` and `BatchBuilder`.
-    fn by_the_engine(offset: i64, timestamp: i64, key: &[u8], image: &Image<'_>) -> Vec<u8> {
+    fn by_the_engine(offset: i64, timestamp: i64, key: &[u8], image: &StateImage<'_>) -> Vec<u8> {
         let metadata = TransactionMetadata {
             producer_id: ProducerId(image.producer_id),
             producer_epoch: image.producer_epoch,
@@ -138,7 +149,7 @@ mod tests {
 
     #[test]
     fn batches_equal_those_of_the_engines_builder() {
-        let mut image = Image {
+        let mut image = StateImage {
             version: ValueVersion::V1,
             producer_id: 1007,
             producer_epoch: 32_766,
@@ -155,8 +166,9 @@ mod tests {
             for (previous, next, client) in [(1007, -1, 2), (-1, -1, 0), (7, 9, 2), (-1, 9, 0)] {
                 let mut key = Vec::new();
                 set_key(&mut key, &vec![b'x'; id_bytes]);
-                (image.previous_producer_id, image.next_producer_id, image.client_version) =
-                    (previous, next, client);
+                image.previous_producer_id = previous;
+                image.next_producer_id = next;
+                image.client_version = client;
                 let out = StateEncoder::new(5).encode(1 << 40, 1_700_000_000_125, &key, &image).to_vec();
                 assert_eq!(out, by_the_engine(1 << 40, 1_700_000_000_125, &key, &image), "{image:?}");
             }
@@ -164,7 +176,7 @@ mod tests {
 
         let mut key = Vec::new();
         set_key(&mut key, b"id");
-        let image = Image {
+        let image = StateImage {
             version: ValueVersion::V0,
             state: TransactionState::Empty,
             partitions: &[255; 4],
@@ -173,8 +185,9 @@ mod tests {
             client_version: 0,
             ..image
         };
-        let out = StateEncoder::new(5).encode(0, 3, &key, &Image { next_producer_id: -1, ..image }).to_vec();
-        assert_eq!(out, by_the_engine(0, 3, &key, &Image { next_producer_id: -1, ..image }));
+        let out =
+            StateEncoder::new(5).encode(0, 3, &key, &StateImage { next_producer_id: -1, ..image }).to_vec();
+        assert_eq!(out, by_the_engine(0, 3, &key, &StateImage { next_producer_id: -1, ..image }));
     }
 
     #[test]

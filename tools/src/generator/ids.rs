@@ -9,13 +9,13 @@ use super::spec::{FLINK_SUBTASKS, IdShape, Scenario};
 /// Maps numbers to ids.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ids {
-    style: Style,
+    style: IdStyle,
     /// Derived from the seed, so that each seed has its own ids.
     key: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Style {
+enum IdStyle {
     Prefix,
     Random,
     Service,
@@ -97,11 +97,11 @@ const STREAM_THREADS: u32 = 4;
 impl Ids {
     pub(super) fn new(shape: IdShape, scenario: Scenario, seed: u64) -> Self {
         let style = match (shape, scenario) {
-            (IdShape::Prefix, _) => Style::Prefix,
-            (IdShape::Random, _) => Style::Random,
-            (IdShape::Real, Scenario::Streams) => Style::Streams,
-            (IdShape::Real, Scenario::Flink) => Style::Flink,
-            (IdShape::Real, _) => Style::Service,
+            (IdShape::Prefix, _) => IdStyle::Prefix,
+            (IdShape::Random, _) => IdStyle::Random,
+            (IdShape::Real, Scenario::Streams) => IdStyle::Streams,
+            (IdShape::Real, Scenario::Flink) => IdStyle::Flink,
+            (IdShape::Real, _) => IdStyle::Service,
         };
         Self { style, key: mix(seed ^ 0x1d5) }
     }
@@ -111,12 +111,12 @@ impl Ids {
     pub(super) fn write(&self, number: u32, out: &mut Vec<u8>) {
         let mixed = mix(u64::from(number) ^ self.key);
         match self.style {
-            Style::Prefix => {
+            IdStyle::Prefix => {
                 out.extend_from_slice(PREFIX);
                 push_hex(mixed, 16, out);
             }
-            Style::Random => push_uuid(mixed, out),
-            Style::Service => {
+            IdStyle::Random => push_uuid(mixed, out),
+            IdStyle::Service => {
                 // Each of these 32 bits appears in the id: 5 in the subject, 4 in the role, 7 in the number and 16 in
                 // the suffix.
                 let bits = mix_32(number ^ (self.key >> 32) as u32);
@@ -128,7 +128,7 @@ impl Ids {
                 out.push(b'-');
                 push_hex(u64::from(bits >> 16), 4, out);
             }
-            Style::Streams => {
+            IdStyle::Streams => {
                 // Kafka Streams names a producer after its application, its process and its thread.
                 let process = mix(u64::from(number / STREAM_THREADS) ^ self.key);
                 out.extend_from_slice(APPLICATIONS[(process >> 61) as usize].as_bytes());
@@ -137,7 +137,7 @@ impl Ids {
                 out.push(b'-');
                 push_decimal(number % STREAM_THREADS + 1, out);
             }
-            Style::Flink => {
+            IdStyle::Flink => {
                 // Flink names a producer after a prefix, its subtask and the checkpoint.
                 out.extend_from_slice(b"kafka-sink-");
                 push_hex(self.key >> 48, 4, out);

@@ -30,12 +30,12 @@ use super::backup::back_up;
 use super::error::GenerateError;
 use super::offsets::{OffsetsPlan, OffsetsSpec};
 use super::out::{end_offsets, finish_partition};
-use super::run::{Observer, Written, assign, summarize, write_all};
+use super::run::{Observer, WrittenPartition, assign, summarize, write_all};
 use super::sample;
 use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
-use super::workload::{Layout, Workload};
+use super::workload::{LogLayout, Workload};
 use crate::input::preflight::preflight;
 
 /// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.
@@ -124,7 +124,7 @@ pub(crate) fn partitions_of(broker_dir: &Path, topic: &str) -> Result<usize, Gen
 }
 
 /// The directories of the topic, in the order of their partitions. Fails unless it has exactly the planned partitions.
-fn find_partitions(dir: &LogDir, layout: Layout) -> Result<Vec<&Path>, GenerateError> {
+fn find_partitions(dir: &LogDir, layout: LogLayout) -> Result<Vec<&Path>, GenerateError> {
     let topic = layout.topic;
     let directories: Vec<&PartitionDir> =
         dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).collect();
@@ -215,9 +215,9 @@ impl Drop for Staged<'_> {
     fn drop(&mut self) {
         for destination in self.0 {
             // Errors are ignored, because the broker deletes any `.cleaned` files that remain.
-            for path in segment_files(&destination.directory).into_iter().flatten() {
-                if path.0.state == SegmentFileState::Cleaned {
-                    let _ = fs::remove_file(path.1);
+            for (name, path) in segment_files(&destination.directory).into_iter().flatten() {
+                if name.state == SegmentFileState::Cleaned {
+                    let _ = fs::remove_file(path);
                 }
             }
         }
@@ -266,7 +266,7 @@ fn exchange(
     root: &Path,
     topic: &'static str,
     destinations: &[Destination],
-    written: &[Written],
+    written: &[WrittenPartition],
     checkpoints: Checkpoints,
 ) -> Result<(), GenerateError> {
     let mark = root.join(CLEAN_SHUTDOWN);
@@ -294,7 +294,7 @@ fn exchange(
 }
 
 /// Deletes the old segment files and renames the staged ones.
-fn exchange_segments(destination: &Destination, written: &Written) -> Result<(), GenerateError> {
+fn exchange_segments(destination: &Destination, written: &WrittenPartition) -> Result<(), GenerateError> {
     for (name, path) in segment_files(&destination.directory)? {
         let is_new = name.state == SegmentFileState::Cleaned
             && matches!(

@@ -14,7 +14,7 @@
 
 use redrive::transaction_log::{TransactionState, ValueVersion};
 
-use super::batch::Image;
+use super::batch::StateImage;
 use super::topics::TopicSets;
 
 /// From this epoch on a producer id is used up.
@@ -25,7 +25,7 @@ const NO_EPOCH: i16 = -1;
 
 /// The state that an id keeps over its whole life, from one transaction to the next.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Life {
+pub(super) struct IdLife {
     /// The number from which the id's text is computed.
     pub(super) number: u32,
     /// The number of completed transactions.
@@ -36,7 +36,7 @@ pub(super) struct Life {
     client_version: i16,
 }
 
-impl Life {
+impl IdLife {
     pub(super) fn new(number: u32, producer_id: i64) -> Self {
         Self { number, done: 0, producer_id, last_update_ms: 0, epoch: NO_EPOCH, client_version: 0 }
     }
@@ -67,7 +67,7 @@ impl End {
 
 /// The next record of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum TransactionStep {
     /// InitProducerId before a transaction.
     Init,
     /// The nth addition of partitions, counted from 1.
@@ -80,7 +80,7 @@ enum Step {
 
 /// What follows the record that a transaction has just written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum StepResult {
     /// The transaction has more records.
     GoesOn,
     /// The transaction is complete, and the id has further transactions.
@@ -96,9 +96,9 @@ pub(super) enum Progress {
 pub(super) struct Transaction {
     /// The record key of the id.
     pub(super) key: Vec<u8>,
-    /// The index of the id's [`Life`] in the caller's list.
+    /// The index of the id's [`IdLife`] in the caller's list.
     pub(super) life: usize,
-    step: Step,
+    step: TransactionStep,
     /// How many times the transaction adds partitions, at least 1.
     adds: usize,
     topic_set: usize,
@@ -136,7 +136,7 @@ pub(super) struct Moment<'a> {
 impl Transaction {
     /// Begins a transaction of the id whose state is `life`. `key` is the id's record key, and `index` is the position
     /// of `life` in the caller's list.
-    pub(super) fn begin(key: Vec<u8>, index: usize, life: &Life, choices: Choices) -> Self {
+    pub(super) fn begin(key: Vec<u8>, index: usize, life: &IdLife, choices: Choices) -> Self {
         let commits = match choices.end {
             Some(End::PrepareCommit) => true,
             Some(End::PrepareAbort) => false,
@@ -145,7 +145,11 @@ impl Transaction {
         Self {
             key,
             life: index,
-            step: if choices.restarts || !life.is_initialized() { Step::Init } else { Step::Add(1) },
+            step: if choices.restarts || !life.is_initialized() {
+                TransactionStep::Init
+            } else {
+                TransactionStep::Add(1)
+            },
             adds: choices.adds,
             topic_set: choices.topic_set,
             commits,
@@ -159,83 +163,26 @@ impl Transaction {
     /// Returns the next record, and what follows it. `allocate` returns an unused producer id.
     pub(super) fn advance<'a>(
         &mut self,
-        life: &mut Life,
+        life: &mut IdLife,
         moment: &Moment<'a>,
         allocate: impl FnOnce() -> i64,
-    ) -> (Image<'a>, Progress) {
+    ) -> (StateImage<'a>, StepResult) {
         // The record names the producer id from before this change, which differs only when the epoch is exhausted.
         let previous_producer_id = life.producer_id;
         let last_update_ms = moment.now_ms.max(life.last_update_ms);
         life.last_update_ms = last_update_ms;
-        let mut adds = self.adds;
-        let client_version = if self.is_newer_client { 2 } else { 0 };
+
+        // Ongoing lists the partitions that were added so far, and Prepare lists all of them.
+        let adds = if let TransactionStep::Add(nth) = self.step { nth } else { self.adds };
         let (state, progress) = match self.step {
-            Step::Init | Step::InitAgain => {
-                let is_last = self.step == Step::InitAgain;
-                if life.epoch >= EPOCH_EXHAUSTED {
-                    (life.producer_id, life.epoch) = (allocate(), 0);
-                } else {
-                    life.epoch += 1;
-                }
-                self.start_ms = -1;
-                self.step = Step::Add(1);
-                let empty = TransactionState::Empty;
-                (empty, if is_last { Progress::Ended(empty) } else { Progress::GoesOn })
-            }
-            Step::Add(nth) => {
-                if nth == 1 {
-                    self.start_ms = last_update_ms;
-                }
-                life.client_version = client_version;
-                adds = nth;
-                self.step = if nth < self.adds { Step::Add(nth + 1) } else { Step::Prepare };
-                let ends = self.end == Some(End::Ongoing) && nth == self.adds;
-                let ongoing = TransactionState::Ongoing;
-                (ongoing, if ends { Progress::Ended(ongoing) } else { Progress::GoesOn })
-            }
-            Step::Prepare => {
-                life.client_version = client_version;
-                if self.is_newer_client {
-                    if life.epoch >= EPOCH_EXHAUSTED {
-                        self.next_producer_id = allocate();
-                    }
-                    // At most 32766 before the bump: an exhausted epoch is replaced when the transaction completes.
-                    life.epoch = life.epoch.saturating_add(1);
-                }
-                self.step = Step::Complete;
-                let prepare = if self.commits {
-                    TransactionState::PrepareCommit
-                } else {
-                    TransactionState::PrepareAbort
-                };
-                let ends = matches!(self.end, Some(End::PrepareCommit | End::PrepareAbort));
-                (prepare, if ends { Progress::Ended(prepare) } else { Progress::GoesOn })
-            }
-            Step::Complete => {
-                if self.next_producer_id != NO_PRODUCER_ID {
-                    (life.producer_id, life.epoch) = (self.next_producer_id, 0);
-                    self.next_producer_id = NO_PRODUCER_ID;
-                }
-                life.done += 1;
-                let complete = if self.commits {
-                    TransactionState::CompleteCommit
-                } else {
-                    TransactionState::CompleteAbort
-                };
-                let progress = match self.end {
-                    None => Progress::Done,
-                    Some(End::Tombstone) => Progress::Expires,
-                    Some(End::Empty) => {
-                        self.step = Step::InitAgain;
-                        Progress::GoesOn
-                    }
-                    Some(_) => Progress::Ended(complete),
-                };
-                (complete, progress)
-            }
+            TransactionStep::Init | TransactionStep::InitAgain => self.init(life, allocate),
+            TransactionStep::Add(nth) => self.add_partitions(life, nth),
+            TransactionStep::Prepare => self.prepare(life, allocate),
+            TransactionStep::Complete => self.complete(life),
         };
+
         let has_tags = moment.version == ValueVersion::V1;
-        let image = Image {
+        let image = StateImage {
             version: moment.version,
             producer_id: life.producer_id,
             producer_epoch: life.epoch,
@@ -250,6 +197,81 @@ impl Transaction {
         };
         (image, progress)
     }
+
+    fn init(&mut self, life: &mut IdLife, allocate: impl FnOnce() -> i64) -> (TransactionState, StepResult) {
+        let is_last = self.step == TransactionStep::InitAgain;
+        if life.epoch >= EPOCH_EXHAUSTED {
+            life.producer_id = allocate();
+            life.epoch = 0;
+        } else {
+            life.epoch += 1;
+        }
+        self.start_ms = -1;
+        self.step = TransactionStep::Add(1);
+
+        let empty = TransactionState::Empty;
+        (empty, if is_last { StepResult::Ended(empty) } else { StepResult::GoesOn })
+    }
+
+    fn add_partitions(&mut self, life: &mut IdLife, nth: usize) -> (TransactionState, StepResult) {
+        if nth == 1 {
+            self.start_ms = life.last_update_ms;
+        }
+        life.client_version = self.client_version();
+        self.step = if nth < self.adds { TransactionStep::Add(nth + 1) } else { TransactionStep::Prepare };
+
+        let ends = self.end == Some(End::Ongoing) && nth == self.adds;
+        let ongoing = TransactionState::Ongoing;
+        (ongoing, if ends { StepResult::Ended(ongoing) } else { StepResult::GoesOn })
+    }
+
+    fn prepare(
+        &mut self,
+        life: &mut IdLife,
+        allocate: impl FnOnce() -> i64,
+    ) -> (TransactionState, StepResult) {
+        life.client_version = self.client_version();
+        if self.is_newer_client {
+            if life.epoch >= EPOCH_EXHAUSTED {
+                self.next_producer_id = allocate();
+            }
+            // The epoch is at most 32766 here, because `complete` replaces an exhausted producer id.
+            life.epoch = life.epoch.saturating_add(1);
+        }
+        self.step = TransactionStep::Complete;
+
+        let prepare =
+            if self.commits { TransactionState::PrepareCommit } else { TransactionState::PrepareAbort };
+        let ends = matches!(self.end, Some(End::PrepareCommit | End::PrepareAbort));
+        (prepare, if ends { StepResult::Ended(prepare) } else { StepResult::GoesOn })
+    }
+
+    fn complete(&mut self, life: &mut IdLife) -> (TransactionState, StepResult) {
+        if self.next_producer_id != NO_PRODUCER_ID {
+            life.producer_id = self.next_producer_id;
+            life.epoch = 0;
+            self.next_producer_id = NO_PRODUCER_ID;
+        }
+        life.done += 1;
+
+        let complete =
+            if self.commits { TransactionState::CompleteCommit } else { TransactionState::CompleteAbort };
+        let progress = match self.end {
+            None => StepResult::Done,
+            Some(End::Tombstone) => StepResult::Expires,
+            Some(End::Empty) => {
+                self.step = TransactionStep::InitAgain;
+                StepResult::GoesOn
+            }
+            Some(_) => StepResult::Ended(complete),
+        };
+        (complete, progress)
+    }
+
+    /// The transaction version of the client.
+    fn client_version(&self) -> i16 {
+        if self.is_newer_client { 2 } else { 0 }
+    }
 }
 
 #[cfg(test)]
@@ -258,7 +280,7 @@ mod tests {
     use super::*;
 
     /// State, producer id, epoch, previous, next and client version of each record of one transaction.
-    fn records(life: &mut Life, choices: Choices) -> Vec<(i8, i64, i16, i64, i64, i16)> {
+    fn records(life: &mut IdLife, choices: Choices) -> Vec<(i8, i64, i16, i64, i64, i16)> {
         let topics = TopicSets::new(Scenario::UpdateHeavy, 1);
         let mut transaction = Transaction::begin(Vec::new(), 0, life, choices);
         let mut records = Vec::new();
@@ -275,7 +297,7 @@ mod tests {
                 image.next_producer_id,
                 image.client_version,
             ));
-            if progress != Progress::GoesOn {
+            if progress != StepResult::GoesOn {
                 return records;
             }
         }
@@ -286,7 +308,7 @@ mod tests {
 
     #[test]
     fn newer_clients_get_a_new_epoch_with_every_transaction() {
-        let mut life = Life::new(3, 7);
+        let mut life = IdLife::new(3, 7);
         assert_eq!(
             records(&mut life, NEWER),
             [
@@ -306,7 +328,7 @@ mod tests {
 
     #[test]
     fn older_clients_get_a_new_epoch_only_when_they_restart() {
-        let mut life = Life::new(3, 7);
+        let mut life = IdLife::new(3, 7);
         let older = Choices { is_newer_client: false, adds: 1, ..NEWER };
         assert_eq!(
             records(&mut life, older),
@@ -317,12 +339,12 @@ mod tests {
 
     #[test]
     fn an_exhausted_epoch_gives_a_new_producer_id() {
-        let mut life = Life { epoch: 32_766, client_version: 2, ..Life::new(3, 7) };
+        let mut life = IdLife { epoch: 32_766, client_version: 2, ..IdLife::new(3, 7) };
         assert_eq!(
             records(&mut life, Choices { adds: 1, ..NEWER }),
             [(1, 7, 32_766, 7, -1, 2), (2, 7, 32_767, 7, 9000, 2), (4, 9000, 0, 7, -1, 2)]
         );
-        let mut life = Life { epoch: 32_766, client_version: 2, ..Life::new(3, 7) };
+        let mut life = IdLife { epoch: 32_766, client_version: 2, ..IdLife::new(3, 7) };
         let again = records(&mut life, Choices { restarts: true, adds: 1, ..NEWER });
         assert_eq!(again[..2], [(0, 9000, 0, 7, -1, 2), (1, 9000, 0, 9000, -1, 2)]);
     }
@@ -337,7 +359,7 @@ mod tests {
             (End::PrepareAbort, &[0, 1, 3]),
             (End::Empty, &[0, 1, 2, 4, 0]),
         ] {
-            let mut life = Life::new(3, 7);
+            let mut life = IdLife::new(3, 7);
             let written = records(&mut life, Choices { adds: 1, end: Some(end), ..NEWER });
             assert_eq!(written.iter().map(|record| record.0).collect::<Vec<_>>(), states, "{end:?}");
         }

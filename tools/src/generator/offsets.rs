@@ -20,15 +20,19 @@ use super::meter::Meter;
 use super::plan::{Assignment, assign_names};
 use super::random::{Chance, Random, mix};
 use super::segments::LogWriter;
-use super::spec::{DAY_MS, EndShares, Scenario, Spec, Volume, some};
+use super::spec::{DAY_MS, EndShares, Scenario, Spec, Volume, non_zero};
 use super::summary::PartitionSummary;
-use super::workload::{Layout, Workload};
+use super::workload::{LogLayout, Workload};
 
 const BATCH_RECORDS_MAX: u32 = 10_000;
 const METADATA_BYTES_MAX: u16 = 4096;
 /// The size of a record without metadata and topic id, and of a batch header.
 const RECORD_BYTES: f64 = 74.0;
 const HEADER_BYTES: f64 = 61.0;
+/// The size of the tagged field with a commit's topic id.
+const TOPIC_ID_BYTES: u16 = 18;
+/// A prime above any number of keys. Steps of this size visit distinct keys that are not neighbours.
+const KEY_STRIDE: u64 = 4_294_967_311;
 
 /// The `__consumer_offsets` to generate. Equal values give the same bytes, regardless of the thread count.
 #[derive(Clone, Debug, PartialEq)]
@@ -84,12 +88,12 @@ impl OffsetsSpec {
             scenario,
             seed,
             volume: Volume::Ids(100_000),
-            commits: some(if scenario == Scenario::Distinct { 1 } else { 10 }),
-            group_keys: some(100),
-            topic_partitions: some(10),
-            batch_records: some(if scenario == Scenario::Flink { 100 } else { 10 }),
+            commits: non_zero(if scenario == Scenario::Distinct { 1 } else { 10 }),
+            group_keys: non_zero(100),
+            topic_partitions: non_zero(10),
+            batch_records: non_zero(if scenario == Scenario::Flink { 100 } else { 10 }),
             transactional: f64::from(scenario == Scenario::Streams),
-            window: some(64),
+            window: non_zero(64),
             tombstones: 0.0,
             metadata_bytes: 0,
             has_topic_ids: true,
@@ -132,7 +136,7 @@ impl<'a> OffsetsPlan<'a> {
         // Estimate the bytes per key, to convert between a number of keys and a size.
         let batch_bytes = HEADER_BYTES + spec.transactional * redrive::internals::MARKER_LEN as f64;
         let commit_bytes = RECORD_BYTES
-            + f64::from(metadata_bytes + 18 * u16::from(spec.has_topic_ids))
+            + f64::from(metadata_bytes + TOPIC_ID_BYTES * u16::from(spec.has_topic_ids))
             + batch_bytes / f64::from(batch_records.min(spec.group_keys).get());
         let key_bytes = commit_bytes * f64::from(spec.commits.get());
         let keys = match volume {
@@ -152,9 +156,16 @@ impl<'a> OffsetsPlan<'a> {
 }
 
 impl Workload for OffsetsPlan<'_> {
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> LogLayout {
         let OffsetsSpec { seed, partitions, segment_bytes, threads, .. } = *self.spec;
-        Layout { topic: CONSUMER_OFFSETS_TOPIC, seed, partitions, segment_bytes, threads, bytes: self.bytes }
+        LogLayout {
+            topic: CONSUMER_OFFSETS_TOPIC,
+            seed,
+            partitions,
+            segment_bytes,
+            threads,
+            bytes: self.bytes,
+        }
     }
 
     fn assignment(
@@ -179,15 +190,17 @@ impl Workload for OffsetsPlan<'_> {
         leader_epoch: i32,
         meter: &Meter,
     ) -> Result<(PartitionSummary, Vec<ProducerEntry>), GenerateError> {
-        let (spec, groups) = (self.spec, &assignment.partitions[partition as usize]);
-        let (full, size) = (u64::from(spec.group_keys.get()), u64::from(spec.batch_records.get()));
+        let spec = self.spec;
+        let groups = &assignment.partitions[partition as usize];
+        let full = u64::from(spec.group_keys.get());
+        let size = u64::from(spec.batch_records.get());
         // The last group has the keys that are left.
         let keys_of = |group: u32| {
             if u64::from(group) + 1 == assignment.numbers_end { (self.keys - 1) % full + 1 } else { full }
         };
         let keys: u64 = groups.iter().map(|group| keys_of(*group)).sum();
 
-        let mut writer = Writer {
+        let mut writer = OffsetsWriter {
             plan: self,
             log,
             leader_epoch,
@@ -210,12 +223,12 @@ impl Workload for OffsetsPlan<'_> {
 
         while writer.summary.records < writer.commits {
             let group = groups[writer.random.below(groups.len())];
-            let (keys, left) = (keys_of(group), writer.commits - writer.summary.records);
+            let keys = keys_of(group);
+            let left = writer.commits - writer.summary.records;
             let first = writer.random.below(keys as usize) as u64;
-            // A step of a large prime visits different keys that are not neighbours.
             writer.batch(
                 group,
-                (0..size.min(keys).min(left)).map(|step| (first + step * 4_294_967_311) % keys),
+                (0..size.min(keys).min(left)).map(|step| (first + step * KEY_STRIDE) % keys),
                 false,
             )?;
         }
@@ -238,7 +251,7 @@ impl Workload for OffsetsPlan<'_> {
 }
 
 /// The state of one partition of `__consumer_offsets` while it is written.
-struct Writer<'a> {
+struct OffsetsWriter<'a> {
     plan: &'a OffsetsPlan<'a>,
     log: &'a mut LogWriter,
     leader_epoch: i32,
@@ -254,7 +267,7 @@ struct Writer<'a> {
     ended: VecDeque<ProducerEntry>,
 }
 
-impl Writer<'_> {
+impl OffsetsWriter<'_> {
     /// The time of the next record. The commits are spread evenly over one day.
     fn now_ms(&self) -> i64 {
         let left = 1.0 - (self.summary.records as f64 / self.commits as f64).min(1.0);
@@ -268,13 +281,20 @@ impl Writer<'_> {
         keys: impl Iterator<Item = u64>,
         deletes: bool,
     ) -> Result<(), GenerateError> {
-        let (spec, timestamp, base) = (self.plan.spec, self.now_ms(), Offset(self.summary.log_end_offset));
-        let (mut name, mut topic, mut key, mut value) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let spec = self.plan.spec;
+        let timestamp = self.now_ms();
+        let base = Offset(self.summary.log_end_offset);
+        let mut name = Vec::new();
+        let mut topic = Vec::new();
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         self.plan.name(group, &mut name);
         let mut commit = OffsetCommit::new(0, timestamp);
-        (commit.leader_epoch, commit.metadata) = (0, "m".repeat(spec.metadata_bytes.into()));
+        commit.leader_epoch = 0;
+        commit.metadata = "m".repeat(spec.metadata_bytes.into());
 
-        let (mut builder, mut count) = (BatchBuilder::new(base), 0);
+        let mut builder = BatchBuilder::new(base);
+        let mut count = 0;
         let topic_partitions = u64::from(spec.topic_partitions.get());
         for number in keys {
             [&mut topic, &mut key, &mut value].into_iter().for_each(Vec::clear);
@@ -305,7 +325,8 @@ impl Writer<'_> {
             let earlier = self.ended.pop_front();
             let producer_id = earlier.map_or(ProducerId(first_unused), |producer| producer.producer_id);
             builder.producer(producer_id, 0, 0).transactional();
-            let (last_offset, offset_delta) = (Offset(base.0 + count - 1), count as i32 - 1);
+            let last_offset = Offset(base.0 + count - 1);
+            let offset_delta = count as i32 - 1;
             self.open.push_back(ProducerEntry {
                 producer_id,
                 producer_epoch: 0,

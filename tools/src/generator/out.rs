@@ -17,12 +17,12 @@ use redrive::types::{Offset, TopicPartition};
 use super::error::GenerateError;
 use super::offsets::{OffsetsPlan, OffsetsSpec};
 use super::random::Random;
-use super::run::{Observer, Written, assign, summarize, write_all};
+use super::run::{Observer, WrittenPartition, assign, summarize, write_all};
 use super::sample;
 use super::segments::{Destination, write_file, write_snapshots};
 use super::spec::Spec;
 use super::summary::Summary;
-use super::workload::{Layout, Workload};
+use super::workload::{LogLayout, Workload};
 use crate::output::staging::Target;
 
 /// The number of the random stream from which the topic id is drawn.
@@ -61,7 +61,7 @@ fn create(
     out: &Path,
     observer: &mut dyn Observer,
 ) -> Result<Summary, GenerateError> {
-    let Layout { topic, seed, partitions, .. } = workload.layout();
+    let LogLayout { topic, seed, partitions, .. } = workload.layout();
     let target = Target::find(out)?;
     let assignment = assign(workload, observer)?;
     let staging = target.stage("generating")?;
@@ -109,7 +109,10 @@ fn topic_id(seed: u64) -> PartitionMetadata {
 }
 
 /// Writes a partition's snapshots and leader epochs.
-pub(super) fn finish_partition(destination: &Destination, written: &Written) -> Result<(), GenerateError> {
+pub(super) fn finish_partition(
+    destination: &Destination,
+    written: &WrittenPartition,
+) -> Result<(), GenerateError> {
     write_snapshots(destination, &written.bases, written.summary.log_end_offset, &written.producers)?;
     let entry = LeaderEpochEntry { epoch: destination.leader_epoch, start_offset: Offset(0) };
     let epochs = LeaderEpochCheckpoint { entries: vec![entry], dropped: 0 };
@@ -119,7 +122,7 @@ pub(super) fn finish_partition(destination: &Destination, written: &Written) -> 
 /// The log end offset of every partition.
 pub(super) fn end_offsets(
     topic: &'static str,
-    written: &[Written],
+    written: &[WrittenPartition],
 ) -> impl Iterator<Item = (TopicPartition, Offset)> {
     written.iter().map(move |written| {
         let summary = &written.summary;

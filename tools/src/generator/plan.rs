@@ -14,7 +14,7 @@ use super::life::End;
 use super::random::{Chance, mix};
 use super::spec::{DAY_MS, Scenario, Spec, ValueVersions, Volume};
 use super::topics::TopicSets;
-use super::workload::{Layout, Workload};
+use super::workload::{LogLayout, Workload};
 
 /// The partition that has most ids in [`Scenario::HotPartition`].
 const HOT_PARTITION: u32 = 0;
@@ -165,7 +165,7 @@ impl Plan {
 /// Picks `count` names, and assigns each to the partition that Kafka would hash it to. `name` writes the name for a
 /// number.
 pub(super) fn assign_names(
-    layout: &Layout,
+    layout: &LogLayout,
     scenario: Scenario,
     count: u64,
     name: impl Fn(u32, &mut Vec<u8>),

@@ -55,7 +55,7 @@ impl Observer for () {
 
 /// A partition that was written.
 #[derive(Debug)]
-pub(super) struct Written {
+pub(super) struct WrittenPartition {
     pub(super) summary: PartitionSummary,
     /// Base offsets of its segments.
     pub(super) bases: Vec<i64>,
@@ -63,7 +63,7 @@ pub(super) struct Written {
 }
 
 /// Collects the counts of all partitions.
-pub(super) fn summarize(written: Vec<Written>) -> Summary {
+pub(super) fn summarize(written: Vec<WrittenPartition>) -> Summary {
     Summary { partitions: written.into_iter().map(|written| written.summary).collect() }
 }
 
@@ -93,8 +93,9 @@ pub(super) fn write_all(
     assignment: &Assignment,
     destinations: &[Destination],
     observer: &mut dyn Observer,
-) -> Result<Vec<Written>, GenerateError> {
-    let (plan, meter) = (workload.layout(), Meter::default());
+) -> Result<Vec<WrittenPartition>, GenerateError> {
+    let plan = workload.layout();
+    let meter = Meter::default();
     let started = Instant::now();
     let mut order: Vec<usize> = (0..destinations.len()).collect();
     order.cold_sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
@@ -108,7 +109,7 @@ pub(super) fn write_all(
         partitions_total: destinations.len(),
         elapsed: started.elapsed(),
     };
-    let write = |partition: usize| -> Result<Written, GenerateError> {
+    let write = |partition: usize| -> Result<WrittenPartition, GenerateError> {
         meter.check()?;
         let destination = &destinations[partition];
         let mut log = LogWriter::new(Some(destination.clone()), plan.segment_bytes)?;
@@ -116,7 +117,7 @@ pub(super) fn write_all(
             workload.write(partition as u32, assignment, &mut log, destination.leader_epoch, &meter)?;
         let bases = log.finish()?;
         meter.partitions.fetch_add(1, Ordering::Relaxed);
-        Ok(Written { summary, bases, producers })
+        Ok(WrittenPartition { summary, bases, producers })
     };
     let report = |done| {
         if done < destinations.len() && observer.progress(&progress()).is_break() {

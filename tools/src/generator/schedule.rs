@@ -11,7 +11,7 @@ use redrive::types::Offset;
 
 use super::batch::{StateEncoder, set_key, write_tombstones};
 use super::error::GenerateError;
-use super::life::{Choices, Life, Moment, Progress, Transaction};
+use super::life::{Choices, IdLife, Moment, StepResult, Transaction};
 use super::meter::Meter;
 use super::plan::{Assignment, Plan};
 use super::random::{Random, scale};
@@ -45,7 +45,7 @@ pub(super) fn write_partition(
 ) -> Result<PartitionSummary, GenerateError> {
     let numbers = &assignment.partitions[partition as usize];
     let mut schedule = Schedule::new(plan, partition, numbers, assignment.numbers_end, leader_epoch);
-    let mut writer = Writer { log, summary: PartitionSummary::default() };
+    let mut writer = CountedLog { log, summary: PartitionSummary::default() };
     writer.summary.partition = partition.cast_signed();
     schedule.run(&mut writer, meter)?;
     writer.summary.segments = writer.log.segments();
@@ -53,12 +53,12 @@ pub(super) fn write_partition(
 }
 
 /// A partition's log, with the counts of what was appended to it.
-struct Writer<'a> {
+struct CountedLog<'a> {
     log: &'a mut LogWriter,
     summary: PartitionSummary,
 }
 
-impl Writer<'_> {
+impl CountedLog<'_> {
     /// Appends a batch with `records` records, starting at `offset`.
     fn append(
         &mut self,
@@ -90,7 +90,7 @@ struct Schedule<'a> {
     random: Random,
     encoder: StateEncoder,
     /// Every id of the partition.
-    lives: Vec<Life>,
+    lives: Vec<IdLife>,
     /// The indexes in `lives` of the ids that have transactions left, and none in flight.
     waiting: Vec<usize>,
     /// Whether the next id is taken from the end of `waiting`, instead of at random.
@@ -130,7 +130,8 @@ impl<'a> Schedule<'a> {
             }
         }
 
-        let lives: Vec<Life> = numbers.iter().map(|&number| Life::new(number, i64::from(number))).collect();
+        let lives: Vec<IdLife> =
+            numbers.iter().map(|&number| IdLife::new(number, i64::from(number))).collect();
         let waiting = (0..lives.len()).rev().collect();
         let transactions = lives.len() as u64 * u64::from(plan.transactions);
 
@@ -163,7 +164,7 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    fn run(&mut self, writer: &mut Writer<'_>, meter: &Meter) -> Result<(), GenerateError> {
+    fn run(&mut self, writer: &mut CountedLog<'_>, meter: &Meter) -> Result<(), GenerateError> {
         // The partition gets its share of the window, in proportion to its ids.
         let ids = self.lives.len() as u128;
         let window = u128::from(self.plan.window) * ids / u128::from(self.plan.ids.max(1));
@@ -181,7 +182,7 @@ impl<'a> Schedule<'a> {
             let random = self.random.next();
             let at = scale(random, open.len());
             let progress = self.advance(&mut open[at], random & 3, writer)?;
-            if progress != Progress::GoesOn {
+            if progress != StepResult::GoesOn {
                 self.replace(&mut open, at, progress);
                 if self.expired.len() >= self.expired_batch {
                     self.write_tombstones(writer)?;
@@ -218,8 +219,8 @@ impl<'a> Schedule<'a> {
         &mut self,
         transaction: &mut Transaction,
         lag_ms: u64,
-        writer: &mut Writer<'_>,
-    ) -> Result<Progress, GenerateError> {
+        writer: &mut CountedLog<'_>,
+    ) -> Result<StepResult, GenerateError> {
         self.ticks += self.ticks_per_record;
         let timestamp_ms = self.now_ms();
         let moment = Moment {
@@ -241,14 +242,14 @@ impl<'a> Schedule<'a> {
         let offset = self.offset;
         self.offset += 1;
         // Compaction never removes an id's newest record.
-        let is_newest = matches!(progress, Progress::Ended(_));
+        let is_newest = matches!(progress, StepResult::Ended(_));
         let gaps = self.plan.gaps;
         if !is_newest && !gaps.is_never() && gaps.happens(self.random.next()) {
             return Ok(progress);
         }
 
         let batch = self.encoder.encode(offset, timestamp_ms, &transaction.key, &image);
-        if let Progress::Ended(state) = progress {
+        if let StepResult::Ended(state) = progress {
             writer.summary.count_state(state, batch.len() as u64);
         }
         writer.append(batch, offset, 1, timestamp_ms)?;
@@ -256,13 +257,13 @@ impl<'a> Schedule<'a> {
     }
 
     /// Replaces a finished transaction with a new one.
-    fn replace(&mut self, open: &mut Vec<Transaction>, at: usize, progress: Progress) {
+    fn replace(&mut self, open: &mut Vec<Transaction>, at: usize, progress: StepResult) {
         let over = &mut open[at];
         let mut key = std::mem::take(&mut over.key);
         match progress {
-            Progress::Done => self.waiting.push(over.life),
-            Progress::Expires => self.expired.push(std::mem::take(&mut key)),
-            Progress::GoesOn | Progress::Ended(_) => {}
+            StepResult::Done => self.waiting.push(over.life),
+            StepResult::Expires => self.expired.push(std::mem::take(&mut key)),
+            StepResult::GoesOn | StepResult::Ended(_) => {}
         }
         match self.begin(key) {
             Some(next) => *over = next,
@@ -324,7 +325,7 @@ impl<'a> Schedule<'a> {
     }
 
     /// Writes one batch with the tombstones of all expired ids.
-    fn write_tombstones(&mut self, writer: &mut Writer<'_>) -> Result<(), GenerateError> {
+    fn write_tombstones(&mut self, writer: &mut CountedLog<'_>) -> Result<(), GenerateError> {
         let count = self.expired.len() as u64;
         if count == 0 {
             return Ok(());

@@ -130,7 +130,7 @@ pub struct Spec {
 pub(crate) const SEGMENT_BYTES: u32 = 104_857_600;
 
 /// Converts a constant that is known not to be zero.
-pub(super) const fn some(number: u32) -> NonZero<u32> {
+pub(super) const fn non_zero(number: u32) -> NonZero<u32> {
     NonZero::new(number).expect("not zero")
 }
 
@@ -149,8 +149,8 @@ impl Spec {
             scenario,
             seed,
             volume: Volume::Ids(ids),
-            transactions: some(transactions),
-            partitions: some(50),
+            transactions: non_zero(transactions),
+            partitions: non_zero(50),
             segment_bytes: SEGMENT_BYTES,
             value_versions: ValueVersions::V1,
             ends: EndShares {
@@ -163,7 +163,7 @@ impl Spec {
             aborts: 0.04,
             gaps: if scenario == Scenario::Distinct { 1.0 } else { 0.0 },
             id_shape,
-            window: some(window),
+            window: non_zero(window),
             now_ms,
             threads: NonZero::<usize>::MIN,
         }

@@ -18,7 +18,7 @@ const STREAM: u64 = u64::MAX;
 
 /// The encoded field `transactionPartitions`, in both versions of a value.
 #[derive(Clone, Debug)]
-struct Field {
+struct PartitionsField {
     v0: Vec<u8>,
     v1: Vec<u8>,
 }
@@ -27,11 +27,11 @@ struct Field {
 #[derive(Clone, Debug)]
 pub(super) struct TopicSets {
     /// `sets[set][n - 1]` is a set as it is after `n` additions.
-    sets: Vec<[Field; ADDS_MAX]>,
+    sets: Vec<[PartitionsField; ADDS_MAX]>,
     /// The null list, for the state Empty.
-    null: Field,
+    null: PartitionsField,
     /// The empty list, for CompleteCommit and CompleteAbort.
-    none: Field,
+    none: PartitionsField,
 }
 
 /// A scenario's topics, each with its number of partitions.
@@ -61,13 +61,13 @@ impl TopicSets {
             let mut partitions: Vec<TopicPartitions> = Vec::new();
             std::array::from_fn(|_| {
                 add(topics(scenario), &mut partitions, &mut random);
-                Field::encode(TransactionState::Ongoing, Some(partitions.clone()))
+                PartitionsField::encode(TransactionState::Ongoing, Some(partitions.clone()))
             })
         });
         Self {
             sets: sets.collect(),
-            null: Field::encode(TransactionState::Empty, None),
-            none: Field::encode(TransactionState::CompleteCommit, Some(Vec::new())),
+            null: PartitionsField::encode(TransactionState::Empty, None),
+            none: PartitionsField::encode(TransactionState::CompleteCommit, Some(Vec::new())),
         }
     }
 
@@ -123,7 +123,7 @@ const BEFORE: usize = 17;
 /// Bytes after the field: two timestamps.
 const TIMES: usize = 16;
 
-impl Field {
+impl PartitionsField {
     /// Has the engine encode a whole value, and cuts the field out of it.
     fn encode(state: TransactionState, partitions: Option<Vec<TopicPartitions>>) -> Self {
         let metadata = TransactionMetadata {

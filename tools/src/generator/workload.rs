@@ -16,7 +16,7 @@ use super::summary::PartitionSummary;
 
 /// The settings that every kind of log has.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Layout {
+pub(super) struct LogLayout {
     pub(super) topic: &'static str,
     pub(super) seed: u64,
     pub(super) partitions: NonZero<u32>,
@@ -28,7 +28,7 @@ pub(super) struct Layout {
 
 /// The source of a generated log's records.
 pub(super) trait Workload: Sync {
-    fn layout(&self) -> Layout;
+    fn layout(&self) -> LogLayout;
 
     /// Finds the partition of every transactional id or group, polling `check_cancelled`.
     fn assignment(
@@ -48,9 +48,9 @@ pub(super) trait Workload: Sync {
 }
 
 impl Workload for Plan {
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> LogLayout {
         let Self { seed, partitions, segment_bytes, threads, bytes, .. } = *self;
-        Layout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
+        LogLayout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
     }
 
     fn assignment(

@@ -114,7 +114,8 @@ impl fmt::Debug for Console {
 impl Console {
     /// The streams of this process.
     pub fn new(color: ColorChoice, quiet: bool) -> Self {
-        let (stdout, stderr) = (io::stdout(), io::stderr());
+        let stdout = io::stdout();
+        let stderr = io::stderr();
         Self {
             out_is_terminal: stdout.is_terminal(),
             paint_out: Paint(color.applies(stdout.is_terminal())),

@@ -199,7 +199,9 @@ pub fn ranges(ids: &BTreeSet<i32>) -> String {
 
 /// Appends [`ranges`] of ascending numbers.
 pub(crate) fn push_ranges(text: &mut String, ids: impl Iterator<Item = i32>) {
-    let (start, mut ids, mut digits) = (text.len(), ids.peekable(), itoa::Buffer::new());
+    let start = text.len();
+    let mut ids = ids.peekable();
+    let mut digits = itoa::Buffer::new();
     while let Some(first) = ids.next() {
         let mut last = first;
         while let Some(next) = ids.next_if(|&next| last.checked_add(1) == Some(next)) {

@@ -78,7 +78,8 @@ impl Target {
     pub(crate) fn stage(self, doing: &str) -> Result<Staging, StagingError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let name = format!(".{name}.{doing}-{}", std::process::id());
-        let (inside, beside) = (self.path.join(&name), self.parent.join(&name));
+        let inside = self.path.join(&name);
+        let beside = self.parent.join(&name);
         let mut directory = if self.path.exists() { inside.clone() } else { beside.clone() };
         fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
 
@@ -200,7 +201,8 @@ pub(crate) fn check_outside_log_directories(
     let is_log_directory =
         |dir: &&Path| inputs.iter().any(|input| input == dir) || dir.join("meta.properties").exists();
     canonical.ancestors().find(is_log_directory).map_or(Ok(()), |dir| {
-        let (out, dir) = (out.display(), dir.display());
+        let out = out.display();
+        let dir = dir.display();
         Err(Failure::Usage(format!(
             "--out {out} is inside the log directory {dir}; choose a path outside it"
         )))

@@ -175,7 +175,8 @@ pub fn duration(duration: Duration) -> String {
 
 /// Appends the result of [`duration`]. It rounds down, so that 59.96 s does not become 60 s.
 pub(crate) fn push_duration(text: &mut String, duration: Duration) {
-    let (seconds, ms) = (duration.as_secs(), u64::from(duration.subsec_millis()));
+    let seconds = duration.as_secs();
+    let ms = u64::from(duration.subsec_millis());
     let (large, unit, small, small_unit) = match seconds {
         0 if ms == 0 => return text.push_str("under 1 ms"),
         0 => (ms, " ms", 0, ""),

@@ -34,7 +34,7 @@ pub(crate) enum ForcedExit {
     Never,
 }
 
-struct State {
+struct SignalState {
     /// `None` until a command has begun its work.
     forced_exit: Option<ForcedExit>,
     cancels: Vec<Cancel>,
@@ -44,7 +44,7 @@ struct State {
     listener: Option<Handle>,
 }
 
-static STATE: Mutex<State> = Mutex::new(State {
+static STATE: Mutex<SignalState> = Mutex::new(SignalState {
     forced_exit: None,
     cancels: Vec::new(),
     has_signal: false,
@@ -84,7 +84,7 @@ pub(crate) fn no_signals(source: io::Error) -> Failure {
     Failure::Input(format!("cannot install a signal handler: {source}"))
 }
 
-impl State {
+impl SignalState {
     /// Starts handling a signal. Adding a signal again has no effect.
     fn listen(&mut self, signal: i32) -> Result<(), Failure> {
         if let Some(listener) = &self.listener {

@@ -144,7 +144,8 @@ impl Ranged for Scale {
                 (-12..=30).flat_map(|power| factors.iter().map(move |factor| factor * 10f64.powi(power)));
             all.filter(|tick| self.range.contains(tick)).collect()
         };
-        let (fine, decades) = (ticks(&[1.0, 2.0, 5.0]), ticks(&[1.0]));
+        let fine = ticks(&[1.0, 2.0, 5.0]);
+        let decades = ticks(&[1.0]);
         let step = decades.len().div_ceil(max).max(1);
         if fine.len() <= max || decades.len() < 2 {
             fine

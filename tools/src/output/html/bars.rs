@@ -15,14 +15,14 @@ use crate::output::text::sanitize;
 pub struct Bars {
     axis: Axis,
     legend: Legend,
-    rows: Vec<Row>,
+    rows: Vec<BarRow>,
     reference: Option<f64>,
     /// The headings of the labels and of the notes.
     headings: Option<[String; 2]>,
 }
 
 #[derive(Clone, Debug)]
-struct Row {
+struct BarRow {
     label: String,
     /// The colour, start and end of each span.
     spans: Vec<(RGBColor, f64, f64)>,
@@ -34,7 +34,7 @@ struct Row {
 }
 
 /// The sizes of a chart's parts, in pixels.
-struct Layout {
+struct BarsLayout {
     width: i32,
     /// The width of the label column, or `None` if the labels are so long that they are drawn above their bars.
     labels: Option<i32>,
@@ -66,7 +66,7 @@ impl Bars {
     /// Adds a row with one bar, and optionally whiskers from a min to a max.
     pub fn bar(&mut self, label: &str, series: &str, value: f64, spread: Option<(f64, f64)>) -> &mut Self {
         let spans = vec![(self.legend.color(series, None), 0.0, value)];
-        self.rows.push(Row {
+        self.rows.push(BarRow {
             label: sanitize(label),
             spans,
             beside: None,
@@ -85,7 +85,7 @@ impl Bars {
     ) -> &mut Self {
         let spans =
             spans.into_iter().map(|(name, from, to)| (self.legend.color(name, None), from, to)).collect();
-        self.rows.push(Row {
+        self.rows.push(BarRow {
             label: sanitize(label),
             spans,
             beside: None,
@@ -109,8 +109,8 @@ impl Bars {
         self
     }
 
-    fn layout(&self, width: i32) -> Layout {
-        let widest = |column: usize, text: fn(&Row) -> &str| {
+    fn layout(&self, width: i32) -> BarsLayout {
+        let widest = |column: usize, text: fn(&BarRow) -> &str| {
             let heading = self.headings.iter().map(|headings| &*headings[column]);
             self.rows.iter().map(text).chain(heading).map(text_width).max().unwrap_or(0)
         };
@@ -118,10 +118,10 @@ impl Bars {
         let top = if self.headings.is_some() { 20 } else { 0 };
         let (bar, row) = if self.rows.len() > 20 { (10, 14) } else { (14, 22) };
         let notes = (widest(1, |row| &row.note) + 14).max(24).min(width * 2 / 5);
-        Layout { width, labels, notes, top, bar, row: if labels.is_some() { row } else { bar + 24 } }
+        BarsLayout { width, labels, notes, top, bar, row: if labels.is_some() { row } else { bar + 24 } }
     }
 
-    fn plot(&self, canvas: &Canvas<'_>, layout: &Layout) -> Drawn {
+    fn plot(&self, canvas: &Canvas<'_>, layout: &BarsLayout) -> Drawn {
         let ends = self.rows.iter().flat_map(|row| {
             row.spans.iter().chain(&row.beside).map(|span| (span.1, span.2)).chain(row.spread)
         });
@@ -166,9 +166,9 @@ impl Bars {
     }
 }
 
-impl Row {
+impl BarRow {
     /// Draws the row, centred on the height `y`. `x` maps a value to its pixel column.
-    fn draw(&self, canvas: &Canvas<'_>, layout: &Layout, x: &dyn Fn(f64) -> i32, y: i32) -> Drawn {
+    fn draw(&self, canvas: &Canvas<'_>, layout: &BarsLayout, x: &dyn Fn(f64) -> i32, y: i32) -> Drawn {
         let half = layout.bar / 2;
         let split = if self.beside.is_some() { y + 1 } else { y + half };
         let upper = self.spans.iter().map(|span| (*span, y - half, split));

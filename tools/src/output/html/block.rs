@@ -31,15 +31,15 @@ impl Tone {
 /// Text from a caller, which may come from a log. Its `Display` escapes it, so it is safe inside an element and inside
 /// a quoted attribute.
 #[derive(Debug, Default)]
-pub(super) struct Text(String);
+pub(super) struct EscapedText(String);
 
-impl Text {
+impl EscapedText {
     pub(super) fn new(text: &str) -> Self {
         Self(sanitize(text))
     }
 }
 
-impl Display for Text {
+impl Display for EscapedText {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         self.0.chars().try_for_each(|c| match c {
             '<' => f.write_str("&lt;"),
@@ -53,25 +53,25 @@ impl Display for Text {
     }
 }
 
-/// A part of a page. All its text is escaped [`Text`], except for class names and the SVG of a chart, which the
+/// A part of a page. All its text is [`EscapedText`], except for class names and the SVG of a chart, which the
 /// charting library has escaped.
 #[derive(Debug)]
 pub(super) enum Block {
-    Verdict { tone: Tone, headline: Text, detail: Text },
-    Figures(Vec<[Text; 3]>),
-    Part(Text),
-    Heading(Text),
-    Paragraph(Text),
-    Link { text: Text, path: Text },
-    Card { title: Text, badge: Text, rows: Vec<[Text; 2]> },
-    Table { columns: Vec<Column>, rows: Vec<Vec<Text>> },
-    Chart { description: Text, wide: String, narrow: String },
+    Verdict { tone: Tone, headline: EscapedText, detail: EscapedText },
+    Figures(Vec<[EscapedText; 3]>),
+    Part(EscapedText),
+    Heading(EscapedText),
+    Paragraph(EscapedText),
+    Link { text: EscapedText, path: EscapedText },
+    Card { title: EscapedText, badge: EscapedText, rows: Vec<[EscapedText; 2]> },
+    Table { columns: Vec<Column>, rows: Vec<Vec<EscapedText>> },
+    Chart { description: EscapedText, wide: String, narrow: String },
 }
 
 #[derive(Debug)]
 pub(super) struct Column {
     pub(super) class: &'static str,
-    pub(super) name: Text,
+    pub(super) name: EscapedText,
 }
 
 impl Display for Block {
@@ -101,7 +101,7 @@ impl Display for Block {
     }
 }
 
-fn write_figures(f: &mut Formatter<'_>, figures: &[[Text; 3]]) -> fmt::Result {
+fn write_figures(f: &mut Formatter<'_>, figures: &[[EscapedText; 3]]) -> fmt::Result {
     writeln!(f, r#"<div class="figures">"#)?;
     for [label, value, note] in figures {
         writeln!(f, "  <div><span>{label}</span><strong>{value}</strong><span>{note}</span></div>")?;
@@ -109,7 +109,12 @@ fn write_figures(f: &mut Formatter<'_>, figures: &[[Text; 3]]) -> fmt::Result {
     writeln!(f, "</div>")
 }
 
-fn write_card(f: &mut Formatter<'_>, title: &Text, badge: &Text, rows: &[[Text; 2]]) -> fmt::Result {
+fn write_card(
+    f: &mut Formatter<'_>,
+    title: &EscapedText,
+    badge: &EscapedText,
+    rows: &[[EscapedText; 2]],
+) -> fmt::Result {
     writeln!(f, r#"<section class="card">"#)?;
     write!(f, "  <header><h3>{title}</h3>")?;
     if !badge.0.is_empty() {
@@ -126,14 +131,14 @@ fn write_card(f: &mut Formatter<'_>, title: &Text, badge: &Text, rows: &[[Text; 
     writeln!(f, "</dl>\n</section>")
 }
 
-fn write_table(f: &mut Formatter<'_>, columns: &[Column], rows: &[Vec<Text>]) -> fmt::Result {
+fn write_table(f: &mut Formatter<'_>, columns: &[Column], rows: &[Vec<EscapedText>]) -> fmt::Result {
     writeln!(f, r#"<div class="table"><table>"#)?;
     write!(f, "  <thead><tr>")?;
     for Column { class, name } in columns {
         write!(f, r#"<th scope="col" class="{class}">{name}</th>"#)?;
     }
     writeln!(f, "</tr></thead>\n  <tbody>")?;
-    let empty = Text::default();
+    let empty = EscapedText::default();
     for row in rows {
         write!(f, "  <tr>")?;
         for (number, column) in columns.iter().enumerate() {
@@ -150,14 +155,14 @@ mod tests {
 
     #[test]
     fn characters_that_mean_something_in_markup_are_escaped() {
-        let text = Text::new(r#"</a b='&amp;' c="é">"#).to_string();
+        let text = EscapedText::new(r#"</a b='&amp;' c="é">"#).to_string();
         assert_eq!(text, "&lt;&#x2f;a b=&#x27;&amp;amp;&#x27; c=&quot;é&quot;&gt;");
     }
 
     #[test]
     fn a_short_row_is_padded_with_empty_cells() {
-        let columns = ["text", "number"].map(|class| Column { class, name: Text::new("name") });
-        let table = Block::Table { columns: columns.into(), rows: vec![vec![Text::new("a")]] };
+        let columns = ["text", "number"].map(|class| Column { class, name: EscapedText::new("name") });
+        let table = Block::Table { columns: columns.into(), rows: vec![vec![EscapedText::new("a")]] };
         assert!(table.to_string().contains(r#"<tr><td class="text">a</td><td class="number"></td></tr>"#));
     }
 }

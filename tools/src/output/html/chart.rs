@@ -69,10 +69,13 @@ impl Legend {
         plot: &dyn Fn(&Canvas<'_>) -> Drawn,
     ) -> io::Result<String> {
         // Lay out the legend's entries from left to right, and start a new line where one does not fit.
-        let (mut entries, mut x, mut y) = (Vec::new(), 2, LEGEND_LINE / 2);
+        let mut entries = Vec::new();
+        let mut x = 2;
+        let mut y = LEGEND_LINE / 2;
         for (name, color) in self.0.iter().filter(|(name, _)| !name.is_empty()) {
             if x > 2 && x + 16 + text_width(name) > width as i32 {
-                (x, y) = (2, y + LEGEND_LINE);
+                x = 2;
+                y = y + LEGEND_LINE;
             }
             entries.push((name, color, x, y));
             x += 28 + text_width(name);

@@ -31,7 +31,8 @@ impl Lines {
 
     fn plot(&self, canvas: &Canvas<'_>, width: u32) -> Drawn {
         let points = || self.lines.iter().flat_map(|(_, points)| points);
-        let (x, y) = (self.x.fit(points().map(|point| point.0)), self.y.fit(points().map(|point| point.1)));
+        let x = self.x.fit(points().map(|point| point.0));
+        let y = self.y.fit(points().map(|point| point.1));
         let mut chart = ChartBuilder::on(canvas)
             .margin_top(8)
             .margin_right(20)

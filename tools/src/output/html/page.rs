@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::block::{Block, Column, Text, Tone};
+use super::block::{Block, Column, EscapedText, Tone};
 use super::chart::Chart;
 
 /// Each chart is drawn at both these widths, and the style sheet shows the one that fits. Scaling a single drawing
@@ -12,8 +12,8 @@ const CHART_WIDTHS: [u32; 2] = [880, 350];
 /// An HTML page.
 #[derive(Debug)]
 pub struct Page {
-    title: Text,
-    subtitle: Text,
+    title: EscapedText,
+    subtitle: EscapedText,
     blocks: Vec<Block>,
     chart_error: Option<String>,
 }
@@ -21,17 +21,26 @@ pub struct Page {
 impl Page {
     /// An empty page.
     pub fn new(title: &str, subtitle: &str) -> Self {
-        Self { title: Text::new(title), subtitle: Text::new(subtitle), blocks: Vec::new(), chart_error: None }
+        Self {
+            title: EscapedText::new(title),
+            subtitle: EscapedText::new(subtitle),
+            blocks: Vec::new(),
+            chart_error: None,
+        }
     }
 
     /// Adds the conclusion, in a coloured box.
     pub fn verdict(&mut self, tone: Tone, headline: &str, detail: &str) -> &mut Self {
-        self.push(Block::Verdict { tone, headline: Text::new(headline), detail: Text::new(detail) })
+        self.push(Block::Verdict {
+            tone,
+            headline: EscapedText::new(headline),
+            detail: EscapedText::new(detail),
+        })
     }
 
     /// Adds a headline figure. Consecutive figures share a row.
     pub fn figure(&mut self, label: &str, value: &str, note: &str) -> &mut Self {
-        let figure = [label, value, note].map(Text::new);
+        let figure = [label, value, note].map(EscapedText::new);
         match self.blocks.last_mut() {
             Some(Block::Figures(figures)) => figures.push(figure),
             _ => self.blocks.push(Block::Figures(vec![figure])),
@@ -41,28 +50,28 @@ impl Page {
 
     /// Starts a part of the page, which has several sections.
     pub(crate) fn part(&mut self, text: &str) -> &mut Self {
-        self.push(Block::Part(Text::new(text)))
+        self.push(Block::Part(EscapedText::new(text)))
     }
 
     /// Starts a section.
     pub fn heading(&mut self, text: &str) -> &mut Self {
-        self.push(Block::Heading(Text::new(text)))
+        self.push(Block::Heading(EscapedText::new(text)))
     }
 
     /// Adds a paragraph.
     pub fn text(&mut self, text: &str) -> &mut Self {
-        self.push(Block::Paragraph(Text::new(text)))
+        self.push(Block::Paragraph(EscapedText::new(text)))
     }
 
     /// Adds a link to a file, relative to the page.
     pub fn link(&mut self, text: &str, path: &str) -> &mut Self {
-        self.push(Block::Link { text: Text::new(text), path: Text::new(path) })
+        self.push(Block::Link { text: EscapedText::new(text), path: EscapedText::new(path) })
     }
 
     /// Adds a box of `(label, text)` rows. The badge may be empty. The label `$` marks a command.
     pub fn card(&mut self, title: &str, badge: &str, rows: &[(&str, &str)]) -> &mut Self {
-        let rows = rows.iter().map(|&(label, text)| [label, text].map(Text::new)).collect();
-        self.push(Block::Card { title: Text::new(title), badge: Text::new(badge), rows })
+        let rows = rows.iter().map(|&(label, text)| [label, text].map(EscapedText::new)).collect();
+        self.push(Block::Card { title: EscapedText::new(title), badge: EscapedText::new(badge), rows })
     }
 
     /// Adds a table. A column is right-aligned if its name starts with `>`, and monospaced if its name starts with a
@@ -73,11 +82,11 @@ impl Page {
         rows: impl IntoIterator<Item = impl IntoIterator<Item = String>>,
     ) -> &mut Self {
         let column = |name: &&str| match name.split_at_checked(1) {
-            Some((">", name)) => Column { class: "number", name: Text::new(name) },
-            Some(("`", name)) => Column { class: "code", name: Text::new(name) },
-            _ => Column { class: "text", name: Text::new(name) },
+            Some((">", name)) => Column { class: "number", name: EscapedText::new(name) },
+            Some(("`", name)) => Column { class: "code", name: EscapedText::new(name) },
+            _ => Column { class: "text", name: EscapedText::new(name) },
         };
-        let rows = rows.into_iter().map(|row| row.into_iter().map(|cell| Text::new(&cell)).collect());
+        let rows = rows.into_iter().map(|row| row.into_iter().map(|cell| EscapedText::new(&cell)).collect());
         self.push(Block::Table { columns: columns.iter().map(column).collect(), rows: rows.collect() })
     }
 
@@ -85,7 +94,7 @@ impl Page {
     pub fn chart(&mut self, description: &str, chart: &dyn Chart) -> &mut Self {
         match CHART_WIDTHS.map(|width| chart.svg(width)) {
             [Ok(wide), Ok(narrow)] => {
-                self.blocks.push(Block::Chart { description: Text::new(description), wide, narrow });
+                self.blocks.push(Block::Chart { description: EscapedText::new(description), wide, narrow });
             }
             [Err(error), _] | [_, Err(error)] => self.chart_error = Some(format!("{description}: {error}")),
         }
@@ -134,7 +143,8 @@ mod tests {
     fn text_is_escaped_in_every_block() {
         let text = "\"><xss>\u{202e}";
         let axis = Axis::new(Unit::Seconds).title(text);
-        let (mut bars, mut lines) = (Bars::new(axis.clone()), Lines::new(axis.clone(), axis.log()));
+        let mut bars = Bars::new(axis.clone());
+        let mut lines = Lines::new(axis.clone(), axis.log());
         let mut page = Page::new(text, text);
         page.chart("empty", &bars).chart("empty", &lines);
         bars.bar(text, text, 2.0, Some((1.0, f64::NAN))).spans(text, [(text, 1.0, 2.0)], text);
