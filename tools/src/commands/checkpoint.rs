@@ -1,4 +1,7 @@
 //! `redrive checkpoint`: writes an index checkpoint for each partition of the transaction log.
+//!
+//! An index checkpoint saves the result of a replay. A later load starts from it, and replays only the records that
+//! were added since.
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -65,6 +68,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
             "a checkpoint must be exact; remove --lenient and --identity hash".to_owned(),
         ));
     }
+
     let directories = resolve(&args.directories, Access::Partitions, console)?;
     let mut loader = args.load.open(&directories, &args.flags, console)?;
     let out = shown_path(&args.out);
@@ -73,6 +77,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
         let root = shown_path(dir.root());
         return Err(Failure::Usage(format!("{out} is inside {root}: choose an --out directory outside it")));
     }
+
     loader.replay = loader.replay.durable_only(true);
     let load = loader.run(false, console)?;
     let view = load.report(console);
@@ -107,6 +112,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
             }
         }
     }
+
     let written = report.write(args, &mut *console.out);
     console.finish(written, if report.refused.is_empty() { view.status() } else { Status::FoundWrong })
 }

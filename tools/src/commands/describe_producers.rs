@@ -64,9 +64,10 @@ impl From<ProducerStateEntry<'_>> for ProducerJson {
 pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
     let (partition, mut coverage) = args.partition.open_checked(console)?;
-    // A producer snapshot stands for the records before the first segment.
+    // Deleted segments do not matter here, because a producer snapshot has the state that their records left.
     coverage.ignore_before(partition.copy.log.log_start_offset());
     coverage.report(console);
+
     let state = partition.copy.log.producer_state();
     let producers = producers(&state, args.open);
     let out = &mut *console.out;
@@ -103,7 +104,7 @@ fn write_document(
 
 const COLUMNS: [&str; 6] =
     ["PRODUCER ID", "EPOCH", "COORDINATOR EPOCH", "LAST SEQUENCE", "LAST TIMESTAMP", "OPEN SINCE OFFSET"];
-/// The column that is no number.
+/// The index of the only column that is not a number, and so is left-aligned.
 const TIMESTAMP: usize = 4;
 
 fn write_table(out: &mut dyn Write, producers: &[ProducerJson], of: usize) -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! `redrive completions` and `redrive man`, generated from the command line definition.
+//! `redrive completions` and `redrive man`, which generate shell completions and manual pages from the command line
+//! definition.
 
 use std::fs;
 use std::io::{self, Write};
@@ -32,6 +33,7 @@ pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
         write_pages(dir, &pages)?;
         return Ok(Status::Fine);
     }
+
     let name = match &args.command {
         Some(command) => format!("redrive-{command}"),
         None => "redrive".to_owned(),

@@ -1,5 +1,8 @@
-//! One module per subcommand. `markers` implements the `--markers` option that several of them have, and `facts`
-//! gathers what their verdicts rest on.
+//! One module per subcommand, and three that several commands share:
+//!
+//! - `facts` gathers the settings and other facts on which their verdicts rest.
+//! - `markers` implements the `--markers` option.
+//! - `temporary_mirror` copies a live cluster's log, so that a command can read it as files.
 
 pub mod abort;
 pub(crate) mod checkpoint;

@@ -1,4 +1,7 @@
-//! The input of a command that loads a coordinator's log and was given `--bootstrap-server`.
+//! Lets a command that reads a coordinator's log work on a live cluster.
+//!
+//! With `--bootstrap-server`, the log is first copied to a temporary directory, as `redrive mirror` would copy it. The
+//! command then reads that directory like any other.
 
 use std::env;
 use std::fs::Permissions;
@@ -18,7 +21,7 @@ use crate::process::exit::DeleteOnExit;
 pub(crate) struct TemporaryMirror {
     /// The log directory.
     pub(crate) path: PathBuf,
-    /// Cancelled by a signal.
+    /// The client that made the copy. A signal cancels it.
     pub(crate) client: Client,
     _place: MirrorPlace,
 }

@@ -1,4 +1,4 @@
-//! The result of an abort.
+//! What `redrive abort` has done, or would do in a dry run. The text and JSON outputs are made from it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use redrive::types::Offset;
 #[derive(Debug)]
 pub(super) struct Aborted {
     pub(super) transaction: OngoingTransaction,
-    /// The evidence that it hangs.
+    /// The evidence that the transaction was hanging.
     pub(super) why: Why,
     /// The broker with the only replica of the partition, if that is known.
     pub(super) replicas: Option<Vec<i32>>,
@@ -22,6 +22,7 @@ pub(super) struct Aborted {
     pub(super) leader_epoch: i32,
     /// The file with the marker.
     pub(super) segment: PathBuf,
+    /// The log's offsets before and after the marker.
     pub(super) before: LogOffsets,
     pub(super) after: LogOffsets,
     /// Transactions that remain open.
@@ -31,7 +32,7 @@ pub(super) struct Aborted {
 /// The evidence that no coordinator will complete a transaction.
 #[derive(Debug)]
 pub(super) struct Why {
-    /// The transactional id that has its producer id, or had it.
+    /// The transactional id that has or had the transaction's producer id.
     pub(super) known: Option<Arc<IdState>>,
     pub(super) reason: String,
 }

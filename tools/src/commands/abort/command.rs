@@ -1,3 +1,8 @@
+//! Runs `redrive abort`, which appends an ABORT marker to a partition of a stopped broker.
+//!
+//! A wrong marker loses records or makes replicas diverge. So the command first checks that the transaction is open,
+//! that the partition has no other replica, and that no coordinator will complete the transaction.
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -97,7 +102,7 @@ pub(crate) struct AbortFlags {
     limit: LimitFlags,
 }
 
-/// An early exit.
+/// Why no marker was written.
 #[derive(Debug)]
 enum Stop {
     Refused(Refusal),
@@ -178,6 +183,7 @@ pub(crate) fn run_with(
         Err(Stop::Refused(refusal)) => Err(refusal),
         Err(Stop::Failed(failure)) => return Err(failure),
     };
+
     let status = result.as_ref().map_or_else(Refusal::status, |_| Status::Fine);
     let wrap = console.wrap();
     let written = match (args.format, &result) {
@@ -190,6 +196,7 @@ pub(crate) fn run_with(
         }
     };
     let status = console.finish(written, status)?;
+
     match &result {
         Err(refusal) => console.say(Style::Bad, refusal),
         Ok(_) if args.dry_run => console.say(Style::Dim, "this was a dry run: nothing was changed"),
@@ -208,7 +215,8 @@ fn abort(
     let (root, storage) = (dir.root(), preflight(dir, &[&partition.path], args.dry_run)?);
     let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
     let stopped_at = last_clean_shutdown(root);
-    // Every check runs before anything is written.
+
+    // Make all checks on an overlay, which keeps any writes in memory.
     let dry = open(within_file_limit(Overlay::new(Arc::new(FileSystem))))?;
     let transaction = args.choose(partition, &dry)?;
     if flags.producer_epoch.is_some_and(|epoch| epoch != transaction.producer_epoch)
@@ -216,6 +224,7 @@ fn abort(
     {
         return Err(Refusal::OtherEpoch { partition: partition.topic_partition.clone(), transaction }.into());
     }
+
     let paths: Vec<_> = [root.to_path_buf()].into_iter().chain(args.coordinator.iter().cloned()).collect();
     let dirs = paths.iter().map(|path| LogDir::open(Arc::new(FileSystem), path));
     let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
@@ -225,6 +234,7 @@ fn abort(
     let replicas = only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;
     let why = args.check_hanging(flags, name, &transaction, &dirs, console.shows_progress)?;
+
     if replicas.is_none() {
         console.say(
             Style::Warning,
@@ -232,6 +242,8 @@ fn abort(
              is lost, or makes the replicas diverge",
         );
     }
+
+    // Open the real log, and make sure that no broker has changed it since the checks.
     let stopped = match args.dry_run {
         true => dry,
         false => open(storage)?,
@@ -243,7 +255,8 @@ fn abort(
     }
     open.retain(|one| *one != transaction);
     let before = stopped.log().offsets();
-    // The same marker that kafka-transactions.sh sends.
+
+    // This is the marker that kafka-transactions.sh would send.
     let end =
         EndTransactionMarker { committed: false, coordinator_epoch: transaction.coordinator_epoch.max(0) };
     let marker = TransactionMarker {
@@ -296,6 +309,7 @@ impl AbortArgs {
         let Some(open) = open.into_iter().find(|open| open.transaction == *transaction) else {
             return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
         };
+
         let (partition, transaction, reason) =
             (name.clone(), *transaction, commit_warning(&open).unwrap_or_else(|| reason(&open)));
         match open.verdict {
@@ -315,7 +329,8 @@ impl AbortArgs {
     }
 }
 
-/// Returns the replica assignment if it is known, and refuses a replicated partition.
+/// Refuses a partition that has other replicas. Returns the brokers that it is assigned to, or `None` if the inputs do
+/// not show them.
 fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, Stop> {
     let name = &partition.topic_partition;
     let refusal = |location| Refusal::OtherReplica { partition: name.clone(), location };
@@ -323,6 +338,7 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
     if let Some(other) = others.find(|other| other.topic_partition == *name) {
         return Err(refusal(format!("one of them in {}", other.path.display())).into());
     }
+
     for home in dirs.iter().filter(|dir| partition.path.starts_with(dir.root())) {
         let is_replicated = is_replicated_by_servers(home).map_err(|error| {
             Failure::Input(format!(
@@ -333,6 +349,7 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
             return Err(refusal("on the other nodes of its redrive-server cluster".to_owned()).into());
         }
     }
+
     let mut known = None;
     for dir in dirs {
         let brokers = assigned_replicas(dir, partition).map_err(|error| match error {

@@ -1,4 +1,4 @@
-//! JSON output of `abort`.
+//! Prints the result of `redrive abort` as one JSON object, for an abort as well as for a refusal.
 
 use std::io::{self, Write};
 
@@ -78,7 +78,7 @@ impl<'a> From<&'a Aborted> for AbortedJson<'a> {
     }
 }
 
-/// One object.
+/// Writes the object, on one line.
 pub(super) fn write(
     out: &mut dyn Write,
     partition: &PartitionDir,

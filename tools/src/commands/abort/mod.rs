@@ -1,4 +1,7 @@
 //! `redrive abort`: aborts a hanging transaction in a stopped broker's log directory.
+//!
+//! `command` makes the checks and writes the marker. Its result is an `aborted` transaction or a `refusal`, which
+//! `text` and `json` print.
 
 mod aborted;
 mod command;

@@ -1,4 +1,4 @@
-//! Why a transaction is not aborted.
+//! The reasons for which `redrive abort` refuses to write a marker, each with its message and exit status.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::failure::Status;
 /// Maximum number of transactions named in a message.
 const NAMED_MAX: usize = 5;
 
-/// The selected transaction.
+/// How the user has named the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     OfProducer(ProducerId),
@@ -41,17 +41,17 @@ pub(super) enum Refusal {
     /// No such transaction is open.
     #[error("{partition} has no open transaction {wanted}; {}", list(open))]
     NotOpen { partition: TopicPartition, wanted: Wanted, open: Vec<OngoingTransaction> },
-    /// Its coordinator will complete it.
+    /// The transaction's coordinator will complete it.
     #[error("{} does not hang: {state}, and has the partition", location(partition, transaction))]
     Coordinated { partition: TopicPartition, transaction: OngoingTransaction, state: String },
-    /// The inputs do not show whether it hangs.
+    /// The inputs do not show whether the transaction hangs.
     #[error(
         "{} may not hang: {reason}; pass the log directories with __transaction_state to --coordinator, or \
          use --even-if-undecided",
         location(partition, transaction)
     )]
     Undecided { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
-    /// The transaction log shows that it was committed.
+    /// The transaction log shows that the transaction was committed.
     #[error(
         "{} was not aborted: {reason}; pass --even-if-committed to accept that loss",
         location(partition, transaction)

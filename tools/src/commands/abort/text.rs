@@ -1,4 +1,4 @@
-//! Text output of `abort`.
+//! Prints the result of `redrive abort` for people.
 
 use std::io::{self, Write};
 
@@ -9,7 +9,7 @@ use crate::output::console::{Paint, Style};
 use crate::output::text::{counted, sanitize};
 use crate::output::wrap::Wrap;
 
-/// The transaction, its marker, and what consumers get now.
+/// Writes which transaction was aborted, where its marker is, and how the last stable offset has moved.
 pub(super) fn write(
     out: &mut dyn Write,
     partition: &PartitionDir,
@@ -22,6 +22,7 @@ pub(super) fn write(
         aborted;
     let name = sanitize(&partition.topic_partition.to_string());
     let file = segment.file_name().unwrap_or_default().to_string_lossy();
+
     let action = format!(
         "{} the transaction of producer {} epoch {}, open since offset {}",
         paint.style(Style::Good, if is_dry_run { "would abort" } else { "aborted" }),
@@ -31,12 +32,14 @@ pub(super) fn write(
     );
     wrap.write(out, &format!("{}  ", paint.style(Style::Bold, name)), 6, &action)?;
     wrap.paragraph(out, 6, &sanitize(&why.reason))?;
+
     let place = format!(
         "marker at offset {offset}, coordinator epoch {}, leader epoch {leader_epoch}, in {}",
         marker.end.coordinator_epoch,
         sanitize(&file)
     );
     wrap.write(out, "  ", 4, &place)?;
+
     let mut effect = format!(
         "last stable offset {} from {} to {}",
         if is_dry_run { "would move" } else { "moved" },

@@ -1,4 +1,7 @@
-//! Plans or runs the compaction of one log.
+//! Plans or runs the compaction of one partition, with the engine's cleaner.
+//!
+//! Kafka's cleaner leaves the active segment alone. Here the log is first split and rolled, so that everything below
+//! the last stable offset can be compacted.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +20,7 @@ use super::work::Step;
 use crate::input::partition::cuts;
 use crate::output::text::now_ms;
 
-/// `transaction.state.log.segment.bytes`
+/// Kafka's default for `transaction.state.log.segment.bytes`.
 const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
 
 /// Compaction settings.
@@ -34,7 +37,7 @@ pub(super) struct Cleaning {
 /// The expired tombstones that a partition keeps.
 #[derive(Debug)]
 pub(super) enum Kept {
-    /// Those that are marked as needed.
+    /// Only the tombstones that are marked as needed.
     Needed(ExpiredTombstones),
     All,
 }
@@ -42,7 +45,7 @@ pub(super) enum Kept {
 /// The actual or predicted result of a compaction pass.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cleaned {
-    /// Of the whole log.
+    /// The size of the whole log, including the part that is not compacted.
     pub(super) bytes_before: u64,
     pub(super) bytes_after: u64,
     pub(super) segments: usize,
@@ -71,7 +74,7 @@ impl Cleaning {
             },
             // There are no concurrent readers.
             file_delete_delay_ms: 0,
-            // Expires no producer: the directory may be old.
+            // Expire no producer, because the directory may be an old copy.
             producer_id_expiration_ms: i64::from(i32::MAX),
             ..defaults
         };
@@ -93,11 +96,14 @@ impl Cleaning {
             return Err(Error::NeedsRecovery { path, reason });
         }
         dir.check_complete(partition)?;
+
         let configured = copy.log.set_config(self.config.clone());
         configured.map_err(|fault| Error::Config { reason: fault.to_string() })?;
         let cleaned = self.run(&copy.log, copy.log.high_watermark(), true, step)?;
+
         if cleaned.report.invalid_records > 0 {
-            // The cleaner would drop the records without a key, and only counts them.
+            // The cleaner only counts the records without a key, which it would drop. Search for the first, so that the
+            // error names its place.
             let log = dir.pin(partition)?;
             IdHistory::new(&*log.storage, &log.snapshot).limits(self.limits.clone()).check_keys()?;
             let reason = "a record without a key is gone".to_owned();
@@ -113,7 +119,8 @@ impl Cleaning {
         Ok(cleaned)
     }
 
-    /// Compacts from the log start offset to the last stable offset, after starting a segment there.
+    /// Compacts from the log start offset to the last stable offset, after starting a new segment at that offset. With
+    /// `is_plan`, it only predicts the result.
     fn run(
         &self,
         log: &Log,
@@ -127,8 +134,10 @@ impl Cleaning {
             Some(Kept::All) => ExpiredTombstones::keep_all_in(log),
             None => {}
         }
+
         let (bytes, segments) = (log.size(), log.segments_count());
-        // Unreplicated records may still be truncated, which makes older values live again.
+        // Stay below the high watermark: unreplicated records may still be truncated, which would make older values
+        // live again.
         let high_watermark = log.update_high_watermark(high_watermark)?;
         let stable = log.last_stable_offset();
         split_at(log, stable, self.now_ms)?;
@@ -147,6 +156,7 @@ impl Cleaning {
             true => cleaner.plan(log, range, self.now_ms, &pace)?,
             false => cleaner.clean(log, range, self.now_ms, &pace)?,
         };
+
         let partition = log.topic_partition();
         if report.segments > 0 && report.end_offset < end {
             let reason = format!(

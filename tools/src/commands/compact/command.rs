@@ -1,3 +1,7 @@
+//! Runs `redrive compact`: plans the compaction of each partition and, with `--out`, makes a compacted copy.
+//!
+//! A copy of the transaction log is published only if it loads to the same counts of states as the original.
+
 use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -111,6 +115,7 @@ pub(crate) fn run_with(
     let partitions = args.choose(&dir)?;
     let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);
     args.warn_about_settings(&dir, console);
+
     let mut run = Run {
         dir: &dir,
         partitions,
@@ -121,6 +126,7 @@ pub(crate) fn run_with(
             shows_progress: console.shows_progress,
         },
     };
+
     let used_at = last_use(&dir);
     let search = Search { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, work: &run.work };
     run.cleaning.tombstones = search.run(&run.partitions, console)?;
@@ -128,6 +134,7 @@ pub(crate) fn run_with(
     if let Some(target) = target.filter(|_| report.refused() == 0) {
         run.copy(&mut report, target, used_at)?;
     }
+
     let status = if report.refused() == 0 { Status::Fine } else { Status::FoundWrong };
     let wrap = console.wrap();
     let written = match args.format {
@@ -136,6 +143,7 @@ pub(crate) fn run_with(
         Format::Ndjson => json::write_lines(&mut *console.out, &report),
     };
     let status = console.finish(written, status)?;
+
     if let Some(foreign) = report.out.iter().map(|out| out.join("lost+found")).find(|path| path.exists()) {
         let advice = "a broker does not start on a log directory that has it, so move the partitions into the broker's own";
         console.say(Style::Warning, format!("{} exists: {advice}", foreign.display()));
@@ -182,10 +190,10 @@ impl CompactArgs {
     fn fit_in_memory(&self, dir: &LogDir, partitions: &[PartitionDir]) -> (NonZero<usize>, u64) {
         let listings = partitions.iter().filter_map(|partition| dir.listing(partition).ok());
         let log_bytes = listings.map(|(log, _)| log.bytes()).max().unwrap_or(0);
-        // Even if every record has its own key, a coordinator's log is twice the size of their table.
+        // Even if every record has its own key, the table of keys takes at most half the size of a coordinator's log.
         let wanted = (log_bytes / 2).min(self.dedupe_buffer_size);
         let threads = memory::threads_holding(wanted, threads_or_cores(self.threads));
-        // The rest is for the marks of the records and the output.
+        // Leave a quarter for the marks of which records to keep, and for the output.
         let available = (memory::share(threads) / 4 * 3).max(DEDUPE_BYTES_MIN);
         (threads, self.dedupe_buffer_size.min(available))
     }
@@ -244,8 +252,9 @@ impl Run<'_> {
         if self.work.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
-        // Loads after planning, so that the page cache is as warm as it will be for the copy.
+        // Time the load after planning, so that the page cache is as warm as it will be for the copy.
         let before = self.load(self.dir.root())?;
+
         let mut report = Report {
             root: self.dir.root().to_path_buf(),
             out: None,
@@ -266,7 +275,8 @@ impl Run<'_> {
         Ok(report)
     }
 
-    /// Builds the copy and publishes it atomically.
+    /// Makes the compacted copy in a staging directory, checks it, and publishes it. `used_at` is the input's
+    /// modification time before planning.
     fn copy(&self, report: &mut Report, target: Target, used_at: Option<SystemTime>) -> Result<(), Failure> {
         let plans = report.partitions.iter().filter_map(|one| Some((one.dir.clone(), *one.outcome().ok()?)));
         let plans: Vec<(PartitionDir, Cleaned)> = plans.collect();
@@ -274,6 +284,8 @@ impl Run<'_> {
         let copy =
             Copy { from: self.dir.root(), to: staging.directory(), partitions: &plans, work: &self.work };
         copy.fill().map_err(Failure::of_log)?;
+
+        // The copy is consistent only if no broker has run since planning began.
         let root = self.dir.root();
         if last_use(self.dir) != used_at || LogDir::open(Arc::new(FileSystem), root)?.is_held() {
             let root = root.display();
@@ -282,6 +294,7 @@ impl Run<'_> {
             )));
         }
         let cleaned = copy.clean(&self.cleaning).map_err(Failure::of_log)?;
+
         report.after = self.load(staging.directory())?;
         for (one, cleaned) in report.partitions.iter_mut().zip(cleaned) {
             one.cleaned = Ok(cleaned);
@@ -294,17 +307,18 @@ impl Run<'_> {
                 return Err(Failure::Input(format!("the copy of {name} does not load to the same states")));
             }
         }
+
         if self.work.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
-        // A mount point is filled, not replaced, so it still has its own owner and mode.
+        // An `--out` that is a mount point is filled, not replaced, so it needs the input's owner and mode too.
         let out = staging.publish()?;
         super::copy::adopt(&out, root)?;
         report.out = Some(out);
         Ok(())
     }
 
-    /// Loads partitions, if they are of the transaction log.
+    /// Replays the selected partitions in `root`. Returns `None` unless the topic is the transaction log.
     fn load(&self, root: &Path) -> Result<Option<Loaded>, Failure> {
         let of_log = self.partitions.iter().map(|one| &one.topic_partition);
         let of_log = of_log.filter(|name| name.topic == TRANSACTION_STATE_TOPIC);

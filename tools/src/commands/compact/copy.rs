@@ -1,4 +1,5 @@
-//! A compacted copy of some partitions, with the checkpoints that a broker needs.
+//! Copies the selected partitions to a new log directory, and compacts them there. The copy also gets the checkpoint
+//! files that a broker needs to start on it.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -31,7 +32,7 @@ const PIECE: u64 = 64 << 20;
 /// The source and destination of a copy.
 #[derive(Debug)]
 pub(super) struct Copy<'a> {
-    /// With all links followed.
+    /// The source log directory, as a canonical path.
     pub(super) from: &'a Path,
     /// An empty directory.
     pub(super) to: &'a Path,
@@ -41,7 +42,7 @@ pub(super) struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Copies everything.
+    /// Copies the partitions, and the files of the log directory that describe them.
     ///
     /// # Errors
     /// [`Error::NotRead`] for a link; [`Error::Checkpoint`]; [`Error::Io`]; [`Error::Cancelled`]
@@ -54,6 +55,7 @@ impl Copy<'_> {
         for name in CHECKPOINTS {
             self.copy_checkpoint(name)?;
         }
+
         for (partition, _) in self.partitions {
             let directory = PathBuf::from(partition.topic_partition.to_string());
             let copy = self.to.join(&directory);
@@ -68,7 +70,7 @@ impl Copy<'_> {
         Ok(())
     }
 
-    /// The path of a file of the directory, if there is one. Links are refused, as they are for segments.
+    /// The path of a file in the source, if the file exists. Links are refused, as they are for segments.
     fn find(&self, name: &Path) -> Result<Option<PathBuf>, Error> {
         let path = self.from.join(name);
         match fs::symlink_metadata(&path) {
@@ -91,6 +93,7 @@ impl Copy<'_> {
                 break;
             }
         }
+
         // Retention uses the modification time for records without timestamps.
         let modified = source.metadata().and_then(|file| file.modified());
         modified.and_then(|time| copy.set_modified(time)).map_err(io("copy the time of", &from))
@@ -125,6 +128,7 @@ impl Copy<'_> {
             progress: None,
         };
         let (root, _) = LogManager::open(within_file_limit(FileSystem), self.to, &options)?;
+
         let step =
             self.work.step("compacting", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
         let cleaned = parallel_map(self.partitions, self.work.threads, |(partition, plan)| {
@@ -137,6 +141,7 @@ impl Copy<'_> {
         })?;
         drop(step);
         let cleaned = cleaned.into_iter().collect::<Result<Vec<_>, Error>>()?;
+
         root.close(epoch.unwrap_or(-1))?;
         let ends = self.partitions.iter().zip(&cleaned);
         let ends = ends.map(|((one, _), cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
@@ -144,20 +149,23 @@ impl Copy<'_> {
             CLEANER_OFFSETS,
             &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() },
         )?;
-        // Syncs last, when compaction has deleted most of the copied bytes.
+
+        // Sync only now, when compaction has deleted most of the copied bytes.
         finish(self.to, self.from)?;
         Ok(cleaned)
     }
 }
 
-/// Whether startup uses this file. A `.cleaned` file counts, because it invalidates `.swap` files.
+/// Whether a starting broker or store uses this file of a partition. A `.cleaned` file counts, because its presence
+/// invalidates `.swap` files.
 fn belongs_to_log(name: &str) -> bool {
     SegmentFileName::parse(name).is_some_and(|name| name.state != SegmentFileState::Deleted)
         || matches!(name, PARTITION_METADATA | LEADER_EPOCHS)
         || name.starts_with("redrive-") && !name.ends_with(".tmp") && !name.starts_with("redrive-backup.")
 }
 
-/// Gives a tree the owner and mode of the `original`, so that the broker can use a copy made by root, and syncs it.
+/// Syncs a directory tree, and gives each file the owner and mode of its counterpart in `original`. The broker can then
+/// use a copy that root has made.
 fn finish(path: &Path, original: &Path) -> Result<(), Error> {
     if path.is_dir() {
         for entry in fs::read_dir(path).map_err(io("list", path))? {
@@ -173,6 +181,7 @@ fn finish(path: &Path, original: &Path) -> Result<(), Error> {
 pub(super) fn adopt(path: &Path, original: &Path) -> Result<(), Error> {
     let model = fs::metadata(original).map_err(io("stat", original))?;
     let mode = if path.is_dir() { model.mode() | 0o700 } else { model.mode() & 0o666 | 0o600 };
+
     let file = File::open(path).map_err(io("open", path))?;
     // Best effort, as in `cp -p`: only root can give files away, and not every file system has modes.
     let _ = file.set_permissions(fs::Permissions::from_mode(mode));

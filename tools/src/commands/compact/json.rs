@@ -1,4 +1,4 @@
-//! JSON output of `compact`.
+//! Prints the report of `redrive compact` as JSON or NDJSON.
 
 use std::io::{self, Write};
 
@@ -89,7 +89,7 @@ impl<'a> From<&'a PartitionReport> for PartitionJson<'a> {
     }
 }
 
-/// One document: the sums, then the partitions.
+/// Writes one document, with the totals and then the partitions.
 pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let load = report.load_times().map(|times| times.map(|time| time.as_secs_f64()));
     let document = ReportJson {

@@ -1,4 +1,5 @@
-//! The report of a compaction or dry run.
+//! The result of `redrive compact`: each partition's size before and after compaction, and for the transaction log its
+//! load times. In a dry run, the figures after compaction are predictions.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,15 +11,15 @@ use redrive::replay::{Loaded, ReplayedPartition};
 
 use super::cleaning::Cleaned;
 
-/// All partitions that were chosen.
+/// The result for all selected partitions.
 #[derive(Debug)]
 pub(super) struct Report {
-    /// The directory, links followed.
+    /// The input directory, as a canonical path.
     pub(super) root: PathBuf,
-    /// The cleaned copy; `None` for a dry run, and where a partition was refused.
+    /// The compacted copy. It is `None` after a dry run, or if a partition was refused.
     pub(super) out: Option<PathBuf>,
     pub(super) partitions: Vec<PartitionReport>,
-    /// Loads of what was there and of the copy. Only the transaction log is loaded.
+    /// The loads of the input and of the copy. Only the transaction log is loaded.
     pub(super) before: Option<Loaded>,
     pub(super) after: Option<Loaded>,
 }
@@ -32,13 +33,14 @@ pub(super) struct PartitionReport {
 }
 
 impl PartitionReport {
-    /// A transaction log that does not load is not compacted.
+    /// The result of the compaction, or why the partition is refused. A transaction log that does not load is refused
+    /// too.
     pub(super) fn outcome(&self) -> Result<&Cleaned, &Error> {
         let unreadable = self.before.as_ref().and_then(|before| before.error());
         unreadable.map_or(self.cleaned.as_ref(), Err)
     }
 
-    /// Bytes of the newest records: only a load knows them.
+    /// The size of each id's newest record, in total. It is known only if the partition was loaded.
     pub(super) fn live_bytes(&self) -> Option<u64> {
         self.before.as_ref()?.live_bytes()
     }
@@ -53,7 +55,7 @@ impl PartitionReport {
 }
 
 impl Report {
-    /// Partitions that are cleaned, or would be.
+    /// The partitions that were compacted, or would be.
     pub(super) fn cleaned(&self) -> impl Iterator<Item = &Cleaned> {
         self.partitions.iter().filter_map(|partition| partition.outcome().ok())
     }
@@ -67,7 +69,7 @@ impl Report {
         self.cleaned().map(figure).sum()
     }
 
-    /// Bytes of the newest records, if they are known of every partition that is cleaned.
+    /// The total of the live bytes, if they are known for every compacted partition.
     pub(super) fn live_bytes(&self) -> Option<u64> {
         self.partitions.iter().filter(|one| one.outcome().is_ok()).map(PartitionReport::live_bytes).sum()
     }
@@ -82,7 +84,7 @@ impl Report {
     }
 }
 
-/// Load time is roughly proportional to size.
+/// Estimates the load time after compaction, which is roughly proportional to the log's size.
 fn estimate(before: Duration, bytes_before: u64, bytes_after: u64) -> Duration {
     before.mul_f64(bytes_after as f64 / bytes_before.max(1) as f64)
 }

@@ -1,4 +1,5 @@
-//! Creates a segment boundary inside a log, because the cleaner works on whole segments.
+//! Splits a segment in two at a given offset. The cleaner works on whole segments, so this lets it compact right up to
+//! that offset.
 
 use std::ops::ControlFlow;
 
@@ -7,11 +8,11 @@ use redrive::log::{AppendError, Log};
 use redrive::segment::Frame;
 use redrive::types::Offset;
 
-/// The batches after the new boundary are held in memory, so a longer tail is not moved.
+/// The batches after the new boundary are held in memory, so a log with more than this after the boundary is not split.
 const TAIL_BYTES_MAX: usize = 64 << 20;
 
-/// Starts a segment at the batch that contains `offset`, by truncating the log there and appending the same batches
-/// again. A crash would lose them, so the log must be a private copy.
+/// Starts a new segment at the batch that contains `offset`, by truncating the log there and appending the same batches
+/// again. A crash would lose those batches, so the log must be a private copy.
 pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Error> {
     let Some(tail) = read_tail(log, offset)? else { return Ok(()) };
     let (start, high_watermark) = (tail[0].0, log.high_watermark());
@@ -21,15 +22,17 @@ pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Err
             reason: format!("cannot split {} at offset {start}: {other}", log.topic_partition()),
         },
     };
+
     let last_epoch = log.leader_epochs().latest_epoch();
-    // At time 0, reloading the producer state expires no producer.
+    // Truncating reloads the producer state. Passing the time 0 keeps it from expiring any producer.
     log.truncate_to(start, 0)?;
     log.roll(now_ms)?;
     for (_, batch) in &tail {
-        // One batch at a time, so that the transaction index gets exact last stable offsets.
+        // Append one batch at a time, so that the transaction index gets exact last stable offsets.
         log.append_as_follower(batch, i32::MAX, now_ms).map_err(refused)?;
     }
-    // The truncation also removed an epoch that has no batch yet.
+
+    // The truncation has also removed a leader epoch that has no batch yet.
     last_epoch.map(|epoch| log.assign_leader_epoch(epoch)).transpose().map_err(refused)?;
     log.update_high_watermark(high_watermark).map(drop)
 }
@@ -37,7 +40,8 @@ pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Err
 /// The base offset and bytes of each batch.
 type Tail = Vec<(Offset, Vec<u8>)>;
 
-/// Reads the batches from `offset` on; `None` if no split is needed, or appending them would not restore the log.
+/// Reads the batches from `offset` on. Returns `None` if no split is needed, or if appending them again would not
+/// restore the log.
 fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
     let view = log.view();
     let first = view.segments().partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
@@ -58,6 +62,7 @@ fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
             return Ok(None);
         }
     }
+
     let compactable = segments[0].base_offset().max(log.log_start_offset());
     // A tail that starts after `offset` follows a gap, so its segment was compacted before.
     let is_needed = tail.first().is_some_and(|(start, _)| compactable < *start && *start <= offset);

@@ -1,4 +1,4 @@
-//! Text output of `compact`.
+//! Prints the report of `redrive compact` for people.
 
 use std::io::{self, Write};
 
@@ -81,6 +81,7 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> 
         let left = format!("{verb}: {} ({})", size(after), percent(after, before));
         writeln!(out, "  {}", paint.style(Style::Good, left))?;
     }
+
     if let (Some(load), Some([before, after])) = (&report.before, report.load_times()) {
         let how = match &report.after {
             Some(load) => format!("measured, page cache: {}", load.cache.name()),
@@ -90,6 +91,7 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> 
         let times = format!("{before} before (measured, page cache: {cache}), {after} after ({how})");
         wrap.write(out, "  redrive's load: ", 4, &times)?;
     }
+
     if report.refused() > 0 {
         let refused = counted(report.refused() as u64, "partition") + " refused";
         writeln!(out, "  {}", paint.style(Style::Bad, refused))?;

@@ -1,6 +1,7 @@
-//! Finds the expired tombstones that hide a value in another partition of their topic, as a store does before each pass.
+//! Finds the expired tombstones that compaction must keep, as a store does before each of its compaction passes.
 //!
-//! Keys move when partitions are added. Without its tombstone, a key's value in its old partition would count again.
+//! When partitions are added to a topic, keys move to other partitions. A key's tombstone may then hide its old value
+//! in another partition. Without the tombstone, that value would count again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ use crate::output::row::ranges;
 use crate::output::text::counted;
 use crate::process::memory;
 
-/// The memory for an expired tombstone besides its key, with the spare capacity of their list.
+/// The memory that an expired tombstone takes besides its key, including the spare capacity of the list.
 const TOMBSTONE_BYTES: u64 = 128;
 
 pub(super) struct Search<'s> {
@@ -32,7 +33,8 @@ pub(super) struct Search<'s> {
 }
 
 impl Search<'_> {
-    /// Returns the tombstones of each chosen partition, unless no key can be in two. It holds one index at a time.
+    /// Returns which tombstones each chosen partition must keep. The result is empty if no key can be in two
+    /// partitions. Only one partition's index is in memory at a time.
     pub(super) fn run(
         &self,
         chosen: &[PartitionDir],
@@ -45,13 +47,14 @@ impl Search<'_> {
         if partitions.present.len() + partitions.missing.len() < 2 {
             return Ok(BTreeMap::new());
         }
+
         let mut found = BTreeMap::new();
         let mut too_large = BTreeSet::new();
-        // The rest of the memory is for the indexes.
+        // The tombstones get a quarter of the memory, and the indexes get the rest.
         let mut budget = memory::share(self.work.threads) / 4;
         for partition in chosen {
             let number = partition.topic_partition.partition;
-            // If the log cannot be scanned, the load decides what that means.
+            // A failed scan is ignored here. The load below meets the same error, and handles it.
             let bytes = self.expired_bytes(partition).ok();
             if bytes == Some(0) {
                 continue;
@@ -67,12 +70,14 @@ impl Search<'_> {
             {
                 Ok(expired) => _ = found.insert(number, expired),
                 Err(Error::Memory { .. } | Error::Threads { .. }) => _ = too_large.insert(number),
-                // The plan might succeed after these, and would then drop a tombstone that was never checked.
+                // The later planning might succeed despite these errors, and would then drop a tombstone that was never
+                // checked.
                 Err(error @ (Error::Io { .. } | Error::Cancelled)) => return Err(error.into()),
-                // The plan refuses a partition that cannot be decoded, and says why.
+                // The later planning refuses a partition that cannot be decoded, and says why.
                 Err(_) => {}
             }
         }
+
         if !too_large.is_empty() {
             let numbers = ranges(&too_large);
             console.say(Style::Warning, format!("keeping the expired tombstones of these partitions, because checking them needs more --memory: {numbers}"));
@@ -80,6 +85,7 @@ impl Search<'_> {
         if !found.values().all(ExpiredTombstones::is_empty) {
             self.mark_needed(&mut found, partitions.missing, console)?;
         }
+
         let checked = found.into_iter().map(|(number, expired)| (number, Kept::Needed(expired)));
         Ok(checked.chain(too_large.into_iter().map(|number| (number, Kept::All))).collect())
     }
@@ -101,7 +107,8 @@ impl Search<'_> {
         Ok(bytes)
     }
 
-    /// Marks the tombstones that any other partition needs. `unsearched` has the partitions that are not in the directory.
+    /// Marks the tombstones that hide a value in any other partition, or that might. `unsearched` has the partitions
+    /// that are not in the directory.
     fn mark_needed(
         &self,
         found: &mut BTreeMap<i32, ExpiredTombstones>,
@@ -116,11 +123,13 @@ impl Search<'_> {
                 Ok(false) | Err(_) => _ = unsearched.insert(number),
             }
         }
+
         for (number, expired) in found.iter_mut() {
             if unsearched.iter().any(|other| other != number) {
                 expired.assume_needed();
             }
         }
+
         let needed: usize = found.values().map(ExpiredTombstones::needed).sum();
         if needed > 0 {
             let why = match unsearched.is_empty() {
@@ -153,7 +162,8 @@ impl Search<'_> {
         Ok(is_whole)
     }
 
-    /// Also returns whether the table has every record. It lacks those after an open transaction or a corrupt batch.
+    /// Indexes a partition by key, and also returns whether the index has every record. It lacks the records after an
+    /// open transaction or a corrupt batch.
     fn load(&self, partition: &PartitionDir) -> Result<(TableSnapshot, bool), Error> {
         if self.work.cancel.is_cancelled() {
             return Err(Error::Cancelled);

@@ -1,4 +1,4 @@
-//! Progress and cancellation for the phases of `compact`.
+//! Gives each phase of `redrive compact` a progress bar, and a way to notice Ctrl-C.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -7,6 +7,7 @@ use redrive::replay::Cancel;
 
 use crate::progress::Bar;
 
+/// What all phases share.
 #[derive(Debug)]
 pub(super) struct Work {
     pub(super) threads: NonZero<usize>,
@@ -23,7 +24,7 @@ impl Work {
     }
 }
 
-/// A part of the work with a progress bar of its own.
+/// One phase, with a progress bar of its own.
 pub(super) struct Step<'a> {
     bar: Bar,
     cancel: &'a Cancel,

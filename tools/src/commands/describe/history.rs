@@ -1,4 +1,6 @@
-//! The rows of `describe --history`, and what they show about aborts and expiry.
+//! The rows of `describe --history`, each of which is one record of a transactional id.
+//!
+//! Two things are inferred from the sequence of records: who caused an abort, and whether the id has expired.
 
 use std::io;
 use std::time::Duration;
@@ -18,18 +20,18 @@ use crate::output::text::{age, duration, utc};
 pub(super) struct HistoryRow<'a> {
     /// Partition of the transaction log.
     pub(super) partition: i32,
-    /// Its offset.
+    /// The record's offset.
     pub(super) offset: i64,
     /// The segment file, which a client of a live cluster cannot know.
     pub(super) path: Option<String>,
-    /// Byte position of its batch in the file.
+    /// The byte position of the record's batch in the file.
     pub(super) position: Option<u64>,
     /// Unix time in ms.
     pub(super) timestamp: i64,
     /// The id.
     #[serde(flatten)]
     pub(super) id: Id<'a>,
-    /// No value: the id was removed.
+    /// Whether the record has no value, which removes the id.
     pub(super) tombstone: bool,
     /// Schema version of the value; none for a tombstone.
     pub(super) value_version: Option<i16>,
@@ -49,9 +51,9 @@ pub(super) enum AbortCause {
     Timeout,
     /// The coordinator fenced the producer before its timeout, which only InitProducerId does.
     NewProducer,
-    /// The producer asked for it.
+    /// The transaction's own producer asked for the abort.
     Producer,
-    /// Under transaction version 2, both write the same record.
+    /// Either the own producer or a new one. Under transaction version 2, both write the same record.
     ProducerOrNewProducer,
 }
 
@@ -132,7 +134,7 @@ pub(super) struct Expiry {
     offset: i64,
     /// Unix time in ms.
     timestamp: i64,
-    /// The time of the id's last record before it, unless compaction has removed that.
+    /// The time of the id's last record before the tombstone, unless compaction has removed that record.
     last_used_timestamp: Option<i64>,
 }
 
@@ -144,6 +146,7 @@ pub(super) struct ExpirySearch {
 }
 
 impl ExpirySearch {
+    /// Takes the id's next row. Only a tombstone that is the last row counts.
     pub(super) fn see(&mut self, row: &HistoryRow<'_>) {
         if !row.tombstone {
             self.last_used_ms = Some(row.timestamp);
@@ -163,7 +166,7 @@ impl Expiry {
         self.transactional_id == id
     }
 
-    /// A clause that follows the id.
+    /// Describes the expiry, as a predicate for a sentence about the id.
     pub(super) fn describe(&self) -> String {
         let idle = self.last_used_timestamp.and_then(|ms| age(ms, self.timestamp));
         let idle = idle.map(|idle| format!(", after {} without use", duration(idle))).unwrap_or_default();

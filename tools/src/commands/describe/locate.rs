@@ -19,7 +19,7 @@ use crate::output::console::Console;
 const DEFAULT_COUNT: u32 = 50;
 /// The number of partition counts to try.
 const COUNTS_MAX: usize = 1000;
-/// The number of ids per partition that a count must place correctly.
+/// How many ids of each partition must hash to it, for a partition count to be accepted.
 const SAMPLE: usize = 8;
 
 /// Returns the partition counts that are possible given the highest partition number, most likely first.
@@ -48,6 +48,7 @@ pub(super) fn load(
         .flat_map(|count| ids.iter().map(move |id| partition_for(id.as_bytes(), count)))
         .filter(|partition| present.contains(partition))
         .cold_collect();
+
     if args.partition.is_empty() && (1..present.len()).contains(&likely.len()) {
         let mut narrow = loader.clone();
         narrow.replay = narrow.replay.partitions(likely);
@@ -59,8 +60,8 @@ pub(super) fn load(
     loader.run(false, console)
 }
 
-/// Returns the ids that an argument stands for: itself if it exists, else an id that tables print like this, else the
-/// members of a comma-separated list.
+/// Returns the ids that an argument stands for. It tries the argument itself, then the id that a table would print this
+/// way, and then a comma-separated list. The first reading whose ids all exist wins.
 pub(super) fn interpret(loaded: &Loaded, id: String) -> Vec<String> {
     let readings =
         [vec![id.clone()], Vec::from_iter(unescape(&id)), id.split(',').map(str::to_owned).collect()];
@@ -73,6 +74,7 @@ fn unescape(shown: &str) -> Option<String> {
     let (mut id, mut rest) = (String::new(), if shown == "\"\"" { "" } else { shown });
     while let Some((plain, escape)) = rest.split_once('\\') {
         let (hex, after) = match escape.strip_prefix('\\') {
+            // An escaped backslash, whose code is 5c.
             Some(after) => ("5c", after),
             None => escape.strip_prefix("u{")?.split_once('}')?,
         };

@@ -1,4 +1,7 @@
-//! `redrive describe`: the state of transactional ids, and their history in the log.
+//! `redrive describe`: shows the state of transactional ids, and their history in the log.
+//!
+//! `locate` loads the partitions that hold the ids, and `history` interprets their records. This file runs the command,
+//! prints the results, and explains why an id is missing.
 
 mod history;
 mod locate;
@@ -109,14 +112,17 @@ pub(crate) fn run_with(
     if ids.is_empty() && flags.cluster.bootstrap_server.is_some() {
         return Err(Failure::Usage("name a transactional id; `redrive list` shows them".to_owned()));
     }
+
     let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
     let loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &flags.query, console)?;
     let load = locate::load(&loader, &args.load, &ids, console)?;
     let view = load.report(console);
     let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
+
     let is_live = mirror.is_some();
     let markers = Markers::find(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
     let has_all_markers = !markers.tell_unreadable(console);
+    // For a missing id, the partition count tells where to look for its tombstone.
     let lacks_id = ids.iter().any(|id| !locate::contains(&load.loaded, id));
     let count = match lacks_id {
         true => {
@@ -125,6 +131,7 @@ pub(crate) fn run_with(
         }
         false => None,
     };
+
     let mut describe = Describe {
         load: &load,
         ids,
@@ -139,6 +146,7 @@ pub(crate) fn run_with(
         expired: Vec::new(),
         broken: Vec::new(),
     };
+
     let searched = describe.find_expired(count);
     let written = searched.and_then(|()| match args.format {
         Format::Text => describe.text(&mut *console.out),
@@ -146,14 +154,18 @@ pub(crate) fn run_with(
         Format::Ndjson => describe.lines(&mut *console.out),
     });
     load.check_interrupt()?;
+
     let Describe { missing, expired, broken, .. } = describe;
     let mut status = view.status();
     if !missing.is_empty() || !broken.is_empty() || !has_all_markers {
         status = status.worst(Status::FoundWrong);
     }
+
     // Print the results before the messages about them.
     let ended = console.finish(written, status);
-    // The cleaner never removes a live record, so a mirror has every id.
+
+    // A mirror may have missed records that the cleaner removed. The cleaner never removes a live record, so the mirror
+    // still has every id.
     let is_complete =
         view.coverage().iter().flat_map(Coverage::hidden).all(|reason| reason == Reason::MissedByMirror);
     let count = count.or_else(|| missing.first().and_then(|_| locate::partition_count(&load.loaded)));
@@ -188,6 +200,7 @@ fn unique(ids: &[OsString]) -> Vec<String> {
         .collect()
 }
 
+/// One run of the command: what it prints from, and the problems that it finds while printing.
 struct Describe<'a> {
     load: &'a Load,
     ids: Vec<String>,
@@ -207,8 +220,8 @@ struct Describe<'a> {
 }
 
 impl<'a> Describe<'a> {
-    /// Visits the entries of an id and returns whether it has any. It can have several if the partition count
-    /// changed.
+    /// Visits the current state of an id, and returns whether it has any. If the partition count has changed, an id can
+    /// have a state in several partitions.
     fn rows(&self, id: &str, mut receive: impl FnMut(&Row<'_>) -> io::Result<()>) -> io::Result<bool> {
         let mut found = false;
         for outcome in &self.load.loaded.partitions {
@@ -235,6 +248,7 @@ impl<'a> Describe<'a> {
                 search.see(&row);
                 Ok(())
             })?;
+
             // In a refused partition, the walk ends at the damage without an error.
             let is_refused = self
                 .load
@@ -245,7 +259,7 @@ impl<'a> Describe<'a> {
             if self.broken.is_empty() && !is_refused {
                 self.expired.extend(search.found);
             }
-            // The load has reported the damage, and a history reports where it ends.
+            // Forget the walk's errors: the load has reported the damage, and `--history` makes its own walk.
             self.broken.clear();
         }
         Ok(())
@@ -266,7 +280,7 @@ impl<'a> Describe<'a> {
             }
             let mut rows = Rows::default();
             let reason = match (log, outcome.error()) {
-                // The load has reported these.
+                // The load has already reported these errors.
                 (None, Some(_)) | (_, Some(Error::DuplicatePartition { .. })) => continue,
                 (None, None) => "its segments can no longer be listed".to_owned(),
                 (Some(log), _) => {
@@ -286,6 +300,7 @@ impl<'a> Describe<'a> {
                     }
                 }
             };
+
             let sentence = format!("the history in {name} ends early: {reason}");
             if !self.broken.contains(&sentence) {
                 self.broken.push(sentence);
@@ -294,6 +309,7 @@ impl<'a> Describe<'a> {
         Ok(records)
     }
 
+    /// Writes NDJSON.
     fn lines(&mut self, out: &mut dyn Write) -> io::Result<()> {
         for id in self.ids.clone() {
             let found = if self.history {
@@ -308,6 +324,7 @@ impl<'a> Describe<'a> {
         Ok(())
     }
 
+    /// Writes one JSON document.
     fn document(&mut self, view: &LoadView<'_>, out: &mut dyn Write) -> io::Result<()> {
         view.write_head(out, "transactions")?;
         let mut elements = Elements::default();
@@ -318,6 +335,7 @@ impl<'a> Describe<'a> {
             }
         }
         out.write_all(b"]")?;
+
         if self.history {
             out.write_all(b",\"history\":[")?;
             let mut elements = Elements::default();
@@ -329,6 +347,7 @@ impl<'a> Describe<'a> {
             out.write_all(b"],\"historyEndsEarly\":")?;
             write_json(out, &self.broken)?;
         }
+
         out.write_all(b",\"missing\":")?;
         write_json(out, &absent.iter().map(|id| Id::new(id.as_bytes())).collect::<Vec<_>>())?;
         self.missing = absent;
@@ -368,10 +387,12 @@ impl<'a> Describe<'a> {
         Ok(())
     }
 
+    /// Writes one line of the text format: a name and its value.
     fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
         writeln!(out, "  {}{text}", self.paint.style(Style::Dim, format_args!("{name:<NAME$}")))
     }
 
+    /// Writes the state of one id as text.
     fn fields(&self, out: &mut dyn Write, row: &Row<'_>) -> io::Result<()> {
         let fields = &row.fields;
         let id = self.paint.style(Style::Bold, cut(&row.id.transactional_id, ID_CHARS_MAX));
@@ -388,11 +409,13 @@ impl<'a> Describe<'a> {
         self.named(out, "previous producer id", or_none(fields.previous_producer_id))?;
         self.named(out, "next producer id", or_none(fields.next_producer_id))?;
         self.named(out, "next producer epoch", or_none(fields.next_producer_epoch.into()))?;
+
         let last_epoch = last_producer_epoch(&fields.unknown_tagged_fields);
         if let Some(epoch) = last_epoch {
             self.named(out, "last producer epoch", or_none(epoch.into()))?;
         }
         self.named(out, "client transaction version", fields.client_transaction_version)?;
+
         let timeout_ms = fields.transaction_timeout_ms;
         let timeout = u64::try_from(timeout_ms).map_or_else(
             |_| format!("{timeout_ms} ms"),
@@ -409,6 +432,7 @@ impl<'a> Describe<'a> {
             self.named(out, "deadline", deadline.describe(self.clock.now_ms))?;
         }
         self.named(out, "ages as of", self.clock)?;
+
         let topics = &fields.transaction_partitions;
         if topics.is_empty() {
             self.named(out, "open partitions", "none")?;
@@ -420,6 +444,7 @@ impl<'a> Describe<'a> {
         for (i, marker) in markers.iter().enumerate() {
             self.named(out, if i == 0 { "markers" } else { "" }, marker)?;
         }
+
         // The last producer epoch has a line of its own.
         let is_shown = |tag| tag == TAG_LAST_PRODUCER_EPOCH && last_epoch.is_some();
         for field in fields.unknown_tagged_fields.iter().filter(|field| !is_shown(field.tag)) {
@@ -432,6 +457,7 @@ impl<'a> Describe<'a> {
         Ok(())
     }
 
+    /// Formats a timestamp with its age.
     fn moment(&self, ms: i64) -> String {
         if ms < 0 {
             return "none".to_owned();
@@ -469,6 +495,7 @@ fn write_record(
     }
     let position = row.position.map(|position| format!("byte {position:<12} ")).unwrap_or_default();
     write!(out, "    {:>14}  {position}{:<24}", signed(row.offset), utc(row.timestamp))?;
+
     match &row.fields {
         Some(fields) => {
             write!(
@@ -476,7 +503,8 @@ fn write_record(
                 " {:<15} producer {} epoch {}",
                 fields.transaction_status, fields.producer_id, fields.producer_epoch
             )?;
-            // A coordinator repeats the producer id as the previous one where nothing was rotated.
+            // Unless the producer id has just changed, a coordinator stores it as the previous id too. Do not show
+            // that.
             let previous = Some(fields.previous_producer_id).filter(|id| *id != fields.producer_id);
             for (name, number) in [
                 ("previous", previous.unwrap_or(-1)),

@@ -1,4 +1,4 @@
-//! Options of `redrive dump`, named as in kafka-dump-log.
+//! The options of `redrive dump`, which have the same names as those of `kafka-dump-log`.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -150,7 +150,7 @@ impl DumpArgs {
         self.deep_iteration || self.prints_data()
     }
 
-    /// How many bytes of a log are read; `None` is all.
+    /// How many bytes of a log are read. `None` means all of them.
     pub(super) fn log_bytes_max(&self) -> Option<u64> {
         u64::try_from(self.max_bytes).ok().filter(|&bytes| bytes != i32::MAX as u64)
     }

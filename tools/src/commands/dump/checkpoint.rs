@@ -1,4 +1,5 @@
-//! Checkpoint and identity files, which kafka-dump-log ignores.
+//! Scans the small text files of a log directory for `dump`: offset checkpoints, leader epochs, and the files with the
+//! ids of a topic or a broker. `kafka-dump-log` ignores these files.
 
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, META_PROPERTIES,
@@ -47,13 +48,14 @@ impl CheckpointFile {
     }
 }
 
-/// Shows the content of such a file.
+/// Parses such a file, and reports its entries to `sink`.
 ///
 /// # Errors
 /// [`Stop`].
 pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Result<(), Stop> {
     let bytes = read_whole(path)?;
     let whole = |fault: &dyn ToString| Stop::damaged(None, None, fault.to_string());
+
     match file {
         CheckpointFile::Offsets => {
             let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(|fault| whole(&fault))?;

@@ -1,4 +1,7 @@
-//! The events and errors of a file scan.
+//! The interface between the scanners of `dump` and its output formats.
+//!
+//! A scanner reads one file, and reports each thing that it finds as an [`Event`] to a [`Sink`]. There is one sink for
+//! the format of `kafka-dump-log`, and one for redrive's own formats (text, JSON and NDJSON).
 
 use std::io;
 
@@ -11,21 +14,21 @@ use redrive::segment::index::AbortedTransaction;
 /// One thing found in a file.
 #[derive(Debug)]
 pub(super) enum Event<'a> {
-    /// The first line of a log: base offset from the file name; in redrive's formats that of the first batch, or 0,
-    /// where the name is not an offset.
+    /// The start of a log, with the base offset from its file name. If the name is not an offset, redrive's own formats
+    /// use the offset of the first batch, or 0.
     LogStart(i64),
-    /// The first line of a KRaft snapshot: end offset and epoch from the file name; in redrive's formats left out where
-    /// the name does not give them.
+    /// The start of a KRaft snapshot, with the end offset and epoch from its file name. In redrive's own formats, it is
+    /// omitted if the name does not have them.
     SnapshotStart { end_offset: i64, epoch: i32 },
     /// A batch of magic 2, or of a higher magic, which Kafka's tool reads in the same way.
     Batch { frame: BatchFrame<'a>, magic: i8, position: u64, is_valid: bool },
     /// A message of magic 0 or 1.
     Legacy { message: LegacyMessage<'a>, position: u64, is_valid: bool },
-    /// A message whose magic byte is negative; Kafka's tool fails in the middle of its line.
+    /// A message whose magic byte is negative. Kafka's tool fails in the middle of that line.
     NegativeMagic { offset: i64 },
-    /// A record of the batch before it.
+    /// A record of the most recent batch.
     Record(RecordEvent<'a>),
-    /// The offset of a record is not that of the record before it plus 1; −1 stands before the first.
+    /// A record whose offset is not that of the previous record plus 1. For the first record, `previous` is −1.
     NonConsecutive { previous: i64, offset: i64 },
     /// Trailing bytes that are not a complete batch.
     Tail { bytes: u64 },
@@ -35,13 +38,13 @@ pub(super) enum Event<'a> {
     Sane,
     /// An entry of an offset index.
     OffsetIndexEntry { offset: i64, position: i32 },
-    /// An offset index entry names another offset than the batch at its position ends with.
+    /// An offset index entry whose offset is not the last offset of the batch at its position.
     IndexMismatch { index_offset: i64, log_offset: i64 },
     /// An entry of a time index.
     TimeIndexEntry { timestamp: i64, offset: i64 },
-    /// A time index entry has another timestamp than the largest of its batch.
+    /// A time index entry whose timestamp is not the largest in its batch.
     TimestampMismatch { index_timestamp: i64, log_timestamp: i64 },
-    /// A time index entry is not later than the one before it.
+    /// A time index entry that is not later than the previous entry.
     TimestampOutOfOrder { timestamp: i64, previous: i64 },
     /// No batch ends at a time index entry's offset. `log_offset` is the next batch's end, or −1.
     OffsetNotFound { index_offset: i64, log_offset: i64 },
@@ -53,7 +56,7 @@ pub(super) enum Event<'a> {
     BadSnapshot { kafka: String, reason: String },
     /// An aborted transaction.
     Aborted(&'a AbortedTransaction),
-    /// An entry or line of another file, in redrive's formats only.
+    /// An entry of a checkpoint or identity file, as its kind and its fields. Only redrive's own formats have these.
     Item(&'static str, &'a [(&'static str, serde_json::Value)]),
     /// Corruption after which the scan continues.
     Problem(Damage),
@@ -86,7 +89,7 @@ pub(super) enum RecordFormat<'a> {
 pub(super) struct Damage {
     /// Log offset, where one is known.
     pub(super) offset: Option<i64>,
-    /// Byte position in the file, where the damage has one.
+    /// The byte position in the file, if it is known.
     pub(super) position: Option<u64>,
     /// What is wrong.
     pub(super) reason: String,
@@ -99,7 +102,7 @@ pub(super) enum Stop {
     Output(io::Error),
     /// A file cannot be opened or read.
     Unreadable { path: std::path::PathBuf, source: io::Error },
-    /// Nothing after this can be read.
+    /// Corruption that makes the rest of the file unreadable.
     Damaged(Damage),
     /// A batch exceeds the decompression limit or needs a missing codec.
     Unsupported(Damage),
@@ -129,7 +132,7 @@ impl Stop {
     }
 }
 
-/// Name of the kind of a record's timestamp.
+/// Kafka's name for the type of a record's timestamp.
 pub(super) fn timestamp_type(magic: i8, is_log_append_time: bool) -> &'static str {
     match (magic, is_log_append_time) {
         (0, _) => "NoTimestampType",

@@ -1,4 +1,7 @@
-//! Scans index files. Offset and time indexes are checked against their segment.
+//! Scans offset, time and transaction indexes for `dump`. Offset and time indexes are checked against their segment.
+//!
+//! With `--format kafka`, a scan reports what `kafka-dump-log` reports, and fails where that tool fails. In redrive's
+//! own formats, it reports every problem and continues.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -14,8 +17,8 @@ use super::event::{Damage, Event, Sink, Stop};
 use super::input::{Found, LogFile, read_whole};
 use super::log::{AnyBatch, parse_batch};
 
-/// Opens the file beside `path` with another suffix. In redrive's formats its absence only means that nothing can be
-/// compared.
+/// Opens the file that has the name of `path` with another suffix. In redrive's own formats, a missing file is no
+/// error, and gives `None`.
 fn open_sibling<T>(
     path: &Path,
     suffix: &str,
@@ -33,14 +36,15 @@ fn open_sibling<T>(
     }
 }
 
-/// How many bytes of an index hold entries, if the rest is padding in redrive's formats: zeros to the end.
+/// The size of an index without the zeros with which a broker has preallocated it.
 fn used_bytes(file: &[u8], entry_bytes: usize) -> usize {
     let used = file.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
-    // A size that is no multiple of the entry size is left for the sanity check to see.
+    // A size that is not a multiple of the entry size is kept, so that the sanity check reports it.
     if file.len().is_multiple_of(entry_bytes) { used.next_multiple_of(entry_bytes) } else { file.len() }
 }
 
-/// The check of `--index-sanity-check`, as an event or an error.
+/// Reports the result of an index's sanity check. Returns whether the scan is finished, which it is with
+/// `--index-sanity-check`.
 fn sanity(checked: Result<(), IndexError>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, Stop> {
     match checked {
         Ok(()) => {
@@ -65,7 +69,7 @@ fn problem(
     sink.event(Event::Problem(Damage { offset, position, reason: reason.to_string() }))
 }
 
-/// An offset index. In Kafka's format the log must be there even where nothing is compared.
+/// Scans an offset index. In Kafka's format, its log must exist even if nothing is compared with it.
 ///
 /// # Errors
 /// [`Stop`].
@@ -76,6 +80,7 @@ pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut d
         sink.event(Event::EmptyIndex)?;
         return Ok(());
     }
+
     let padding = file.len() - used_bytes(file, OffsetIndexEntry::BYTES);
     if !args.as_kafka() {
         file = &file[..file.len() - padding];
@@ -84,6 +89,7 @@ pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut d
     if sanity(index.check(), args, sink)? {
         return Ok(());
     }
+
     let mut previous: Option<OffsetIndexEntry> = None;
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
         if let Some(log) = &mut log
@@ -108,10 +114,12 @@ pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut d
         }
         previous = Some(entry);
     }
+
     rest(index.entries_as_kafka_tool().count() * OffsetIndexEntry::BYTES, file.len(), padding, args, sink)
 }
 
-/// Reports the bytes after the last entry, except in Kafka's format.
+/// Reports the bytes after the last entry, except in Kafka's format. The index has `shown` bytes of entries, `used`
+/// bytes up to its padding, and then `padding` zeros.
 fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
     if args.as_kafka() {
         return Ok(());
@@ -130,7 +138,8 @@ fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut d
     Ok(())
 }
 
-/// The last offset of the batch that an offset index entry points at; `None` where that is a problem by itself.
+/// Returns the last offset of the batch that an offset index entry points at. If there is no such batch, reports that
+/// and returns `None`.
 fn compare(
     log: &mut LogFile,
     entry: OffsetIndexEntry,
@@ -150,6 +159,7 @@ fn compare(
     }
 }
 
+/// The last offset of the batch at `position`.
 fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, Stop> {
     let no_batch = |reason: String| {
         Stop::damaged(None, None, format!("no batch begins at byte {position} of the log: {reason}"))
@@ -166,13 +176,14 @@ fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, St
     }
 }
 
+/// Checks that a position from an index is inside the log.
 fn start_in(log: &LogFile, position: i32) -> Result<u64, Stop> {
     u64::try_from(position).ok().filter(|&position| position <= log.len()).ok_or_else(|| {
         Stop::damaged(None, None, format!("byte {position} is outside the log of {} bytes", log.len()))
     })
 }
 
-/// A time index. In Kafka's format log and offset index must be there.
+/// Scans a time index. In Kafka's format, its log and its offset index must exist.
 ///
 /// # Errors
 /// [`Stop`].
@@ -186,6 +197,7 @@ pub(super) fn time_index(
     let mut log = open_sibling(path, "log", args, LogFile::open)?;
     let offsets = open_sibling(path, "index", args, read_whole)?.unwrap_or_default();
     let offsets = Lookup::new(base, &offsets);
+
     let mut file = &read_whole(path)?[..];
     let padding = file.len() - used_bytes(file, TimeIndexEntry::BYTES);
     if !args.as_kafka() {
@@ -195,6 +207,7 @@ pub(super) fn time_index(
     if sanity(index.check(), args, sink)? {
         return Ok(());
     }
+
     let mut previous = -1;
     let mut decompressor = Decompressor::new();
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
@@ -215,10 +228,11 @@ pub(super) fn time_index(
         }
         previous = entry.timestamp;
     }
+
     rest(index.entries_as_kafka_tool().count() * TimeIndexEntry::BYTES, file.len(), padding, args, sink)
 }
 
-/// Compares a time index entry with the batch found for it: last offset and largest timestamp.
+/// Compares a time index entry with its batch. `found` has that batch's last offset and largest timestamp.
 fn check_time_entry(
     entry: &TimeIndexEntry,
     found: Option<(i64, i64)>,
@@ -243,8 +257,8 @@ fn check_time_entry(
     }
 }
 
-/// The first batch from `position` on that ends at `offset` or after it: its last offset, and, if that is `offset`,
-/// its largest timestamp.
+/// Finds the first batch from `position` on that ends at or after `offset`. Returns its last offset and its largest
+/// timestamp. The timestamp is −1 unless the batch ends exactly at `offset`.
 fn find(
     log: &mut LogFile,
     position: i32,
@@ -280,8 +294,10 @@ fn find(
     }
 }
 
-/// Kafka's tool takes the largest time of the records, so that an emptied batch has none. The entry was made from
-/// the header, which redrive's formats compare with.
+/// The timestamp with which a time index entry is compared.
+///
+/// Kafka's tool takes the largest timestamp of the records, so a batch that compaction has emptied has none. redrive's
+/// own formats take the batch header's, from which the entry was made.
 fn largest_timestamp(
     batch: &AnyBatch<'_>,
     position: u64,
@@ -293,6 +309,7 @@ fn largest_timestamp(
         let at = Damage { offset: None, position: Some(position), reason };
         if is_unsupported { Stop::Unsupported(at) } else { Stop::Damaged(at) }
     };
+
     let batch = match batch {
         AnyBatch::Current(batch) => batch,
         AnyBatch::Legacy(message) => {
@@ -302,10 +319,12 @@ fn largest_timestamp(
             return Ok(records.iter().map(|record| record.timestamp).fold(-1, i64::max));
         }
     };
+
     let frame: &BatchFrame<'_> = batch.frame();
     if !args.as_kafka() {
         return Ok(frame.max_timestamp());
     }
+
     let mut largest = -1;
     for record in batch
         .records(decompressor, limits)
@@ -316,7 +335,7 @@ fn largest_timestamp(
     Ok(largest)
 }
 
-/// Finds where to start looking for an offset.
+/// An offset index, used to find the byte position at which a search for an offset starts.
 struct Lookup<'a> {
     base: Offset,
     entries: &'a [[u8; OffsetIndexEntry::BYTES]],
@@ -330,7 +349,7 @@ impl<'a> Lookup<'a> {
         Self { base, entries }
     }
 
-    /// Byte position of the last batch that an entry names at or below `offset`; 0 if none does.
+    /// The position in the last entry whose offset is at most `offset`, or 0 if there is no such entry.
     fn position(&self, offset: Offset) -> i32 {
         let read = |entry: &[u8; OffsetIndexEntry::BYTES]| {
             OffsetIndex::new(self.base, entry).entries_as_kafka_tool().next()
@@ -341,10 +360,10 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// A transaction index.
+/// Scans a transaction index.
 ///
 /// # Errors
-/// [`Stop`]; in Kafka's format an entry of another version ends the tool.
+/// [`Stop`]. In Kafka's format, an entry with an unknown version ends the whole dump.
 pub(super) fn transaction_index(
     path: &Path,
     base: i64,
@@ -359,12 +378,14 @@ pub(super) fn transaction_index(
     {
         return Err(Stop::damaged(None, None, fault));
     }
+
     for entry in index.entries() {
         match entry {
             Ok(entry) => sink.event(Event::Aborted(&entry))?,
             Err(fault) => problem(None, None, fault, sink)?,
         }
     }
+
     if args.as_kafka() {
         return Ok(());
     }

@@ -10,10 +10,10 @@ use redrive::segment::SegmentReader;
 
 use super::event::Stop;
 
-/// Bytes that are read at once; a larger batch makes the window as large as itself.
+/// The number of bytes that are read at once. For a larger batch, the buffer grows to the batch's size.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// Largest index, snapshot or checkpoint file, bytes: these are read whole. Kafka's indexes have 10 MiB.
+/// The size limit for index, snapshot and checkpoint files, which are read whole. Kafka's indexes have 10 MiB.
 const WHOLE_BYTES_MAX: usize = 256 << 20;
 
 /// Reads an index, snapshot or checkpoint file whole.
@@ -35,7 +35,7 @@ pub(super) struct LogFile(SegmentReader);
 /// The content at a byte position of a log.
 #[derive(Debug)]
 pub(super) enum Found<'a> {
-    /// A whole batch of this magic, 0 or higher. One above 2 has a header like 2.
+    /// A whole batch, with its magic, which is 0 or higher. A magic above 2 is read like 2.
     Batch { bytes: &'a [u8], magic: i8 },
     /// A whole message with a negative magic and this offset field.
     NegativeMagic { offset: i64 },
@@ -58,8 +58,8 @@ impl LogFile {
         self.0.len()
     }
 
-    /// The offset field of the first batch, 0 if there is none. All formats begin with it; in a compressed message
-    /// before version 2 it is the last offset inside.
+    /// The offset field of the first batch, or 0 if there is none. Every format begins with that field. In a compressed
+    /// message before magic 2, it holds the offset of the last inner message.
     ///
     /// # Errors
     /// [`Stop::Unreadable`].
@@ -82,6 +82,7 @@ impl LogFile {
             let fault = (left > 0).then_some(FrameError::Incomplete { left, missing });
             return Ok(Found::End { left, fault });
         }
+
         let mut prefix = [0; PREFIX_LEN];
         prefix.copy_from_slice(self.0.bytes_at(position, PREFIX_LEN as u64)?);
         let magic = prefix[16].cast_signed();

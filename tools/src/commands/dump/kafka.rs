@@ -1,4 +1,6 @@
-//! The text of kafka-dump-log of Kafka 4.4.
+//! Prints the events of a `dump` exactly as `kafka-dump-log` of Kafka 4.4 does.
+//!
+//! Scripts parse that output, so even its quirks are kept, such as a line that ends halfway where the tool fails.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -15,7 +17,7 @@ use crate::decoders::json::Dialect;
 use crate::decoders::{self, Decoded, DecoderKind};
 use crate::output::text::sanitize;
 
-/// Writes Kafka's lines and collects what its tool prints at the end on standard error.
+/// Writes Kafka's lines, and collects the summary that Kafka's tool prints on standard error at its end.
 pub(super) struct KafkaSink<'w> {
     out: &'w mut dyn Write,
     args: &'w DumpArgs,
@@ -25,8 +27,9 @@ pub(super) struct KafkaSink<'w> {
     path: String,
     absolute_path: String,
     problems: Vec<(String, Problems)>,
-    /// Lines for standard error that Kafka's tool prints at once.
+    /// Messages for standard error, which come before the summary.
     messages: Vec<String>,
+    /// The line that is being built.
     line: String,
 }
 
@@ -73,11 +76,12 @@ impl<'w> KafkaSink<'w> {
         self.end_line()
     }
 
-    /// A file that Kafka's tool does not know.
+    /// Reports that the current file has a type that Kafka's tool does not know.
     pub(super) fn unknown_file(&mut self) {
         self.messages.push(format!("Ignoring unknown file {}", self.path));
     }
 
+    /// The mismatches of the current file.
     fn problems(&mut self) -> &mut Problems {
         let at =
             self.problems.iter().position(|(path, _)| *path == self.absolute_path).unwrap_or_else(|| {
@@ -111,7 +115,7 @@ impl<'w> KafkaSink<'w> {
         Err(Stop::damaged(Some(offset), Some(position), reason))
     }
 
-    /// Everything for standard error, after the last file or the failure.
+    /// Writes everything for standard error. `ended` says that a failure has ended the dump early.
     ///
     /// # Errors
     /// Any error from the writer.
@@ -124,6 +128,7 @@ impl<'w> KafkaSink<'w> {
         for (path, problems) in self.problems.into_iter().filter(|_| !ended) {
             problems.push(&path, &mut text);
         }
+
         if self.escape_control {
             for line in text.lines() {
                 writeln!(err, "{}", sanitize(line))?;
@@ -157,6 +162,7 @@ impl<'w> KafkaSink<'w> {
             frame.is_control(),
             OptionalLong(frame.delete_horizon_ms())
         );
+
         let head = BatchEnd {
             position,
             timestamp_type: timestamp_type(magic, frame.is_log_append_time()),
@@ -274,6 +280,7 @@ impl<'w> KafkaSink<'w> {
             self.key_and_payload(event.key.map(text).as_deref(), event.value.map(text).as_deref());
             return Ok(());
         }
+
         let Some(key) = event.key else {
             self.write_line()?;
             return Err(Stop::damaged(Some(event.offset), None, "the record has no key to decode"));
@@ -419,9 +426,10 @@ impl Sink for KafkaSink<'_> {
             Event::BadSnapshot { kafka, .. } => {
                 self.messages.push(kafka);
             }
-            // Only redrive's formats report these.
+            // Only redrive's own formats report these.
             Event::Padding { .. } | Event::Item(..) | Event::Problem(_) => {}
         }
+
         if self.line.is_empty() { Ok(()) } else { self.end_line() }
     }
 }

@@ -1,4 +1,7 @@
-//! Scans a segment.
+//! Scans a segment for `dump`, batch by batch, in every message format.
+//!
+//! With `--format kafka`, the scan ignores the corruption that `kafka-dump-log` ignores, and stops where that tool
+//! fails. In redrive's own formats, it reports all corruption and continues as long as it can find the next batch.
 
 use std::borrow::Cow;
 
@@ -9,7 +12,7 @@ use super::args::DumpArgs;
 use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
 use super::input::{Found, LogFile};
 
-/// A batch of one of the two families of formats.
+/// A batch of magic 2, or a message of magic 0 or 1.
 pub(super) enum AnyBatch<'a> {
     Current(Batch<'a>),
     Legacy(LegacyMessage<'a>),
@@ -49,6 +52,7 @@ pub(super) fn walk(
     let mut state = Walk { args, limits, sink, decompressor: Decompressor::new(), previous: -1 };
     let mut position = 0;
     let mut previous_last = None;
+
     loop {
         match log.batch_at(position, end)? {
             Found::Batch { bytes, magic } => {
@@ -68,7 +72,7 @@ pub(super) fn walk(
             }
             Found::End { left: 0, .. } => return Ok(()),
             Found::End { left, fault } => {
-                // With a limit, bytes left over say nothing about the file.
+                // With `--max-bytes`, an incomplete batch only means that the limit was reached.
                 if args.log_bytes_max().is_some() {
                     return Ok(());
                 }
@@ -93,7 +97,7 @@ struct Walk<'s> {
     limits: &'s Limits,
     sink: &'s mut dyn Sink,
     decompressor: Decompressor,
-    /// Offset of the record before; Kafka's tool starts with −1 in every file.
+    /// The offset of the previous record. Like Kafka's tool, each file starts with −1.
     previous: i64,
 }
 
@@ -127,6 +131,7 @@ impl Walk<'_> {
         let base = frame.base_offset().0;
         let crc = frame.verify().err();
         self.sink.event(Event::Batch { frame, magic, position, is_valid: crc.is_none() })?;
+
         self.crc_problem(crc, base, position)?;
         if let Err(fault) = BatchFrame::new(frame.bytes()) {
             self.problem(Some(base), position, fault)?;
@@ -138,6 +143,7 @@ impl Walk<'_> {
                 format!("the offset is not above {last}, the previous batch's last offset"),
             )?;
         }
+
         if self.args.is_deep() {
             self.records(batch, magic, position)?;
         } else if let Err(id) = frame.compression() {
@@ -160,9 +166,10 @@ impl Walk<'_> {
         let base = frame.base_offset().0;
         if frame.records_count() < 0 {
             let reason = format!("header field recordsCount is {}", frame.records_count());
-            // Already reported as a bad field in redrive's formats.
+            // In redrive's own formats, `current` has already reported this field.
             return if self.args.as_kafka() { self.fatal(base, position, reason) } else { Ok(()) };
         }
+
         // The records borrow the buffer, so move it out of `self`.
         let mut decompressor = std::mem::take(&mut self.decompressor);
         let result = match batch.records(&mut decompressor, self.limits) {
@@ -209,6 +216,7 @@ impl Walk<'_> {
         let crc = message.verify().err();
         self.sink.event(Event::Legacy { message: *message, position, is_valid: crc.is_none() })?;
         self.crc_problem(crc, offset, position)?;
+
         if self.args.is_deep() {
             let mut decompressor = std::mem::take(&mut self.decompressor);
             let records = match message.records(&mut decompressor, self.limits) {

@@ -12,8 +12,9 @@
 //! The other formats scan every file to its end, report corruption with its position, and exit with 1 if they found
 //! any. They also decode checkpoint files.
 //!
-//! `run` passes each file to a scanner (`log`, `index`, `snapshot`, `checkpoint`), which streams events to a sink
-//! (`kafka` or `own`). A log needs a buffer of 1 MiB or its largest batch, plus one decompressed batch.
+//! `run` passes each file to the scanner for its type (`log`, `index`, `snapshot` or `checkpoint`). A scanner reports
+//! what it finds as `event`s to a sink, which prints them: `kafka` in Kafka's format, and `own` in the other formats. A
+//! log needs a buffer of 1 MiB or its largest batch, plus one decompressed batch.
 
 #![allow(non_camel_case_types, reason = "`object!` names each type parameter after its field")]
 

@@ -1,4 +1,5 @@
-//! The text, JSON and NDJSON formats: one line or object for each event.
+//! Prints the events of a `dump` in redrive's own formats: text, JSON and NDJSON. Each event becomes one line or
+//! object.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -30,6 +31,7 @@ pub(super) struct OwnSink<'w> {
     pub(super) unreadable: bool,
 }
 
+/// A list of names and values, which is serialized as an object.
 struct Fields<'a>(&'a [(&'static str, Value)]);
 
 impl Serialize for Fields<'_> {
@@ -104,7 +106,7 @@ impl<'w> OwnSink<'w> {
         Raw(if self.is_text() { word.to_owned() } else { JSON.format(word) })
     }
 
-    /// Base64 in JSON, decoded in the text format.
+    /// Formats bytes: as base64 in JSON, and decoded as UTF-8 in the text format.
     fn bytes(&self, bytes: Option<&[u8]>) -> Option<String> {
         bytes.map(|bytes| if self.is_text() { decode_utf8(bytes).into_owned() } else { base64(bytes) })
     }
@@ -113,12 +115,14 @@ impl<'w> OwnSink<'w> {
         compression.map_or_else(|id| Raw(id.to_string()), |codec| self.word(codec.name()))
     }
 
+    /// Reports corruption on standard error and, in the JSON formats, also in the output.
     fn problem(&mut self, damage: &Damage) -> io::Result<()> {
         self.found_wrong = true;
         if !self.is_text() {
             let (path, Damage { offset, position, reason }) = (self.path.clone(), damage);
             self.write("error", object! { path: path, offset: offset, position: position, reason: reason })?;
         }
+
         // Keep both streams in file order on a terminal.
         self.out.flush()?;
         let mut location = String::new();
@@ -147,6 +151,7 @@ impl<'w> OwnSink<'w> {
                 position = is_control.then_some(batch_position);
             }
         }
+
         let size = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i64);
         let fields = object! {
             offset: event.offset,
@@ -165,7 +170,7 @@ impl<'w> OwnSink<'w> {
         failure.map_or(Ok(()), |reason| self.wrong(Some(event.offset), position, reason))
     }
 
-    /// Objects in JSON, `key=value` in the text format.
+    /// Formats a record's headers: as objects in JSON, and as `key=value` in the text format.
     fn headers(&self, record: &Record<'_>) -> Raw {
         let mut list = String::new();
         for Header { key, value } in record.headers() {
@@ -180,7 +185,8 @@ impl<'w> OwnSink<'w> {
         Raw(format!("[{}]", list.trim_end_matches(',')))
     }
 
-    /// The key and value, raw and decoded. The text format omits the raw bytes of a decoded record.
+    /// The fields for a record's key and value, raw and decoded. The text format omits the raw bytes of a decoded
+    /// record. If decoding fails, `failure` gets the reason.
     fn data(&self, event: &RecordEvent<'_>, failure: &mut Option<String>) -> impl Serialize + use<> {
         let (mut decoded, mut unknown) = (None, None);
         match (self.args.decoder(), event.key) {
@@ -196,11 +202,13 @@ impl<'w> OwnSink<'w> {
                 }
             }
         }
+
         let raw = (!self.is_text() || decoded.is_none())
             .then(|| object! { key: self.bytes(event.key), value: self.bytes(event.value) });
         object! { #[flatten] raw: raw, #[flatten] decoded: decoded, #[optional] unknown: unknown }
     }
 
+    /// The fields of a control record. If parsing fails, `failure` gets the reason.
     fn control(&self, record: &Record<'_>, failure: &mut Option<String>) -> Option<impl Serialize + use<>> {
         let ControlRecord { kind, value, marker } =
             ControlRecord::parse(record).map_err(|fault| *failure = Some(fault.to_string())).ok()?;
@@ -297,6 +305,8 @@ impl Sink for OwnSink<'_> {
             Event::TimeIndexEntry { timestamp, offset } => {
                 self.write("timeIndexEntry", object! { timestamp: timestamp, offset: offset })
             }
+
+            // The remaining events are mostly problems.
             Event::NonConsecutive { previous, offset } if offset <= previous => {
                 self.wrong(Some(offset), None, format!("the record follows one with offset {previous}"))
             }

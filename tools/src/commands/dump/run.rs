@@ -1,4 +1,5 @@
-//! Dispatches each file to its scanner.
+//! Runs `redrive dump`: finds each file's type from its name, passes the file to the scanner for that type, and derives
+//! the exit status.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -115,6 +116,7 @@ pub(crate) fn run_with(
     Ok(status)
 }
 
+/// Dumps in Kafka's format, which stops at the first failure.
 fn run_kafka(
     args: &DumpArgs,
     flags: &DumpFlags,
@@ -144,6 +146,7 @@ fn run_kafka(
             }
         }
     }
+
     sink.finish(ended.is_some(), err)?;
     let (sentence, status) = match ended {
         None => return Ok(DumpStatus::Clean),
@@ -158,6 +161,7 @@ fn run_kafka(
     Ok(status)
 }
 
+/// Dumps in one of redrive's own formats, which continue with the next file after a failure.
 fn run_own(
     args: &DumpArgs,
     flags: &DumpFlags,
@@ -178,7 +182,7 @@ fn run_own(
             }
             Err(Stop::Unreadable { path: unread, source }) => {
                 sink.unreadable = true;
-                // It may be a file beside the one asked for.
+                // The unreadable file may be another than the one being dumped, such as the log of an index.
                 let reason = match unread == path {
                     true => format!("cannot be read: {source}"),
                     false => format!("cannot read {}: {source}", unread.display()),
@@ -188,6 +192,7 @@ fn run_own(
         };
         sink.end_file(damage)?;
     }
+
     Ok(match (sink.unreadable, sink.finish()?) {
         (true, _) => DumpStatus::Unreadable,
         (_, true) => DumpStatus::FoundWrong,
@@ -223,6 +228,7 @@ fn index_base(path: &Path, as_kafka: bool) -> Result<i64, Stop> {
     if as_kafka {
         return base_offset(path);
     }
+    // Report a missing file before a bad name.
     LogFile::open(path)?;
     base_offset(path).map_err(|_| {
         unusable(path, "its name is not an offset, and index entries are relative to it; restore its name")
@@ -234,6 +240,8 @@ fn unusable(path: &Path, reason: &str) -> Stop {
     Stop::Unreadable { path: path.to_path_buf(), source: io::Error::new(io::ErrorKind::InvalidInput, reason) }
 }
 
+/// Scans one file. Kafka's tool interprets a file's name before it opens the file, and the other formats do the
+/// reverse.
 fn dump(
     kind: FileKind,
     path: &Path,
@@ -267,7 +275,8 @@ fn dump(
         }
         FileKind::OffsetIndex => index::offset_index(path, index_base(path, as_kafka)?, args, sink),
         FileKind::TimeIndex => index::time_index(path, index_base(path, as_kafka)?, args, limits, sink),
-        // Entries hold absolute offsets. The base is only a lower bound.
+        // A transaction index holds absolute offsets, so it can be read without the base offset, which is only a lower
+        // bound.
         FileKind::TransactionIndex => {
             let base = base_offset(path).or_else(|stop| if as_kafka { Err(stop) } else { Ok(0) })?;
             index::transaction_index(path, base, args, sink)

@@ -1,4 +1,5 @@
-//! Scans a producer snapshot, with kafka-dump-log's messages for an invalid one.
+//! Scans a producer snapshot for `dump`. For an invalid snapshot, it also works out the message that `kafka-dump-log`
+//! would print.
 
 use std::path::Path;
 
@@ -22,8 +23,10 @@ pub(super) fn walk(path: &Path, sink: &mut dyn Sink) -> Result<(), Stop> {
     }
 }
 
-/// Kafka checks the version, then the structure, then the CRC, and has no message for missing bytes.
+/// Kafka's message for an invalid snapshot. Kafka checks the version, then the structure, and then the CRC. For missing
+/// bytes, its message is "null".
 fn kafka_reason(file: &[u8], fault: &SnapshotError) -> String {
+    // The header has a version, a CRC and the number of entries.
     const ENTRIES_AT: usize = 10;
     const ENTRY_BYTES: u64 = 46;
     let schema = |reason: &str| format!("Snapshot failed schema validation: {reason}");
@@ -32,6 +35,7 @@ fn kafka_reason(file: &[u8], fault: &SnapshotError) -> String {
     {
         return schema(&format!("Snapshot contained an unknown file version {version}"));
     }
+
     let count =
         file.first_chunk::<ENTRIES_AT>().map(|&[.., n0, n1, n2, n3]| i32::from_be_bytes([n0, n1, n2, n3]));
     match (count, fault) {

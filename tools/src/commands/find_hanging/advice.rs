@@ -1,4 +1,8 @@
-//! Remedies for open transactions.
+//! Tells the user what to do about an open transaction, as steps with commands to paste.
+//!
+//! A transaction is *hanging* if no coordinator will complete it, and *late* if its coordinator should have completed
+//! it by now. It is *undecided* if the inputs do not show whether it hangs, and *long-running* if it is old but within
+//! its timeout.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -55,11 +59,13 @@ impl Step {
     }
 }
 
-/// The options with which a printed command reaches the cluster.
+/// The options with which a printed command connects to the cluster.
 pub(crate) struct Connection {
+    /// The options for `redrive`.
     redrive: String,
+    /// The options for Kafka's tools.
     kafka: String,
-    /// A precondition for Kafka's tools, with its separator.
+    /// What the user must do before running Kafka's tools, as a clause that starts with "; ". It may be empty.
     note: &'static str,
 }
 
@@ -83,6 +89,7 @@ impl Connection {
         }
     }
 
+    /// Placeholders, for advice that comes from log directories.
     pub(crate) fn unknown() -> Self {
         let servers = "--bootstrap-server HOST:PORT".to_owned();
         Self { redrive: servers.clone(), kafka: servers, note: "" }
@@ -100,7 +107,7 @@ impl Connection {
         &self.kafka
     }
 
-    /// Makes a coordinator's topic only compacted.
+    /// The step that turns off retention for a coordinator's topic, so that the topic is only compacted.
     pub(crate) fn stop_retention(&self, topic: &str) -> Step {
         let topic = shell_word(topic.as_ref());
         Step::run(
@@ -112,7 +119,7 @@ impl Connection {
         )
     }
 
-    /// The ways to end a transaction that is within its timeout. Only its application knows which is right.
+    /// The two ways to end a transaction that is within its timeout. Only its application's owner knows which is right.
     pub(crate) fn end_running(&self, id: &str) -> Vec<Step> {
         vec![
             Step::new(
@@ -143,6 +150,7 @@ impl Connection {
     }
 }
 
+/// The options that select a partition, for redrive and for Kafka's tools.
 fn selection(name: &TopicPartition) -> String {
     let separator = if name.topic.starts_with('-') { '=' } else { ' ' };
     format!("--topic{separator}{} --partition {}", shell_word(name.topic.as_ref()), name.partition)
@@ -189,7 +197,7 @@ pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
     })
 }
 
-/// The next steps for a hanging, late or undecided transaction.
+/// The next steps for a hanging, late or undecided transaction that was found in log directories.
 pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     let Diagnosis { partition, transaction, .. } = open;
     let (name, root) = (&partition.topic_partition, partition.path.parent().unwrap_or(&partition.path));
@@ -199,6 +207,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     let mut coordinators: Vec<_> = dirs.iter().filter(has_log).map(LogDir::root).collect();
     coordinators.dedup();
     let connection = Connection::unknown();
+
     let mut steps = Vec::new();
     if !open.groups.is_empty() {
         let groups: Vec<_> = open.groups.iter().map(|group| cut(group, 100)).collect();
@@ -215,6 +224,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
             format!("{read} --format ndjson | {filter}"),
         ));
     }
+
     match (&open.verdict, &open.owner) {
         (Verdict::Hanging, _) => {
             let action = match open.committed {
@@ -250,8 +260,8 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     steps
 }
 
-/// Introduces `redrive abort` with its preconditions, unless the partition is in use or that command would refuse its
-/// replication.
+/// The sentence that introduces `redrive abort`, with its preconditions. Returns `None` if that command would refuse,
+/// because the partition is in use or has other replicas.
 fn offline_abort(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Option<String> {
     let mut copies = dirs
         .iter()
@@ -263,6 +273,7 @@ fn offline_abort(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Op
     {
         return None;
     }
+
     let replicas = match dirs.iter().find_map(|dir| assigned_replicas(dir, partition).ok()?).as_deref() {
         Some([_]) => "as it has no other replica",
         Some(_) => return None,

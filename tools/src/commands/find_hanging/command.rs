@@ -1,4 +1,5 @@
-//! Runs `redrive find-hanging`.
+//! Runs `redrive find-hanging`, and has its check of log directories. The engine's [`Inspector`] compares each
+//! partition's open transactions with the transaction log, and this file turns its verdicts into a report.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -107,6 +108,7 @@ pub(crate) fn run_with(
         );
         console.say(Style::Warning, warning);
     }
+
     let report = match flags.cluster.bootstrap_server {
         Some(_) => live::check(args, &flags.cluster, console)?,
         None => read(args, &flags.limit, console)?,
@@ -131,6 +133,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
     if inspector.is_live() {
         end_on_lost_pages(console)?;
     }
+
     let select = |name: &TopicPartition| args.selects(name);
     let bar = Bar::new("find-hanging", console.shows_progress);
     let mut open = inspector
@@ -139,6 +142,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         .progress(move |done, total| bar.partitions(done, total))
         .open_transactions(select)?;
     withhold_verdicts(&mut open.transactions, dirs);
+
     let has_segments = dirs.iter().any(|dir| {
         let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
         selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))
@@ -152,9 +156,12 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         }
         return Err(nothing_checked("data partition", args.topic.as_deref(), &args.partition));
     }
+
+    // Ages count up to `--now`, or else up to the moment at which the directories were copied.
     let newest_ms = open.transactions.iter().map(|open| open.transaction.last_timestamp).max();
     let clock = Clock::of(args.now, dirs, TRANSACTION_STATE_TOPIC);
     let now_ms = clock.map(|clock| clock.now_ms).or(newest_ms).unwrap_or_else(now_ms);
+
     for (partition, error) in &open.refused {
         console.say(Style::Bad, format!("{partition} was refused: {error}"));
     }
@@ -224,7 +231,8 @@ pub(crate) fn nothing_checked(what: &str, topic: Option<&str>, numbers: &[i32]) 
     ))
 }
 
-/// Makes hanging transactions undecided if a store's journal may complete them.
+/// Changes each verdict of hanging to undecided, if a crashed store's journal has not been applied. That journal may
+/// complete the transactions.
 pub(crate) fn withhold_verdicts(open: &mut [Diagnosis], dirs: &[LogDir]) {
     if has_unapplied_journal(dirs) {
         for hanging in open.iter_mut().filter(|one| one.verdict == Verdict::Hanging) {

@@ -1,4 +1,4 @@
-//! JSON output.
+//! Prints the report of `redrive find-hanging` as JSON or NDJSON.
 
 use std::io::{self, Write};
 
@@ -33,7 +33,7 @@ struct FindingJson<'a> {
     transaction_status: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     transaction_timeout_ms: Option<i32>,
-    /// The Unix time after which the coordinator aborts it.
+    /// The Unix time in ms after which the coordinator aborts the transaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     deadline_ms: Option<i64>,
     last_stable_offset: Option<i64>,
@@ -63,7 +63,7 @@ struct ReportJson<'a> {
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     coverage: &'a [Coverage],
     findings: Vec<FindingJson<'a>>,
-    /// They are no findings, because nothing is wrong with the cluster.
+    /// Long-running transactions are listed apart from the findings, because nothing is wrong with the cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     long_running: Vec<FindingJson<'a>>,
 }

@@ -1,4 +1,5 @@
-//! The result of `find-hanging`, and the wording that it shares with `verify` and `abort`.
+//! The result of `redrive find-hanging`: its findings, their kinds and the exit status. It also words the reason for
+//! each verdict, which `verify` and `abort` print too.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +19,8 @@ use crate::output::json::ErrorJson;
 use crate::output::row::ranges;
 use crate::output::text::{cut, utc};
 
-/// A transaction that is within its timeout is listed from this age on, which is the default of `transaction.timeout.ms`.
+/// A transaction that is within its timeout is listed as long-running from this age on. It is the default of
+/// `transaction.timeout.ms`.
 const LONG_RUNNING_MS: i64 = 60_000;
 
 pub(super) const NO_OWNER: &str = "no transactional id has its producer id";
@@ -27,6 +29,7 @@ pub(super) const NO_OWNER: &str = "no transactional id has its producer id";
 pub(super) struct Report {
     /// Set if a live cluster was asked.
     pub(super) cluster_id: Option<String>,
+    /// Whether a broker was running, so that the result is not a consistent snapshot.
     pub(super) is_moving: bool,
     pub(super) now_ms: i64,
     /// The number of data partitions that were checked.
@@ -34,7 +37,7 @@ pub(super) struct Report {
     /// An entry for each open transaction in each of its partitions.
     pub(super) open: Vec<OngoingTransaction>,
     pub(super) refused: Vec<Refused>,
-    /// One for each data partition whose log was read, so none for a live cluster.
+    /// How much of each data partition's log could be read. It is empty for a live cluster.
     pub(super) coverage: Vec<Coverage>,
     /// ACLs may have hidden topics.
     pub(super) hides_topics: bool,
@@ -50,32 +53,39 @@ pub(super) struct Refused {
     error: ErrorJson,
 }
 
+/// An open transaction that needs attention, in one of its partitions.
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) kind: Kind,
     pub(super) partition: TopicPartition,
-    /// The replica that was read, unless its leader was asked.
+    /// The directory of the replica that was read. It is `None` for a live cluster.
     pub(super) path: Option<PathBuf>,
     pub(super) transaction: OngoingTransaction,
     /// The last stable offset and the high watermark, unless the leader did not answer.
     pub(super) offsets: Option<(i64, i64)>,
     /// The transactional id and its state.
     pub(super) owner: Option<(Vec<u8>, String)>,
-    /// Set if that id's coordinator is going to end the transaction.
+    /// Set if the id's coordinator is going to end the transaction.
     pub(super) deadline: Option<Deadline>,
     pub(super) reason: String,
+    /// Whether the transaction log shows that the transaction was committed.
     pub(super) committed: bool,
     pub(super) records: Option<u64>,
+    /// The consumer groups whose offsets the transaction holds up.
     pub(super) groups: Vec<String>,
     pub(super) remedy: Vec<Step>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
+    /// No coordinator will complete the transaction.
     Hanging,
+    /// The transaction has been open for well over its timeout.
     Late,
+    /// The inputs do not show whether the transaction hangs.
     Undecided,
-    /// It is within its timeout, so nothing is wrong with the cluster, but it has blocked consumers for a while.
+    /// The transaction is within its timeout, so nothing is wrong with the cluster, but it has blocked consumers for a
+    /// while.
     LongRunning,
 }
 
@@ -86,7 +96,7 @@ impl Kind {
             return Some(Self::Late);
         }
         let is_old = now_ms.saturating_sub(deadline.start_ms) > LONG_RUNNING_MS;
-        // The coordinator is about to abort one whose timeout has just ended.
+        // A transaction whose timeout has only just ended is not listed, because its coordinator is about to abort it.
         let is_within_timeout = deadline.at_ms().is_none_or(|at_ms| now_ms <= at_ms);
         (is_old && is_within_timeout && !deadline.is_decided).then_some(Self::LongRunning)
     }
@@ -132,7 +142,7 @@ impl Finding {
 }
 
 impl Report {
-    /// The findings of each transaction, which has one in each of its partitions.
+    /// Groups the findings by transaction. A transaction has one finding in each of its partitions.
     pub(super) fn by_transaction(&self) -> Vec<Vec<&Finding>> {
         let mut transactions = BTreeMap::<_, Vec<_>>::new();
         for finding in &self.findings {
@@ -146,7 +156,8 @@ impl Report {
         self.by_transaction().iter().filter(|findings| findings[0].kind == kind).count()
     }
 
-    /// The number of open transactions. A producer can have a running one and, in other partitions, an earlier one that hangs.
+    /// The number of open transactions. A producer can have a running transaction and, in other partitions, an earlier
+    /// one that hangs. Those count as two.
     pub(super) fn distinct_transactions(&self) -> usize {
         let mut running_partitions = BTreeMap::<_, isize>::new();
         for transaction in &self.open {
@@ -163,7 +174,8 @@ impl Report {
         self.refused.len() + self.coverage.iter().filter(|coverage| !coverage.is_complete()).count()
     }
 
-    /// A damaged log is a problem in the data, whereas a leader that does not answer only leaves the result open.
+    /// The exit status. A damaged log is a problem in the data, whereas a leader that does not answer only leaves the
+    /// result unknown.
     pub(super) fn status(&self) -> Status {
         let has_refused_log = self.cluster_id.is_none() && !self.refused.is_empty();
         let has_damage =

@@ -1,4 +1,5 @@
-//! Text output.
+//! Prints the report of `redrive find-hanging` for people. A transaction with many partitions is shown once, and not
+//! for each of them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Write};
@@ -20,6 +21,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         let partitions = findings.iter().map(|finding| &finding.partition).collect();
         by_partitions.entry(partitions).or_default().push(findings);
     }
+
     for mut transactions in by_partitions.into_values() {
         transactions.cold_sort_by_key(|findings| findings[0].transaction.first_offset);
         for same_topic in transactions[0].chunk_by(|a, b| a.partition.topic == b.partition.topic) {
@@ -35,6 +37,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         }
         writeln!(out)?;
     }
+
     write_summary(out, report, paint)
 }
 
@@ -77,6 +80,7 @@ fn write_transaction(
         idle.unwrap_or_default()
     );
     wrap.write(out, &format!("  {label}  "), 6, &facts)?;
+
     let mut seen = HashSet::new();
     for finding in findings.iter().filter(|finding| seen.insert(&finding.reason)) {
         wrap.paragraph(out, 6, &sanitize(&finding.reason))?;
@@ -89,11 +93,12 @@ fn write_remedies(out: &mut dyn Write, findings: &[&Finding], wrap: Wrap) -> io:
     let mut seen = HashSet::new();
     let mut steps: Vec<&Step> = findings.iter().flat_map(|finding| &finding.remedy).collect();
     steps.retain(|step| seen.insert((step.action(), step.command())));
+
     let mut first_positions = BTreeMap::new();
     for (position, step) in steps.iter().enumerate() {
         first_positions.entry(step.action()).or_insert(position);
     }
-    // The warnings about all partitions precede the first command.
+    // Put the steps without a command, which are warnings, before the first command.
     steps.sort_by_key(|step| (step.command().is_some(), first_positions[step.action()]));
     for same_action in steps.chunk_by(|a, b| a.action() == b.action()) {
         same_action[0].write(out, 6, wrap)?;
@@ -120,6 +125,7 @@ fn write_summary(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Resu
     } else {
         paint.style(Style::Bad, found.join(", "))
     };
+
     let cluster =
         report.cluster_id.as_ref().map(|id| format!("cluster {} · ", cut(id, 100))).unwrap_or_default();
     let partitions = counted(report.partitions as u64, "partition");

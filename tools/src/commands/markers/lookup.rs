@@ -1,3 +1,8 @@
+//! Finds out which markers of the prepared transactions have been written.
+//!
+//! A transaction in PrepareCommit or PrepareAbort is decided, but completes only when each of its partitions has a
+//! marker.
+
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZero;
 
@@ -23,13 +28,13 @@ pub struct MarkersArgs {
     pub markers: bool,
 }
 
-/// Partition of the transaction log, and offset there.
+/// A record of the transaction log, as its partition and offset.
 type Record = (i32, i64);
 
 /// The markers that transactions in PrepareCommit and PrepareAbort wait for.
 #[derive(Debug, Default)]
 pub struct Markers {
-    /// By the newest record of the id.
+    /// The markers of each id, by the id's newest record.
     of: HashMap<Record, Vec<Marker>>,
 }
 
@@ -58,7 +63,7 @@ impl Markers {
             let number = outcome.topic_partition.partition;
             for entry in outcome.map().into_iter().flat_map(|map| map.pending_completion()) {
                 let entry = entry?;
-                // The load validated every value.
+                // The metadata always parses, because the load has validated every value.
                 if let (true, Ok(metadata)) = (is_wanted(&entry), entry.metadata()) {
                     records.push((number, entry.offset().0));
                     pending.push(metadata);
@@ -68,6 +73,7 @@ impl Markers {
         if pending.is_empty() {
             return Ok(Self::default());
         }
+
         let inspector = Inspector::new(load.replay.directories()?).cancel(load.cancel.clone());
         if inspector.is_live() {
             end_on_lost_pages(console)?;
@@ -77,6 +83,7 @@ impl Markers {
             .threads(NonZero::new(load.loaded.threads).unwrap_or(NonZero::<usize>::MIN))
             .progress(move |done, total| bar.partitions(done, total))
             .markers(&pending)?;
+
         let markers = found.into_iter().zip(pending).map(|(found, metadata)| {
             let is_commit = metadata.state == TransactionState::PrepareCommit;
             found.into_iter().map(|(partition, found)| Marker { partition, found, is_commit }).collect()

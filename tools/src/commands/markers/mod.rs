@@ -1,4 +1,6 @@
-//! The `--markers` option: which markers ids in `PrepareCommit` and `PrepareAbort` are waiting for.
+//! The `--markers` option, which shows the markers that ids in `PrepareCommit` and `PrepareAbort` are waiting for.
+//!
+//! `lookup` searches the data partitions for them, and `shown` formats the result.
 
 mod lookup;
 mod shown;

@@ -1,4 +1,5 @@
-//! Text and JSON output of markers.
+//! Formats the state of a prepared transaction's markers as text and JSON: one by one, as a summary, or as counts for
+//! each partition.
 
 use std::collections::BTreeMap;
 use std::fmt;

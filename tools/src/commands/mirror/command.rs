@@ -1,4 +1,5 @@
-//! `redrive mirror` on the command line.
+//! The two entry points of a mirror: [`run`] for `redrive mirror`, and [`copy`] for the commands that make a temporary
+//! mirror of a live cluster.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -81,6 +82,7 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     let started = Instant::now();
     let mirror = Mirror::open(&client, &args.out, scope, args.copy, console)?;
     let done = complete(mirror, &args.out, started, console)?;
+
     let out = &mut *console.out;
     let written = match args.format {
         Format::Text => writeln!(
@@ -98,7 +100,7 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     console.finish(written, Status::Fine)
 }
 
-/// Copies topics up to their current ends, into a new directory below `TMPDIR` or an earlier copy there.
+/// Copies topics up to their current ends. `out` is below `TMPDIR`, and is either new or an earlier copy.
 pub(crate) fn copy(
     client: &Client,
     out: &Path,
@@ -120,7 +122,8 @@ pub(crate) fn copy(
     })
 }
 
-/// Why the mirror in `out` could not be written, if that is what has failed.
+/// If the failure was a write to the mirror in `out`, returns its reason. The user is then advised to choose another
+/// `TMPDIR`.
 fn write_failure(failure: &Failure, out: &Path) -> Option<String> {
     // A log that has failed reports the operating system's error only as text.
     let text = failure.to_string();
@@ -128,7 +131,7 @@ fn write_failure(failure: &Failure, out: &Path) -> Option<String> {
     if has(Errno::ENOSPC) || has(Errno::EDQUOT) {
         return Some("it is full".to_owned());
     }
-    // Another directory does not raise the limit of open files.
+    // Another directory would not help against the limit of open files.
     if has(Errno::EMFILE) || has(Errno::ENFILE) {
         return None;
     }
@@ -151,6 +154,7 @@ pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>>
     )
 }
 
+/// Runs a mirror to its end, closes it, and checks that every copy is complete.
 fn complete(
     mut mirror: Mirror<'_>,
     out: &Path,
@@ -173,8 +177,10 @@ fn complete(
         })
         .collect();
     let cluster_id = mirror.topology.cluster_id;
-    // A failed run also keeps its progress.
+
+    // Close the directory after a failure too, so that the next run can resume.
     result.and(mirror.directory.close())?;
+
     let mut evidence = Evidence::default();
     let mut partitions = Vec::new();
     for (name, offsets, state) in copies {

@@ -1,4 +1,7 @@
-//! The log directory of a mirror.
+//! The log directory of a mirror: its logs, and a *manifest* for each topic.
+//!
+//! A manifest records which cluster and topic the copy came from, and how far each partition has got. It is written
+//! only after the logs are durable, so it never claims more than they hold.
 
 use std::fmt::Display;
 use std::num::NonZero;
@@ -25,27 +28,30 @@ use crate::process::memory::cap_threads;
 /// These threads mostly wait for syncs.
 const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-/// The largest Fetch response. A segment must hold one, and a smaller segment is deleted sooner and checked faster.
+/// The segment size for users' topics. A segment must hold the largest Fetch response. Beyond that, a smaller segment
+/// is deleted sooner and checked faster.
 const SEGMENT_BYTES: u32 = 128 << 20;
 
 pub(super) struct Directory {
     root: LogManager,
     manifests: Manifests,
-    /// Those of one topic are in ascending order.
+    /// The copy of each partition. The partitions of one topic are in ascending order.
     pub(super) replicas: Vec<Replica>,
 }
 
 impl Directory {
-    /// Locks and recovers an earlier mirror of the same cluster, or creates one. `topology` has all its topics.
+    /// Locks and recovers an earlier mirror of the same cluster, or creates a mirror. `topology` must have all its
+    /// topics.
     pub(super) fn open(path: &Path, topology: &Topology) -> Result<Self, Failure> {
         let mut manifests = read_manifests(path)?;
         check_origin(path, &manifests, topology)?;
         if manifests.is_empty() {
-            // The manifest comes first, so that an interrupted run can resume.
+            // Write the manifest before any log, so that an interrupted run can resume.
             create_empty_directory(path)?;
             extend_manifests(path, &mut manifests, topology)?;
         }
-        // Recovery would overwrite the evidence of a lost segment.
+
+        // Look for damage before recovery, which would overwrite the evidence of a lost segment.
         let damaged = damaged_partitions(path);
         let options = OpenOptions {
             threads: cap_threads(IO_THREADS),
@@ -62,6 +68,7 @@ impl Directory {
                 )),
                 error => error.into(),
             })?;
+
         let mut directory = Self { root, manifests, replicas: Vec::new() };
         directory.add_replicas(topology, &damaged)?;
         Ok(directory)
@@ -91,6 +98,7 @@ impl Directory {
         if partitions.is_empty() {
             return Ok(());
         }
+
         let replicas = parallel_map(&partitions, cap_threads(IO_THREADS), |(partition, topic_id, state)| {
             let log = self.root.create(partition, *topic_id, log_config(partition), now_ms())?;
             log.update_high_watermark(log.log_end_offset())?;
@@ -127,7 +135,7 @@ impl Directory {
         parallel_map(&self.replicas, cap_threads(IO_THREADS), flush)?
             .into_iter()
             .collect::<Result<(), _>>()?;
-        // A copy is not complete without its log start offset, which only this checkpoint keeps.
+        // Only this checkpoint keeps the log start offsets, without which a copy is not complete.
         self.root.checkpoint()?;
         for (topic, manifest) in &mut self.manifests {
             for replica in self.replicas.iter().filter(|replica| replica.topic() == topic) {
@@ -138,7 +146,7 @@ impl Directory {
     }
 }
 
-/// Only the leader's log start offset deletes records.
+/// The settings for a copy. Retention is off, because only the leader's log start offset may delete records.
 fn log_config(partition: &TopicPartition) -> LogConfig {
     let default = LogConfig::default();
     let is_internal = Coordinator::of_topic(&partition.topic).is_some();
@@ -158,7 +166,8 @@ fn damaged_partitions(path: &Path) -> Vec<TopicPartition> {
     damaged.map(|partition| partition.topic_partition.clone()).collect()
 }
 
-/// Saves the topics and partitions that the manifests lack, as incomplete.
+/// Adds the topics and partitions that the manifests lack, marked as incomplete, and saves the manifests if any were
+/// added.
 fn extend_manifests(path: &Path, manifests: &mut Manifests, topology: &Topology) -> Result<(), Failure> {
     let mut has_changed = false;
     for NamedTopic { name, id, leaders } in topology.all_topics() {
@@ -176,6 +185,7 @@ fn extend_manifests(path: &Path, manifests: &mut Manifests, topology: &Topology)
     if has_changed { write_manifests(path, manifests) } else { Ok(()) }
 }
 
+/// Refuses to continue a mirror that was made from another cluster, or from an earlier topic of the same name.
 fn check_origin(path: &Path, manifests: &Manifests, topology: &Topology) -> Result<(), Failure> {
     let refusal = |name: &str, saved: &dyn Display, found: &dyn Display, cause: &str| {
         Failure::Input(format!(
@@ -183,18 +193,20 @@ fn check_origin(path: &Path, manifests: &Manifests, topology: &Topology) -> Resu
             path.display()
         ))
     };
+
     for topic in topology.all_topics() {
         let Some(manifest) = manifests.get(&topic.name) else { continue };
         if manifest.cluster_id != topology.cluster_id {
             return Err(refusal("cluster id", &manifest.cluster_id, &topology.cluster_id, ""));
         }
-        // The old records are not replaced, because this may be their only copy.
+        // Refuse instead of copying again, because the mirror may have the only copy of the old records.
         if manifest.topic_id != topic.id.to_string() {
             let cause = format!(": {} was deleted and created again", topic.name);
             return Err(refusal("topic id", &manifest.topic_id, &topic.id, &cause));
         }
-        // More partitions move a coordinator's ids, and its old partitions then hold stale records. For another topic
-        // with a known id, fewer partitions only mean that this broker's metadata lags.
+        // A new partition count moves a coordinator's ids, which leaves stale records in its old partitions. For any
+        // other topic, fewer partitions mean that it was created again. But if its topic id is known and unchanged,
+        // they only mean that this broker's metadata lags.
         let saved = manifest.partitions.len();
         let found = topic.leaders.len();
         let is_internal = Coordinator::of_topic(&topic.name).is_some();

@@ -1,6 +1,7 @@
-//! Fetches the partitions of one leader, over one connection.
+//! Fetches the partitions of one leader for a mirror, over one connection, for one round of about a second.
 //!
-//! Followers are never read: their high watermarks lag, and each replica is compacted independently.
+//! A [`Replica`] is the local copy of a partition. Followers are never read: their high watermarks lag, and each broker
+//! compacts its log independently.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -39,10 +40,12 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 const FOLLOW_PAUSE: Duration = Duration::from_millis(50);
 /// The only version that has both divergence detection (KIP-595) and topic names.
 const FETCH_VERSION: i16 = 12;
-/// The first version with topic ids (KIP-516), so that a topic that was created again cannot pass for the old one.
+/// The first version with topic ids (KIP-516). With an id, a topic that was created again cannot be mistaken for the
+/// old one.
 const TOPIC_ID_FETCH_VERSION: i16 = 13;
 /// The last version that a leader must serve itself, instead of naming a preferred read replica (KIP-392).
 const LEADER_FETCH_VERSION: i16 = 10;
+/// The special timestamps of ListOffsets.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
@@ -54,7 +57,7 @@ const EARLIEST_LOCAL_VERSION: i16 = 8;
 pub(super) struct Fetcher<'a> {
     pub(super) client: &'a Client,
     pub(super) follow: bool,
-    /// By topic.
+    /// The compaction settings of each topic.
     pub(super) compaction: BTreeMap<String, Compaction>,
     /// The start of the run, as Unix time in ms.
     pub(super) started_ms: i64,
@@ -62,7 +65,7 @@ pub(super) struct Fetcher<'a> {
     pub(super) max_rate: Option<NonZero<u64>>,
     /// The time by which the rate limit allows all bytes received so far.
     pub(super) next_fetch: Mutex<Instant>,
-    /// The size of a fetch. It shrinks under a quota, because a broker discards a response that would exceed that.
+    /// The size of a fetch. It shrinks under a quota, because a broker discards a response that would exceed the quota.
     pub(super) fetch_bytes: AtomicU64,
     /// Whether a leader has named a preferred read replica.
     pub(super) is_redirected: AtomicBool,
@@ -70,6 +73,7 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl Fetcher<'_> {
+    /// Whether a replica still has to be fetched.
     pub(super) fn needs(&self, replica: &Replica) -> bool {
         replica.is_wanted && (self.follow || !replica.has_caught_up)
     }
@@ -81,26 +85,29 @@ impl Fetcher<'_> {
         mut topics: Vec<Vec<&mut Replica>>,
     ) -> Result<(), Failure> {
         let started = Instant::now();
-        // A quota can end a round early. A topic that it has held back is first, or it could time out while others advance.
+        // A quota can end a round early. Start with the topic that has been held back longest, or it could time out
+        // while the others advance.
         topics.cold_sort_by_key(|replicas| {
             let failing_for = replicas
                 .iter()
                 .filter_map(|replica| replica.failing.as_ref().map(|(since, _)| started - *since));
             (Reverse(failing_for.max()), replicas.iter().map(|replica| lag_order(replica)).min())
         });
+
         while !topics.is_empty() && started.elapsed() < ROUND {
-            // The topics share the waits, and none waits while another has a backlog.
+            // The topics divide the wait for new records among them. No topic waits while another has a backlog.
             let is_following = topics.iter().flatten().all(|replica| replica.has_caught_up);
             let wait_share = if is_following { 1.0 / topics.len() as f64 } else { 0.0 };
             for topic in &mut topics {
-                // A long throttle time must not keep the main thread from warning, or from timing out.
+                // Sleep for one round at most, so that a long throttle time does not keep the main thread from warning
+                // or timing out.
                 self.client.sleep(broker.throttle_left().min(ROUND));
                 if !broker.throttle_left().is_zero() || self.client.cancel.is_cancelled() {
                     return Ok(());
                 }
                 let replicas = topic.iter_mut().map(|replica| &mut **replica).collect();
                 self.turn(broker, replicas, wait_share)?;
-                // A broker that has failed would cost a timeout for every further topic.
+                // Stop if the broker has failed, because each further topic would cost a timeout.
                 if !broker.is_connected() {
                     return Ok(());
                 }
@@ -120,6 +127,7 @@ impl Fetcher<'_> {
         mut replicas: Vec<&mut Replica>,
         wait_share: f64,
     ) -> Result<(), Failure> {
+        // Find the offset at which each copy starts, and the target that it must reach.
         if replicas.iter().any(|replica| replica.target.is_none()) {
             list_offsets(broker, &mut replicas, EARLIEST, |replica, offset| {
                 replica.set_log_start(Offset(offset))
@@ -131,18 +139,23 @@ impl Fetcher<'_> {
                 Ok(())
             })?;
         }
+
         let version = if self.is_redirected.load(Relaxed) { LEADER_FETCH_VERSION } else { FETCH_VERSION };
+        // This older version of Fetch does not detect divergence by itself.
         if version == LEADER_FETCH_VERSION {
             check_divergence(broker, &mut replicas)?;
         }
         if replicas.is_empty() {
             return Ok(());
         }
-        // The broker fills the response in request order.
+
+        // The broker fills the response in request order, so put the copy that lags most first.
         replicas.cold_sort_by_key(|replica| lag_order(replica));
         self.fetch(broker, &mut replicas, version, wait_share)
     }
 
+    /// Sends one Fetch, and applies its response. `wait_share` is this topic's share of the time to wait for new
+    /// records.
     fn fetch(
         &self,
         broker: &mut Broker<'_>,
@@ -159,6 +172,7 @@ impl Fetcher<'_> {
             Ok(response) => response,
             Err(error) => return fail_all(replicas, &error),
         };
+
         broker.throttle(response.throttle_time_ms);
         let is_throttled = response.throttle_time_ms > 0;
         self.adapt_fetch_size(is_throttled);
@@ -166,6 +180,7 @@ impl Fetcher<'_> {
             self.is_redirected.store(true, Relaxed);
             return Ok(());
         }
+
         let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
         let compaction = self.compaction.get(replicas[0].topic()).copied().unwrap_or_default();
         let (mut bytes, mut has_advanced, mut is_at_end) = (0, false, true);
@@ -198,12 +213,14 @@ impl Fetcher<'_> {
             has_advanced |= replica.fetched_bytes > before || replica.invalid.is_some();
             is_at_end &= replica.log.log_end_offset().0 >= data.high_watermark;
         }
+
         if bytes > 0 && !has_advanced {
             let address = broker.address();
             return Err(Failure::Input(format!(
                 "{address} sent no complete batch; run `redrive verify` on that broker"
             )));
         }
+
         self.bar.add_bytes(bytes);
         let pause = if self.follow && (is_at_end || bytes == 0) {
             FOLLOW_PAUSE.mul_f64(wait_share)
@@ -225,9 +242,11 @@ impl Fetcher<'_> {
         let size = self.fetch_bytes.load(Relaxed);
         let max_bytes = self.max_rate.map_or(size, |rate| (rate.get() / 10).clamp(1, size)) as i32;
         let waits = wait_share > 0.0 && replicas.iter().all(|replica| replica.failing.is_none());
-        // Even a fetch that does not wait for new records needs time: older brokers limit a remote read to it.
+        // A fetch that does not wait for new records still needs a wait time, because older brokers limit a read from
+        // tiered storage to it.
         let max_wait =
             FETCH_WAIT.min(self.client.request_timeout / 2).mul_f64(if waits { wait_share } else { 1.0 });
+
         let partitions = replicas.iter().map(|replica| {
             let last_epoch = replica.log.leader_epochs().latest_epoch().filter(|_| version == FETCH_VERSION);
             FetchPartition::default()
@@ -237,7 +256,8 @@ impl Fetcher<'_> {
                 .with_last_fetched_epoch(last_epoch.unwrap_or(-1))
                 .with_partition_max_bytes(max_bytes)
         });
-        // Each version sends either the name or the id.
+
+        // Set both the name and the id. Each version sends only one of them.
         let mut topic = FetchTopic::default().with_topic(topic_name(replicas[0].topic()));
         if let Some(id) = replicas[0].topic_id {
             topic.topic_id = uuid::Uuid::from_bytes(id.0);
@@ -249,6 +269,7 @@ impl Fetcher<'_> {
             .with_topics(vec![topic.with_partitions(partitions.collect())])
     }
 
+    /// How long to pause after receiving `bytes`, to stay below `--max-rate`.
     fn rate_delay(&self, sent: Instant, bytes: u64) -> Duration {
         let Some(rate) = self.max_rate else { return Duration::ZERO };
         let mut next = self.next_fetch.lock();
@@ -257,7 +278,7 @@ impl Fetcher<'_> {
     }
 }
 
-/// Sorts the copy that lags most first.
+/// A sort key that puts the copy that lags most first.
 fn lag_order(replica: &Replica) -> (bool, i64) {
     (replica.has_caught_up, replica.state.as_of_ms)
 }
@@ -268,9 +289,10 @@ fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> 
 
 /// Whether the cleaner has removed every record from the end of the copy to the high watermark.
 ///
-/// An empty response does not prove that: a remote read that is slow or over its quota gives one too. So the leader must
-/// also report no newer record (KIP-734). That check sees only local segments. It goes by timestamp, so it cannot see
-/// records with older timestamps than earlier ones either.
+/// An empty response does not prove that, because a slow or throttled read from tiered storage is empty too. So the
+/// leader must also report that its newest record is before the end of the copy (KIP-734). That check has two limits:
+/// it sees only local segments, and it finds the newest record by timestamp, so it misses later records with older
+/// timestamps.
 fn has_compacted_tail(
     broker: &mut Broker<'_>,
     replica: &mut Replica,
@@ -287,7 +309,7 @@ fn has_compacted_tail(
     Ok(is_local && list_offset(broker, replica, MAX_TIMESTAMP)?.is_some_and(|newest| newest < position))
 }
 
-/// Returns `None` if the request fails.
+/// Returns one replica's offset for `timestamp`, or `None` if the request fails.
 fn list_offset(
     broker: &mut Broker<'_>,
     replica: &mut Replica,
@@ -301,7 +323,7 @@ fn list_offset(
     Ok(found)
 }
 
-/// Returns the error code of the smallest Fetch from a coordinator's topic.
+/// Tests whether the user may read a coordinator's topic, and returns the error code of a minimal Fetch.
 pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16, ClusterError> {
     let partition = FetchPartition::default().with_partition_max_bytes(1);
     let topic = FetchTopic::default().with_topic(topic_name(of.topic())).with_partitions(vec![partition]);
@@ -311,7 +333,8 @@ pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16,
     Ok(partitions(&response).next().map_or(response.error_code, |data| data.error_code))
 }
 
-/// Compares each copy with the leader's log once per leader epoch (KIP-320), and removes those that fail or diverge.
+/// Compares each copy with the leader's log, once per leader epoch (KIP-320). Removes the copies that fail or diverge
+/// from `replicas`.
 fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -> Result<(), Failure> {
     let unchecked = |replica: &Replica| {
         replica
@@ -330,6 +353,7 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -
     if partitions.is_empty() {
         return Ok(());
     }
+
     let topic = OffsetForLeaderTopic::default()
         .with_topic(topic_name(replicas[0].topic()))
         .with_partitions(partitions);
@@ -337,6 +361,7 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -
         OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
     let response =
         call(broker, replicas, &request, 3..=4).inspect(|found| broker.throttle(found.throttle_time_ms));
+
     for replica in std::mem::take(replicas) {
         if let Some(last_epoch) = unchecked(replica) {
             let end = response.as_ref().map_err(Clone::clone).and_then(|response| {
@@ -366,7 +391,8 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -
     Ok(())
 }
 
-/// Passes each replica its offset for `timestamp`, and removes those that fail or become invalid.
+/// Sends ListOffsets, and calls `apply` with each replica's offset for `timestamp`. Removes the copies that fail or
+/// become invalid from `replicas`.
 fn list_offsets(
     broker: &mut Broker<'_>,
     replicas: &mut Vec<&mut Replica>,
@@ -386,6 +412,7 @@ fn list_offsets(
         .with_name(topic_name(replicas[0].topic()))
         .with_partitions(partitions.collect());
     let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+
     let versions = match timestamp {
         EARLIEST_LOCAL => EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION,
         MAX_TIMESTAMP => 7..=7,
@@ -393,6 +420,7 @@ fn list_offsets(
     };
     let response =
         call(broker, replicas, &request, versions).inspect(|found| broker.throttle(found.throttle_time_ms));
+
     for replica in std::mem::take(replicas) {
         let offset = response.as_ref().map_err(Clone::clone).and_then(|response| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
@@ -400,7 +428,7 @@ fn list_offsets(
                 .find(|found| found.partition_index == replica.state.partition)
                 .ok_or_else(omitted)?;
             ClusterError::check(found.error_code)?;
-            // Only a log without records has no newest one.
+            // A negative offset is valid only for `MAX_TIMESTAMP`, where it means that the log has no records.
             if found.offset < 0 && timestamp != MAX_TIMESTAMP { Err(omitted()) } else { Ok(found.offset) }
         });
         match offset {

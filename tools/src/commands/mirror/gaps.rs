@@ -1,11 +1,13 @@
-//! Offsets that the cleaner removed before they were fetched.
+//! Decides whether compaction on the leader has made a mirror's copy wrong.
 //!
-//! A gap is harmless unless it held the tombstone or marker of a record that was copied earlier. There are two proofs
-//! that it did not:
+//! A *gap* is a range of offsets that the cleaner removed before they were fetched. It is harmless unless it held the
+//! tombstone or marker of a record that was copied earlier, because the copy would then keep that record for ever.
+//! There are two ways to prove that it did not:
 //!
 //! - The copy was up to date so recently that no tombstone can have expired since.
 //! - Two successive copies from one replica lack the same number of offsets. The cleaner only ever removes records, so
-//!   every record of the first copy still existed after that had ended, and a tombstone outlives the records it deletes.
+//!   every record of the first copy still existed when that copy ended. A tombstone outlives the records that it
+//!   deletes, so none was missed.
 
 use std::ops::Range;
 
@@ -19,10 +21,11 @@ pub(super) const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 /// What is known of a topic's compaction.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Compaction {
-    /// Whether `cleanup.policy` is known to include it.
+    /// Whether `cleanup.policy` is known to include `compact`.
     pub(super) is_enabled: bool,
     pub(super) delete_retention_ms: Option<i64>,
-    /// Whether the retention is `--delete-retention-ms`, which also covers the time between two runs.
+    /// Whether the retention comes from `--delete-retention-ms`, with which the user also vouches for the time between
+    /// two runs.
     pub(super) is_declared: bool,
 }
 
@@ -35,7 +38,7 @@ impl Compaction {
         }
     }
 
-    /// Adds another broker's settings for the same topic. Those that remove records sooner count.
+    /// Merges in another broker's settings for the same topic, keeping whichever removes records sooner.
     pub(super) fn include(&mut self, other: Self) {
         self.is_enabled |= other.is_enabled;
         self.delete_retention_ms =
@@ -43,21 +46,22 @@ impl Compaction {
     }
 }
 
-/// Whether a tombstone can expire in this time. Half the retention is a margin for long cleaner passes.
+/// Whether a tombstone can have expired within `elapsed_ms`. Only half the retention counts, as a margin for long
+/// cleaner passes.
 pub(super) fn may_expire(elapsed_ms: i64, delete_retention_ms: Option<i64>) -> bool {
     !(0..delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS) / 2).contains(&elapsed_ms)
 }
 
 /// The gaps of one Fetch response.
 pub(super) struct Gaps {
-    /// Includes them all.
+    /// A range of offsets that includes all the gaps.
     pub(super) span: Range<i64>,
     /// The number of offsets without a record, if it is known.
     pub(super) offsets: Option<i64>,
 }
 
 impl Gaps {
-    /// A range without any record.
+    /// One gap that covers all of `span`, unless that is empty.
     pub(super) fn whole(span: Range<i64>) -> Option<Self> {
         (!span.is_empty()).then(|| Self { offsets: Some(span.end - span.start), span })
     }
@@ -79,6 +83,7 @@ impl Gaps {
             next = end;
             records = rest;
         }
+
         // Messages of format 0 or 1 are not counted, so they may hide a gap.
         if LegacyMessage::parse(records).is_ok() {
             return Some(Self { span: span.map_or(next, |span| span.start)..high_watermark, offsets: None });
@@ -87,7 +92,7 @@ impl Gaps {
     }
 }
 
-/// The gaps of a copy that was made from its start in this run, from one leader.
+/// The total size of the gaps in a copy that was made from its start in this run, from one leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tally {
     start_offset: i64,
@@ -103,7 +108,7 @@ impl Tally {
         self.offsets = self.offsets.zip(gaps.offsets).and_then(|(sum, more)| sum.checked_add(more));
     }
 
-    /// Whether the cleaner has removed nothing between an earlier copy and this one.
+    /// Whether the cleaner has removed nothing between the `earlier` copy and this copy.
     pub(super) fn confirms(self, earlier: Self) -> bool {
         self.start_offset == earlier.start_offset && self.offsets.is_some() && self.offsets == earlier.offsets
     }

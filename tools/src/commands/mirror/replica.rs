@@ -1,7 +1,7 @@
-//! The local copy of one partition, and the rules that keep it equivalent to the leader's log.
+//! A mirror's local copy of one partition, and the rules that keep it equivalent to the leader's log.
 //!
-//! A copy that may be wrong is fetched again from the start. Truncating it would not be enough: the cleaner may have
-//! removed older records in favour of those that the new leader has lost.
+//! A copy that may be wrong is *invalid*, and is fetched again from the start. Truncating it would not be enough: the
+//! cleaner may have removed older records in favour of newer records that the new leader has lost.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,14 +20,16 @@ use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Missed, MissedCause, PartitionState};
 use crate::output::text::now_ms;
 
-/// The limit on restarts without catching up in between.
+/// The most restarts of a copy without catching up in between.
 const RESTARTS_MAX: u32 = 5;
-/// After this many restarts, a copy that the previous one does not confirm is kept, with the offsets that it missed.
+/// After this many restarts, a copy is kept even if it does not match the previous copy. The offsets that it may have
+/// missed are then recorded.
 const CONFIRMATIONS_MAX: u32 = 3;
 
 pub(super) struct Replica {
     pub(super) log: Arc<Log>,
-    /// Set for a topic that users can delete and create again, if the cluster reports it.
+    /// The topic id, if the cluster reports it. It is `None` for a coordinator's topic, which users do not delete and
+    /// create again.
     pub(super) topic_id: Option<Uuid>,
     pub(super) state: PartitionState,
     pub(super) leader_epoch: i32,
@@ -43,13 +45,14 @@ pub(super) struct Replica {
     pub(super) invalid: Option<&'static str>,
     /// The time of the first of consecutive errors, and the latest error.
     pub(super) failing: Option<(Instant, String)>,
-    /// Whether it has records that were fetched by the topic's name since the cluster last confirmed the topic id.
+    /// Whether the copy has records that were fetched by the topic's name, since the cluster last confirmed the topic
+    /// id.
     pub(super) is_unconfirmed: bool,
     pub(super) fetched_bytes: u64,
     restarts: u32,
-    /// Set while a first copy is under way that began in this run, on the present leader.
+    /// The gaps so far. It is set only during a first copy that began in this run, from the present leader.
     tally: Option<Tally>,
-    /// That of the previous copy, if this one is to confirm it.
+    /// The gaps of the previous copy, if the present copy was started to confirm them.
     earlier_tally: Option<Tally>,
 }
 
@@ -104,11 +107,12 @@ impl Replica {
         &self.log.topic_partition().topic
     }
 
-    /// Returns whether the leader is another broker than before.
+    /// Notes the current leader, and returns whether it is another broker than before.
     pub(super) fn set_leader(&mut self, leader: Leader) -> bool {
         let has_moved = leader.id != self.state.leader;
         if has_moved && !self.state.complete {
-            // Replicas are cleaned independently. This one may long since have dropped tombstones that the other had.
+            // Each broker compacts independently. The new leader may long ago have dropped tombstones that the old
+            // leader still had.
             self.state.as_of_ms = 0;
             self.tally = None;
         }
@@ -129,7 +133,8 @@ impl Replica {
             self.log.truncate_fully_and_start_at(start, None, now_ms())?;
         } else if (self.log.log_start_offset()..=self.log.high_watermark()).contains(&start) {
             self.log.increment_log_start_offset(start)?;
-            // The records that a missed tombstone would delete precede it.
+            // A missed tombstone no longer matters once the log starts after it, because the records that it deletes
+            // are gone too.
             self.state.missed.take_if(|missed| missed.to_offset <= start.0);
         } else {
             self.invalidate("the leader's log starts outside the copy");
@@ -146,7 +151,9 @@ impl Replica {
         if let Err(error) = ClusterError::check(data.error_code) {
             return self.fail(error);
         }
+
         let failing = self.failing.take();
+        // Before appending, check whether the gaps in the response make the copy invalid.
         let (records, position) = (data.records.as_deref().unwrap_or_default(), self.log.log_end_offset().0);
         let ends_in_gap = context.ends_in_gap;
         let next = position.max(self.state.empty_until.unwrap_or(0));
@@ -154,6 +161,7 @@ impl Replica {
             true => Gaps::whole(next..data.high_watermark),
             false => Gaps::find(records, next, data.high_watermark),
         };
+
         if self.log.size() == 0 && !self.state.complete {
             self.state.as_of_ms = context.sent_ms;
             self.state.delete_retention_ms = context.compaction.delete_retention_ms;
@@ -165,16 +173,20 @@ impl Replica {
         if self.invalid.is_some() {
             return Ok(());
         }
+
         self.is_unconfirmed |= self.topic_id.is_some() && !context.has_topic_id && !records.is_empty();
         self.append(records)?;
         let reached = if ends_in_gap { data.high_watermark } else { self.log.log_end_offset().0 };
         self.state.empty_until = Some(reached.max(next)).filter(|end| *end > self.log.log_end_offset().0);
+
         let latest = (data.high_watermark, context.sent_ms);
-        // The cleaner may have removed a key's record in favour of one beyond the target. That one is below the present
-        // high watermark, so the copy has every key once it gets there without another gap.
+        // A gap may mean that the cleaner has removed a key's record in favour of a record beyond the target. That
+        // newer record is below the present high watermark, so move the target there. The copy has every key once it
+        // reaches a target without a further gap.
         if gaps.is_some() && self.target.is_some_and(|(offset, _)| offset < latest.0) {
             self.target = Some(latest);
         }
+
         match self.target {
             Some((offset, as_of_ms)) if reached >= offset => {
                 self.end_first_copy();
@@ -182,7 +194,7 @@ impl Replica {
                     return Ok(());
                 }
                 if reached >= latest.0 {
-                    // Only tombstones that are yet to be written matter from here on.
+                    // The copy is fully up to date, so earlier values of the retention no longer matter.
                     self.state.delete_retention_ms = context.compaction.delete_retention_ms;
                 }
                 self.state.as_of_ms = if reached >= latest.0 { latest.1 } else { as_of_ms };
@@ -202,7 +214,8 @@ impl Replica {
         self.set_log_start(Offset(data.log_start_offset))
     }
 
-    /// Takes note of the topic's present settings.
+    /// Notes the topic's present settings. The lowest retention since the copy was last up to date counts, unless the
+    /// user has declared a value.
     pub(super) fn set_compaction(&mut self, compaction: Compaction) {
         let seen_ms = self.state.delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS);
         let earlier = self.state.delete_retention_ms.filter(|_| !compaction.is_declared);
@@ -210,7 +223,7 @@ impl Replica {
         if compaction.is_declared
             && self.state.missed.is_some_and(|missed| missed.cause == MissedCause::BetweenRuns)
         {
-            // The earlier runs were frequent enough for the value that they saw, but perhaps not for a lower one.
+            // The earlier runs were frequent enough for the retention that they saw, but perhaps not for a lower one.
             match compaction.delete_retention_ms >= Some(seen_ms) {
                 true => self.state.missed = None,
                 false => self.invalidate("--delete-retention-ms is lower than earlier runs assumed"),
@@ -223,7 +236,8 @@ impl Replica {
         self.invalidate("the leader's log was truncated");
     }
 
-    /// Takes note of the cluster's current id of the topic, and gives up a copy that may mix two topics.
+    /// Compares the cluster's current topic id with the copy's, and invalidates a copy that may mix records of two
+    /// topics.
     pub(super) fn confirm(&mut self, topic_id: Uuid) {
         if self.is_unconfirmed && self.topic_id != Some(topic_id) {
             self.invalidate("the topic was created again during the copy");
@@ -246,7 +260,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The state to save. An invalid copy is saved as incomplete and stale before it is emptied.
+    /// The state for the manifest. An invalid copy is saved as incomplete and stale before it is emptied.
     pub(super) fn saved_state(&self) -> PartitionState {
         let end_offset = self.log.log_end_offset().0;
         match self.invalid {
@@ -259,6 +273,7 @@ impl Replica {
         }
     }
 
+    /// Empties an invalid copy, so that it is fetched again from the start.
     pub(super) fn restart(&mut self, reason: &str) -> Result<(), Failure> {
         if self.restarts == RESTARTS_MAX {
             return Err(self.failure(&format!(
@@ -282,23 +297,28 @@ impl Replica {
         self.earlier_tally = None;
     }
 
-    /// Gives up the copy if it has probably missed a tombstone in these gaps, and records them if it possibly has.
+    /// Decides what gaps mean for the copy. If it has probably missed a tombstone, it becomes invalid. If it only may
+    /// have, the gaps are recorded.
     fn account_for(&mut self, gaps: &Gaps, context: &FetchContext) {
         if let Some(tally) = &mut self.tally {
             tally.add(gaps);
         }
+        // An empty copy has no record whose tombstone could be missed.
         if self.log.size() == 0 {
             return;
         }
+
         let is_resumed = self.state.as_of_ms < context.started_ms;
-        // The coordinators' topics nearly always have the default retention. Users often shorten it for their own.
+        // An unknown retention is assumed to be the default only for the coordinators' topics. Users often shorten it
+        // for their own topics.
         let is_guessed =
             context.compaction.delete_retention_ms.is_none() && Coordinator::of_topic(self.topic()).is_none();
         let is_stale = self.state.as_of_ms == 0
             || is_resumed && is_guessed
             || may_expire(now_ms().saturating_sub(self.state.as_of_ms), self.state.delete_retention_ms);
+
         if is_stale && self.tally.is_some() {
-            // A restart would be no faster. The next copy can confirm this one once it is whole.
+            // A first copy would be no faster after a restart. Finish it, so that a second copy can confirm it.
             self.record_missed(gaps, MissedCause::DuringCopy);
         } else if is_stale {
             self.invalidate(
@@ -316,7 +336,8 @@ impl Replica {
         missed.cause = missed.cause.max(cause);
     }
 
-    /// Compares a first copy that was too slow for the retention with the previous one, or asks for another.
+    /// Handles the end of a first copy that took too long to rule out expired tombstones. If it matches the previous
+    /// copy, nothing was missed. Otherwise it is copied again.
     fn end_first_copy(&mut self) {
         let earlier = self.earlier_tally.take();
         let Some(tally) = self.tally.take().filter(|_| self.state.unseen().is_some()) else { return };
@@ -334,7 +355,8 @@ impl Replica {
         if records.is_empty() {
             return Ok(());
         }
-        // The request was fenced by its leader epoch, and a consumer sees only committed batches.
+        // No epoch check is needed here: the leader has checked the request's epoch, and a consumer sees only committed
+        // batches.
         let appended =
             self.log.append_as_follower(records, i32::MAX, now_ms()).map_err(|error| {
                 match error {

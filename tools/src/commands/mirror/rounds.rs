@@ -1,4 +1,8 @@
 //! The main loop of a mirror.
+//!
+//! In each *round*, one thread per leader fetches for about a second. Between rounds, the loop reports stalled
+//! partitions, refreshes the metadata, restarts the copies that have become invalid, and saves the progress. A
+//! `Replica` is the local copy of one partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -45,11 +49,12 @@ pub(super) struct CopyFlags {
 /// What to copy, besides the topics that the directory already mirrors.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Scope<'a> {
-    /// If there are neither these nor `topics`, a new mirror gets the transaction log.
+    /// The coordinators whose logs are copied. If this and `topics` are both empty, a new mirror gets the transaction
+    /// log.
     pub(crate) coordinators: &'a [Coordinator],
     /// Valid topic names.
     pub(crate) topics: &'a [String],
-    /// If there are any, only their partitions are fetched, and the others stay incomplete.
+    /// If any groups are named, only the partitions that hold them are fetched, and the others stay incomplete.
     pub(crate) groups: &'a [String],
     /// Whether to copy each log that the cluster has and the user may read, instead of `coordinators`.
     pub(crate) takes_all_readable: bool,
@@ -61,9 +66,9 @@ pub(super) struct Mirror<'a> {
     fetcher: Fetcher<'a>,
     bootstrap: Bootstrap<'a>,
     pub(super) topology: Topology,
-    /// By address.
+    /// The connection to each leader, by its address.
     connections: BTreeMap<String, Broker<'a>>,
-    /// Only a temporary mirror has a limit.
+    /// The limit on the mirror's size. Only a temporary mirror has one.
     space: Option<Space>,
 }
 
@@ -81,6 +86,7 @@ impl<'a> Mirror<'a> {
         } else {
             Bootstrap::connect_with(client, &coordinators, named, console)?
         };
+
         let fetcher = Fetcher {
             client,
             follow: flags.follow,
@@ -92,6 +98,7 @@ impl<'a> Mirror<'a> {
             is_redirected: false.into(),
             bar: Bar::new("mirroring", console.shows_progress),
         };
+
         let mut directory = Directory::open(out, &topology)?;
         let groups = topology.topics.iter().find(|topic| topic.coordinator == Coordinator::Group);
         if let Some(count) = groups.and_then(|topic| NonZero::new(topic.partitions as u32))
@@ -106,7 +113,8 @@ impl<'a> Mirror<'a> {
         Ok(Self { directory, flags, fetcher, bootstrap, topology, connections: BTreeMap::new(), space: None })
     }
 
-    /// States the size of the copy, and refuses it, now or later, if it exceeds `space`.
+    /// Tells the user the size of the copy, and limits it to `space`. A copy that does not fit is refused, now or while
+    /// it grows.
     pub(super) fn confine(&mut self, space: Space, console: &mut Console) -> Result<(), Failure> {
         let bytes = self.bytes_on_leaders();
         space.check(bytes.unwrap_or(0))?;
@@ -126,6 +134,7 @@ impl<'a> Mirror<'a> {
                 .or_default()
                 .push(replica.state.partition);
         }
+
         let mut total: u64 = 0;
         for ((address, topic), partitions) in by_leader {
             let sizes = self.fetcher.client.broker(&address).partition_sizes(&topic, &partitions).ok()?;
@@ -150,17 +159,19 @@ impl<'a> Mirror<'a> {
     /// Copies until every partition has caught up or, when following, until the client is cancelled.
     pub(super) fn run(&mut self, console: &mut Console) -> Result<(), Failure> {
         let (mut saved, mut is_following, mut was_stalled) = (Instant::now(), false, false);
-        // A mirror can do without the settings, and says so.
+        // A mirror can do without the settings. `warn_about_retention` tells the user what that means.
         if let Err(error) = self.fetcher.client.retry_and_warn(console, || self.read_compaction()) {
             tracing::info!(%error, "cannot read the topics' settings");
         }
         self.warn_about_retention(console);
+
         loop {
             self.prepare_round(console)?;
             self.round()?;
             if self.directory.replicas.iter().any(|replica| replica.is_unconfirmed) {
                 self.refresh()?;
             }
+
             let (replicas, client) = (&self.directory.replicas, self.fetcher.client);
             let done = replicas.iter().filter(|replica| replica.has_caught_up || !replica.is_wanted).count();
             let is_done = done == replicas.len();
@@ -168,9 +179,12 @@ impl<'a> Mirror<'a> {
             if client.cancel.is_cancelled() || is_done && !self.flags.follow {
                 return if is_done { Ok(()) } else { Err(Failure::Interrupted) };
             }
+
             if let Some(space) = &self.space {
                 space.check(replicas.iter().map(|replica| replica.log.size()).sum())?;
             }
+            // Until it has caught up once, the mirror gives up on a partition that keeps failing. After that it only
+            // warns.
             if let Some(failure) = self.stalled(client.timeout()).filter(|_| !is_following) {
                 return Err(Failure::Input(client.timed_out(&failure.to_string())));
             }
@@ -179,11 +193,13 @@ impl<'a> Mirror<'a> {
                 console.say(Style::Warning, format!("{failure}; still retrying"));
             }
             was_stalled = stalled.is_some();
+
             let is_due = saved.elapsed() >= SAVE_INTERVAL;
             let newest_failure =
                 replicas.iter().filter_map(|replica| Some(replica.failing.as_ref()?.0)).max();
             if let Some(since) = newest_failure {
-                // The pause holds up every partition, so it grows only if none is healthy.
+                // The pause holds up every partition, so it grows with the length of a failure only if no partition is
+                // healthy.
                 let is_healthy = |replica: &Replica| self.fetcher.needs(replica) && replica.failing.is_none();
                 client.back_off(if replicas.iter().any(is_healthy) { Instant::now() } else { since });
             }
@@ -198,6 +214,7 @@ impl<'a> Mirror<'a> {
                 }
                 saved = Instant::now();
             }
+
             if is_done && !is_following {
                 (is_following, self.fetcher.bar) = (true, Bar::new("", false));
                 self.warn_about_missed(console);
@@ -227,6 +244,7 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
+    /// Fetches for one round, with a thread for each leader.
     fn round(&mut self) -> Result<(), Failure> {
         let leaders = self.leaders();
         let Self { directory, fetcher, topology, connections, .. } = self;
@@ -243,10 +261,12 @@ impl<'a> Mirror<'a> {
                 ))?,
             }
         }
+
         connections.retain(|key, _| by_leader.contains_key(key));
         for key in by_leader.keys() {
             connections.entry(key.clone()).or_insert_with(|| fetcher.client.broker(key));
         }
+
         // Each thread holds a stack and a response, so under a memory bound the leaders take turns.
         let batch_len = cap_threads(NonZero::<usize>::MAX).get();
         let fetcher = &*fetcher;
@@ -275,6 +295,7 @@ impl<'a> Mirror<'a> {
         })
     }
 
+    /// Fetches the metadata again. After a transient error, the old metadata stays in use.
     fn refresh(&mut self) -> Result<(), Failure> {
         match self.bootstrap.topology() {
             Err(ClusterError::Retriable(error) | ClusterError::Absent(error)) => {
@@ -301,7 +322,8 @@ impl<'a> Mirror<'a> {
         console.say(Style::Warning, sentence);
     }
 
-    /// Reads each topic's settings. One that cannot be read keeps its last value. Returns only transient errors.
+    /// Reads each topic's compaction settings. A topic whose settings cannot be read keeps its last values. Only
+    /// transient errors are returned.
     fn read_compaction(&mut self) -> Result<(), ClusterError> {
         let declared_ms = self.flags.delete_retention_ms;
         let mut result = Ok(());
@@ -320,7 +342,7 @@ impl<'a> Mirror<'a> {
                         let broker = answering.get(&id).map(|address| self.fetcher.client.broker(address));
                         match broker.and_then(|mut broker| broker.topic_configs(&topic).ok()) {
                             Some(configs) => known.include(Compaction::new(&configs, declared_ms)),
-                            // The fetches report a leader that is down. Its last value still counts.
+                            // The fetches report a leader that is down. Here, keep its previous settings.
                             None => {
                                 answering.remove(&id);
                                 known.include(previous);
@@ -333,6 +355,7 @@ impl<'a> Mirror<'a> {
                 }
                 Err(error) => result = Err(error),
             }
+
             for replica in self.directory.replicas.iter_mut().filter(|replica| replica.topic() == topic) {
                 replica.set_compaction(*known);
             }
@@ -340,7 +363,7 @@ impl<'a> Mirror<'a> {
         result
     }
 
-    /// Names a partition that may have missed a tombstone, and counts the others.
+    /// Warns about the partitions that may have missed a tombstone. It names one of them, and counts the others.
     pub(super) fn warn_about_missed(&self, console: &mut Console) {
         let all = self.directory.replicas.iter().filter_map(|replica| Some((replica, replica.state.missed?)));
         let Some((replica, missed)) = all.clone().max_by_key(|(_, missed)| missed.cause) else { return };
@@ -362,7 +385,9 @@ fn wanted_topics(out: &Path, scope: Scope<'_>) -> Result<(Vec<Coordinator>, Vec<
     if coordinators.is_empty() && named.is_empty() {
         coordinators.push(Coordinator::Transaction);
     }
-    // `verify` would compare the two, and take each transaction that ended between their fetches for a hanging one.
+
+    // `verify` would compare the two topics, and mistake each transaction that ended between their fetches for a
+    // hanging one.
     if let Some(topic) = named.first().filter(|_| coordinators.contains(&Coordinator::Transaction)) {
         return Err(Failure::Usage(format!(
             "one mirror cannot have both __transaction_state and {topic}, because their copies would be of different \
@@ -372,6 +397,7 @@ fn wanted_topics(out: &Path, scope: Scope<'_>) -> Result<(Vec<Coordinator>, Vec<
     Ok((coordinators, named.into_iter().collect()))
 }
 
+/// Connects, and finds the coordinators' logs that exist and that the user may read.
 fn discover<'a>(client: &'a Client, console: &mut Console) -> Result<(Bootstrap<'a>, Topology), Failure> {
     let mut bootstrap = Bootstrap::new(client, &Coordinator::ALL);
     let (topology, omission) = client.retry_and_warn(console, || bootstrap.discover(&test_read))?;

@@ -1,4 +1,4 @@
-//! The space that a temporary mirror needs, and the space that `TMPDIR` has.
+//! Checks that a temporary mirror fits in `TMPDIR`, so that a command fails early instead of filling that file system.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use crate::output::text::size;
 pub(super) struct Space {
     directory: PathBuf,
     free_bytes: u64,
-    /// Whether the container's memory limits it, and not the file system.
+    /// Whether the limit comes from the container's memory, and not from the file system.
     is_memory: bool,
 }
 
@@ -21,7 +21,7 @@ impl Space {
         let file_system = statfs(directory).map_err(|error| unusable(directory, &error.to_string()))?;
         let block_bytes = u64::try_from(file_system.block_size()).unwrap_or(0);
         let available = file_system.blocks_available().saturating_mul(block_bytes);
-        // Files in a tmpfs count towards the memory limit. Half of what is free stays for the load and a broker.
+        // Files in a tmpfs count towards the memory limit. Leave half of the free memory for the load and for a broker.
         let memory = (file_system.filesystem_type() == TMPFS_MAGIC).then(free_container_memory).flatten();
         let memory = memory.map(|free| free / 2).filter(|memory| *memory < available);
         Ok(Self {
@@ -44,7 +44,7 @@ impl Space {
         }
     }
 
-    /// Refuses a mirror of at least this size if it does not fit.
+    /// Fails if a mirror of `bytes` does not fit.
     pub(super) fn check(&self, bytes: u64) -> Result<(), Failure> {
         if bytes <= self.free_bytes {
             return Ok(());

@@ -1,4 +1,6 @@
 //! `redrive replay`: loads the transaction log and prints a summary.
+//!
+//! The engine does the load. `totals` sums its figures over the partitions, and `text` and `json` print them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -61,14 +63,17 @@ pub(crate) fn run_with(
         false => None,
     };
     let is_all_readable = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));
+
     let view = LoadView::from(&load.loaded);
-    // The summary itself lists what the load found in the segments.
+    // Warn only about data outside the local segments. The summary itself lists the problems that the load found in
+    // them.
     Coverage::report_all(
         view.coverage(),
         |reason| matches!(reason, Reason::Remote | Reason::UnknownStart),
         console,
     );
     let status = if is_all_readable { view.status() } else { Status::FoundWrong };
+
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);
     let written = match args.format {
@@ -90,7 +95,7 @@ pub(crate) fn run_with(
     console.finish(written, status)
 }
 
-/// The whole document.
+/// The document of `--format json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ReplayJson<'a> {
@@ -177,7 +182,7 @@ pub(crate) struct Totals {
     pub(crate) odd_values: u64,
     pub(crate) gaps: u64,
     pub(crate) gap_offsets: u64,
-    /// All eight states, by their codes.
+    /// The number of ids in each of the eight states, in the order of their codes.
     pub(crate) by_state: Vec<(&'static str, u64)>,
 }
 
@@ -222,7 +227,7 @@ fn named(counts: &StateCounts) -> Vec<(&'static str, u64)> {
     counts.iter().map(|(state, ids)| (state.name(), ids)).collect()
 }
 
-/// All eight states, so that a script need not know which ones occur.
+/// The number of ids by state. It has all eight states, so that a script need not know which ones occur.
 #[derive(Debug)]
 struct ByState(Vec<(&'static str, u64)>);
 
@@ -281,7 +286,7 @@ struct LoadedJson {
     gap_offsets: u64,
     by_state: ByState,
     pending_completion: u64,
-    /// Absent where the log could not be read again.
+    /// It is null if the log could not be read again to measure it.
     live_bytes: Option<u64>,
     map_bytes: u64,
     wait_seconds: f64,
@@ -360,7 +365,8 @@ impl LoadedJson {
     }
 }
 
-/// Seconds of one partition's load; with several threads on it, `scan` and `index` are their sum.
+/// The seconds of each phase of one partition's load. If several threads worked on it, `scan` and `index` are sums over
+/// the threads.
 #[derive(Debug, Serialize)]
 struct PhasesJson {
     open: f64,
@@ -368,7 +374,7 @@ struct PhasesJson {
     index: f64,
     finish: f64,
     publish: f64,
-    /// After publication.
+    /// The decoding that follows the publication of the map.
     decode: f64,
 }
 

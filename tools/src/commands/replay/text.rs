@@ -1,4 +1,5 @@
-//! The text output of `redrive replay`.
+//! Prints the summary of `redrive replay` for people: what was loaded, any damage, and the transactions that are still
+//! open or waiting for markers.
 
 use std::cmp::Reverse;
 use std::fmt::Display;
@@ -68,10 +69,11 @@ impl Summary<'_> {
     }
 
     fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
-        // Padded before it is painted: the codes have no width.
+        // Pad the name before colouring it, because the padding would count the colour codes.
         writeln!(out, "  {}{text}", self.paint.style(Style::Bold, format_args!("{name:<NAME$}")))
     }
 
+    /// Writes how the log was loaded, and how long that took.
     fn head(&self, out: &mut dyn Write) -> io::Result<()> {
         let (loaded, totals) = (&self.load.loaded, &self.totals);
         let partitions = loaded.partitions.len();
@@ -89,6 +91,7 @@ impl Summary<'_> {
         if loaded.is_moving {
             writeln!(out, "  {}", self.paint.style(Style::Warning, RUNNING_BROKER))?;
         }
+
         let style = if totals.refused == 0 { Style::Good } else { Style::Bad };
         let text = format!("loaded {} of {}", count(totals.loaded as u64), count(partitions as u64));
         let dead = totals.records.saturating_sub(totals.ids + totals.unknown_records);
@@ -153,6 +156,7 @@ impl Summary<'_> {
         writeln!(out, "  {:13}offset {}  byte {}", "", signed(offset), count(position))
     }
 
+    /// Lists the corrupt data that a lenient load has skipped.
     fn skipped(&self, out: &mut dyn Write) -> io::Result<()> {
         for outcome in &self.load.loaded.partitions {
             let Some(skipped) = outcome.stats().map(|stats| &stats.skipped).filter(|skipped| skipped.any())
@@ -207,6 +211,7 @@ impl Summary<'_> {
         self.named(out, "states", states)
     }
 
+    /// Counts the transactions that are decided but not complete.
     fn pending(&self, out: &mut dyn Write) -> io::Result<()> {
         if self.totals.pending_completion() == 0 {
             return self.named(out, "pending completion", "none");
@@ -246,6 +251,7 @@ impl Summary<'_> {
         self.more(out, waiting.len())
     }
 
+    /// Counts the ongoing transactions, and names the oldest.
     fn open(&self, out: &mut dyn Write) -> io::Result<()> {
         let open = self.totals.count(TransactionState::Ongoing.name());
         let oldest = oldest_open(self.load).map_err(io::Error::other)?;
@@ -275,6 +281,7 @@ impl Summary<'_> {
             );
             self.named(out, "gaps", self.paint.style(Style::Dim, text))?;
         }
+
         for (number, name, what) in [
             (
                 totals.unknown_records,
@@ -313,6 +320,7 @@ impl Summary<'_> {
         self.more(out, notices.len())
     }
 
+    /// Says how many of a list's `items` were not shown.
     fn more(&self, out: &mut dyn Write, items: usize) -> io::Result<()> {
         match items.saturating_sub(ITEMS_MAX) {
             0 => Ok(()),

@@ -1,4 +1,7 @@
-//! Joins the open transactions of the partitions with the coordinators' state.
+//! Finds hanging transactions on a running cluster.
+//!
+//! It lists the open transactions of the partitions, asks the coordinators about their producers, and confirms that
+//! each suspect is still open. Suspects are checked a second time, in case a leader changed during the first round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -32,7 +35,8 @@ use crate::output::text::{cut, now_ms};
 const PAUSE: Duration = Duration::from_millis(500);
 /// The states in which a coordinator will still write markers.
 const OPEN: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
-/// Only a user who may describe every topic learns that this one does not exist.
+/// A topic that does not exist. Only a user who may describe every topic is told so, and any other is denied. That
+/// shows whether ACLs may hide topics.
 const UNUSED_TOPIC: &str = "unused-by-redrive";
 
 struct Check<'a> {
@@ -58,9 +62,11 @@ pub(in crate::commands::find_hanging) fn check(
         now_ms: args.now.unwrap_or_else(now_ms),
         failed: BTreeMap::new(),
     };
+
     let selected = check.select();
     let (selected, hides_topics) =
         if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { selected }?;
+
     let (mut partitions, mut open) = (0, Vec::new());
     for (name, answer) in check.leaders.ask(selected, open_transactions)? {
         match answer {
@@ -71,15 +77,17 @@ pub(in crate::commands::find_hanging) fn check(
             Err(error) => drop(check.failed.insert(name, error)),
         }
     }
+
     let transactions = open.iter().map(|(_, transaction)| *transaction).collect();
     let mut findings = check.round(open)?;
-    // An undecided transaction has already used up its timeout.
+    // An undecided transaction is not checked again, because its requests have already used up their timeout.
     let suspects = findings.extract_if(.., |finding| finding.kind != Kind::Undecided);
     let suspects: Vec<_> = suspects.map(|finding| (finding.partition, finding.transaction)).collect();
     if !suspects.is_empty() {
         client.sleep(PAUSE);
         findings.extend(check.round(suspects)?);
     }
+
     findings.cold_sort_by(|a, b| {
         (&a.partition, a.transaction.first_offset).cmp(&(&b.partition, b.transaction.first_offset))
     });
@@ -88,6 +96,7 @@ pub(in crate::commands::find_hanging) fn check(
         let remedy = live_advice(finding, &connection);
         finding.remedy.extend(remedy);
     }
+
     warn(&check.failed, hides_topics, console);
     let refused =
         check.failed.into_iter().map(|(name, error)| Refused::new(name, ErrorJson::unavailable(error)));
@@ -115,6 +124,7 @@ impl Check<'_> {
             check_data(topic.error_code)
                 .map_err(|error| error.map(|text| format!("cannot check topic {name}: {text}")))?;
         }
+
         let selected: Vec<_> =
             leaders(&metadata).map(|(name, _)| name).filter(|name| self.args.selects(name)).collect();
         let hides_topics = wanted.is_none() && {
@@ -128,7 +138,8 @@ impl Check<'_> {
         Ok((selected, hides_topics))
     }
 
-    /// Asks the coordinators about transactions that were open, then keeps the suspicious ones that still are.
+    /// Asks the coordinators about transactions that were open. Returns a finding for each suspect that is still open
+    /// afterwards.
     fn round(&mut self, open: Vec<(TopicPartition, OngoingTransaction)>) -> Result<Vec<Finding>, Failure> {
         let producer_ids: BTreeSet<_> =
             open.iter().map(|(_, transaction)| transaction.producer_id.0).cold_collect();
@@ -136,6 +147,7 @@ impl Check<'_> {
             return Ok(Vec::new());
         }
         let coordinators = Coordinators::ask(&mut self.leaders, self.coordinator_partitions, &producer_ids)?;
+
         let mut findings: Vec<_> = open
             .into_iter()
             .filter_map(|(name, transaction)| self.diagnose(name, transaction, &coordinators))
@@ -146,7 +158,8 @@ impl Check<'_> {
             Ok(Confirmed { open, last_stable_offset, high_watermark }) => {
                 let OngoingTransaction { producer_id, first_offset, .. } = finding.transaction;
                 finding.offsets = Some((*last_stable_offset, *high_watermark));
-                // Retention can move the last stable offset past the start of a transaction that still blocks it.
+                // Look for the transaction itself, not at the last stable offset. Retention can move that offset past
+                // the start of a transaction that is still open.
                 open.iter().any(|now| (now.producer_id, now.first_offset) == (producer_id, first_offset))
             }
             Err(error) => {
@@ -156,13 +169,15 @@ impl Check<'_> {
                 true
             }
         });
-        // A coordinator matters only if a producer id was found at none of the others.
+
+        // An unavailable coordinator matters only if some producer id was not found at the other coordinators.
         if findings.iter().any(|finding| finding.owner.is_none()) {
             self.failed.extend(coordinators.unavailable);
         }
         Ok(findings)
     }
 
+    /// Returns the finding for an open transaction, or `None` if it needs no attention.
     fn diagnose(
         &self,
         partition: TopicPartition,
@@ -192,12 +207,14 @@ impl Check<'_> {
             }
             None => (Kind::Hanging, NO_OWNER.to_owned()),
         };
+
         let deadline = owner.map(deadline).filter(|_| kind != Kind::Hanging);
         let owner = owner
             .map(|owner| (owner.transactional_id.as_bytes().to_vec(), owner.transaction_state.to_string()));
         Some(Finding { owner, deadline, remedy, ..Finding::new(kind, partition, transaction, reason) })
     }
 
+    /// Classifies a transaction whose producer id belongs to the transactional id `owner`.
     fn diagnose_owned(&self, partition: &TopicPartition, owner: &TransactionState) -> Option<(Kind, String)> {
         let id = shown_id(owner.transactional_id.as_bytes());
         let state = format!("transactional id {id} is {}", cut(&owner.transaction_state, 40));
@@ -223,7 +240,8 @@ fn deadline(owner: &TransactionState) -> Deadline {
     }
 }
 
-/// Writes one line per cause, since a broker that is down has thousands of partitions.
+/// Reports what could not be checked. It writes one line per cause, because a broker that is down has thousands of
+/// partitions.
 fn warn(failed: &BTreeMap<TopicPartition, ClusterError>, hides_topics: bool, console: &mut Console) {
     let mut by_cause = BTreeMap::<_, Vec<_>>::new();
     failed.iter().for_each(|(name, error)| by_cause.entry(error.to_string()).or_default().push(name));
@@ -242,7 +260,7 @@ fn warn(failed: &BTreeMap<TopicPartition, ClusterError>, hides_topics: bool, con
     }
 }
 
-/// Advises an ACL on a resource that all users share.
+/// The advice to add an ACL on a resource that all users share, with a warning about its side effect.
 fn grant(acl: &str) -> String {
     format!(
         "check as a super user, or add {acl}; under allow.everyone.if.no.acl.found, a resource's first ACL locks out \

@@ -1,8 +1,12 @@
-//! The transactional ids that have certain producer ids.
+//! Asks the transaction coordinators which transactional ids own certain producer ids.
 //!
-//! ListTransactions silently omits the partitions that a broker has not started to load, and the ids that the user may
-//! not describe. Describing an unused id of each partition, before and after, reveals the former, and a user who may
-//! describe only some ids. An id that has ACLs of its own can still be hidden, so those are tried too.
+//! A producer id without an owner means a hanging transaction, so an incomplete answer must be noticed. But
+//! ListTransactions silently omits two things:
+//!
+//! - The partitions that a broker has not started to load. Describing an unused id of each partition, before and after
+//!   the listing, reveals those.
+//! - The ids that the user may not describe. The same requests reveal a user who may describe only some ids. An id with
+//!   ACLs of its own could still be hidden, so each id that an ACL names is described too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -27,9 +31,10 @@ const TRANSACTIONAL_ID_RESOURCE: i8 = 5;
 const PREFIXED: i8 = 4;
 const ANY: i8 = 1;
 
+/// The combined answers of all coordinators.
 #[derive(Default)]
 pub(super) struct Coordinators {
-    /// By producer id.
+    /// The state of the transactional id that owns each producer id.
     pub(super) owners: BTreeMap<i64, TransactionState>,
     pub(super) unavailable: BTreeMap<TopicPartition, ClusterError>,
     /// The user may not describe every transactional id.
@@ -38,6 +43,7 @@ pub(super) struct Coordinators {
     pub(super) hides_acls: bool,
 }
 
+/// The answer for one partition of `__transaction_state`.
 #[derive(Default)]
 struct Partition {
     owners: Vec<TransactionState>,
@@ -50,6 +56,7 @@ impl Coordinators {
         partitions: NonZero<u32>,
         producer_ids: &BTreeSet<i64>,
     ) -> Result<Self, Failure> {
+        // Try names until each partition has one that hashes to it.
         let mut unused = BTreeMap::new();
         for id in (0_u64..).map(|n| format!("unused-by-redrive-{n}")) {
             unused.entry(partition_for(id.as_bytes(), partitions)).or_insert(TransactionalId(id.into()));
@@ -57,6 +64,7 @@ impl Coordinators {
                 break;
             }
         }
+
         let query = Query { partitions, producer_ids, unused };
         let names = query.unused.keys().map(|&number| TopicPartition::new(TRANSACTION_STATE_TOPIC, number));
         let mut all = Self::default();
@@ -69,6 +77,7 @@ impl Coordinators {
                 Err(error) => drop(all.unavailable.insert(name, error)),
             }
         }
+
         if !all.hides_ids && producer_ids.iter().any(|id| !all.owners.contains_key(id)) {
             match leaders.client.retry(|| leaders.bootstrap.ask_any(has_denied_id)) {
                 Ok(is_denied) => all.hides_ids = is_denied,
@@ -98,6 +107,7 @@ fn has_denied_id(broker: &mut Broker<'_>) -> Answer<bool> {
         return Ok(false);
     }
     ClusterError::check(response.error_code)?;
+
     let ids = response.resources.iter().map(|resource| {
         let suffix = if resource.pattern_type == PREFIXED { "unused-by-redrive" } else { "" };
         TransactionalId(format!("{}{suffix}", resource.resource_name).into())
@@ -110,7 +120,7 @@ fn has_denied_id(broker: &mut Broker<'_>) -> Answer<bool> {
 struct Query<'a> {
     partitions: NonZero<u32>,
     producer_ids: &'a BTreeSet<i64>,
-    /// By partition.
+    /// An unused transactional id for each partition.
     unused: BTreeMap<i32, TransactionalId>,
 }
 
@@ -124,6 +134,7 @@ impl Query<'_> {
         ClusterError::check(listed.error_code)?;
         let ids = listed.transaction_states.into_iter().map(|one| one.transactional_id);
         states.extend(describe(broker, ids.chain(unused).collect())?);
+
         let mut answers: Answers<_> =
             led.iter().map(|(name, _)| (name.clone(), Ok(Partition::default()))).cold_collect();
         for state in states {

@@ -14,14 +14,14 @@ use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, broker_add
 use crate::failure::Failure;
 use crate::parallel::parallel_map;
 
-/// These threads wait for brokers.
+/// The number of threads does not depend on the cores, because these threads mostly wait for brokers.
 const THREADS: NonZero<usize> = NonZero::new(16).unwrap();
-/// The partitions in one request. Each can have thousands of producers.
+/// The most partitions in one request. Each partition can have thousands of producers.
 const PARTITIONS_PER_REQUEST: usize = 200;
 
 pub(super) type Answer<T> = Result<T, ClusterError>;
 pub(super) type Answers<T> = BTreeMap<TopicPartition, Answer<T>>;
-/// Sorted partitions of one leader.
+/// The partitions that one broker leads, sorted.
 pub(super) type Led = [(TopicPartition, Leader)];
 
 pub(super) struct Leaders<'a> {
@@ -43,6 +43,7 @@ impl Leaders<'_> {
         self.bootstrap.ask_any(|broker| broker.call(&request, 9..=12))
     }
 
+    /// Calls `request` for the partitions of each leader, and repeats it for those that fail with a retriable error.
     /// Returns an answer or the last error for every partition.
     pub(super) fn ask<T: Send>(
         &mut self,
@@ -72,6 +73,7 @@ impl Leaders<'_> {
             if client.cancel.is_cancelled() {
                 return Err(Failure::Interrupted);
             }
+
             let since = *first_failure.get_or_insert_with(Instant::now);
             pending.retain(|name| answers[name].as_ref().is_err_and(|error| client.may_retry(error, since)));
             if !pending.is_empty() {
@@ -91,6 +93,7 @@ impl Leaders<'_> {
         let found = metadata.map(|metadata| {
             (broker_addresses(&metadata), leaders(&metadata).cold_collect::<BTreeMap<_, _>>())
         });
+
         let mut by_leader = BTreeMap::<String, Vec<_>>::new();
         for name in partitions {
             let leader = found.as_ref().map_err(Clone::clone).and_then(|(addresses, leaders)| {

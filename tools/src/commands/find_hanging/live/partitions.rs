@@ -1,4 +1,4 @@
-//! The open transactions and offsets of data partitions.
+//! Asks the leader of data partitions for their open transactions (DescribeProducers) and their offsets (ListOffsets).
 
 use std::ops::Range;
 
@@ -12,6 +12,7 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 use super::leaders::{Answer, Answers, Led, check_data, retriable};
 use crate::cluster::{Broker, topic_name};
 
+/// The timestamps with which ListOffsets asks for the end and the start of a log.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const READ_UNCOMMITTED: i8 = 0;
@@ -35,6 +36,7 @@ pub(super) fn open_transactions(
     });
     let response = broker.call(&DescribeProducersRequest::default().with_topics(topics.collect()), 0..=0)?;
     broker.throttle(response.throttle_time_ms);
+
     let mut answers = Answers::new();
     for topic in &response.topics {
         for partition in &topic.partitions {
@@ -53,7 +55,8 @@ pub(super) fn open_transactions(
     Ok(answers)
 }
 
-/// A lagging follower also answers DescribeProducers. ListOffsets proves that the broker was still the leader.
+/// Reads the open transactions again, and then the offsets. A lagging follower also answers DescribeProducers, but only
+/// the leader answers ListOffsets. So the second request proves that the first went to the leader.
 pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Confirmed>> {
     let open = open_transactions(broker, led)?;
     let (mut stable, mut end) =
@@ -95,6 +98,7 @@ fn offsets(broker: &mut Broker<'_>, led: &Led, timestamp: i64, isolation: i8) ->
         .with_replica_id((-1).into())
         .with_isolation_level(isolation)
         .with_topics(topics.collect());
+
     let mut answers = Answers::new();
     let response = broker.call(&request, 5..=7)?;
     broker.throttle(response.throttle_time_ms);

@@ -1,4 +1,5 @@
-//! The offsets that the partitions of a live cluster hold.
+//! Asks a live cluster which offsets its partitions hold. `redrive offsets` compares committed offsets with these
+//! ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,7 +13,8 @@ use super::partitions::offset_ranges;
 use crate::cluster::{Bootstrap, Client, ClusterError};
 use crate::failure::Failure;
 
-/// Returns each partition's offsets from the log start to the high watermark. One that is absent or denied is not retried.
+/// Returns each partition's offsets, from the log start to the high watermark. A partition that does not exist, or that
+/// the user may not describe, gets an error without any retry.
 pub(crate) fn log_ranges(
     client: &Client,
     partitions: BTreeSet<TopicPartition>,
@@ -23,8 +25,10 @@ pub(crate) fn log_ranges(
         return Err(Failure::Interrupted);
     }
     let metadata = metadata?;
+
     let visible = leaders(&metadata).map(|(name, _)| name).filter(|name| partitions.contains(name));
     let mut ranges = cluster.ask(visible, offset_ranges)?;
+
     let denied = metadata.topics.iter().filter(|topic| topic.error_code == TopicAuthorizationFailed.code());
     let denied: BTreeSet<_> = denied.filter_map(|topic| Some(topic.name.as_ref()?.as_str())).cold_collect();
     for name in partitions {
