@@ -45,16 +45,16 @@ pub(crate) struct CheckpointArgs {
 }
 
 #[derive(Serialize)]
-struct Report {
+struct CheckpointReport {
     out: String,
-    partitions: Vec<Written>,
+    partitions: Vec<WrittenCheckpoint>,
     refused: Vec<RefusedJson>,
     coverage: Vec<Coverage>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Written {
+struct WrittenCheckpoint {
     partition: i32,
     ids: u64,
     end_offset: i64,
@@ -87,16 +87,22 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     let pace =
         |_| if load.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     let write = |outcome: &ReplayedPartition| {
-        let ((map, stats), partition) = (outcome.result.as_ref().ok()?, outcome.topic_partition.partition);
-        let (ids, end_offset, covered_bytes) = (map.len() as u64, stats.log_end_offset.0, stats.bytes);
+        let (map, stats) = outcome.result.as_ref().ok()?;
+        let partition = outcome.topic_partition.partition;
+        let ids = map.len() as u64;
+        let end_offset = stats.log_end_offset.0;
+        let covered_bytes = stats.bytes;
         let bytes = outcome.write_checkpoint(&place, &pace);
-        Some((partition, bytes.map(|bytes| Written { partition, ids, end_offset, covered_bytes, bytes })))
+        Some((
+            partition,
+            bytes.map(|bytes| WrittenCheckpoint { partition, ids, end_offset, covered_bytes, bytes }),
+        ))
     };
     let results: Vec<_> =
         load.pool()?.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect());
     load.check_interrupt()?;
 
-    let mut report = Report {
+    let mut report = CheckpointReport {
         out: path_text(args.out.as_os_str()),
         partitions: Vec::new(),
         refused: view.refused_json(),
@@ -117,9 +123,9 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     console.finish(written, if report.refused.is_empty() { view.status() } else { Status::FoundWrong })
 }
 
-impl Report {
+impl CheckpointReport {
     fn write(&self, args: &CheckpointArgs, out: &mut dyn Write) -> io::Result<()> {
-        let sum = |field: fn(&Written) -> u64| self.partitions.iter().map(field).sum();
+        let sum = |field: fn(&WrittenCheckpoint) -> u64| self.partitions.iter().map(field).sum();
         match args.format {
             Format::Json => write_line(out, self),
             Format::Ndjson => self.partitions.iter().try_for_each(|written| write_line(out, written)),

@@ -18,7 +18,7 @@ use crate::output::text::is_hostile;
 
 /// Which characters of a string are escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum Escaping {
     /// The same characters as in Kafka's tool: the quotation mark, the backslash, and those below U+0020.
     Kafka,
     /// Also every character that can confuse a terminal or a reader; see [`is_hostile`].
@@ -44,7 +44,7 @@ macro_rules! object {
 }
 pub(crate) use object;
 
-/// Text that is already formatted. [`Style`] writes it verbatim.
+/// Text that is already formatted. [`JsonStyle`] writes it verbatim.
 pub(crate) struct Raw(pub(crate) String);
 
 impl Serialize for Raw {
@@ -54,18 +54,18 @@ impl Serialize for Raw {
 }
 
 /// A serde formatter that writes either JSON, or a flat object as the text `{ name=value name=value}`.
-pub(crate) struct Style {
-    dialect: Dialect,
+pub(crate) struct JsonStyle {
+    escaping: Escaping,
     is_text: bool,
     /// Whether a member's name is being written as text, which has no quotes.
     in_name: bool,
 }
 
-impl Style {
-    pub(crate) const TEXT: Self = Self { is_text: true, ..Self::json(Dialect::Safe) };
+impl JsonStyle {
+    pub(crate) const TEXT: Self = Self { is_text: true, ..Self::json(Escaping::Safe) };
 
-    pub(crate) const fn json(dialect: Dialect) -> Self {
-        Self { dialect, is_text: false, in_name: false }
+    pub(crate) const fn json(escaping: Escaping) -> Self {
+        Self { escaping, is_text: false, in_name: false }
     }
 
     pub(crate) fn format(self, value: impl Serialize) -> String {
@@ -75,7 +75,7 @@ impl Style {
     }
 }
 
-impl Formatter for Style {
+impl Formatter for JsonStyle {
     fn begin_object_key<W: ?Sized + Write>(&mut self, out: &mut W, first: bool) -> io::Result<()> {
         self.in_name = self.is_text;
         if self.is_text { out.write_all(b" ") } else { CompactFormatter.begin_object_key(out, first) }
@@ -107,8 +107,8 @@ impl Formatter for Style {
 
     fn write_string_fragment<W: ?Sized + Write>(&mut self, out: &mut W, text: &str) -> io::Result<()> {
         let mut start = 0;
-        for (at, found) in
-            text.match_indices(|c| !matches!(c, ' '..='~') && self.dialect == Dialect::Safe && is_hostile(c))
+        for (at, found) in text
+            .match_indices(|c| !matches!(c, ' '..='~') && self.escaping == Escaping::Safe && is_hostile(c))
         {
             out.write_all(&text.as_bytes()[start..at])?;
             found.encode_utf16().try_for_each(|unit| write!(out, "\\u{unit:04X}"))?;
@@ -123,15 +123,15 @@ pub(crate) fn message(
     table: &Message,
     version: i16,
     bytes: &[u8],
-    dialect: Dialect,
+    escaping: Escaping,
 ) -> Result<String, FormatError> {
-    let mut json = MessageJson { out: String::new(), dialect };
+    let mut json = MessageJson { out: String::new(), escaping };
     table.visit(version, bytes, &mut json).map(|()| json.out)
 }
 
 struct MessageJson {
     out: String,
-    dialect: Dialect,
+    escaping: Escaping,
 }
 
 impl Visitor for MessageJson {
@@ -145,7 +145,7 @@ impl Visitor for MessageJson {
             Token::Null => out.push_str("null"),
             Token::Integer(number) => out.push_str(&number.to_string()),
             Token::Uuid(bytes) => out.push_str(&format!("\"{}\"", Uuid(bytes))),
-            Token::Text(bytes) => push_utf8(out, bytes, self.dialect),
+            Token::Text(bytes) => push_utf8(out, bytes, self.escaping),
             Token::Bytes(bytes) => push_base64(out, bytes),
             Token::StartArray => out.push('['),
             Token::EndArray => out.push(']'),
@@ -174,8 +174,8 @@ fn push_base64(out: &mut String, bytes: &[u8]) {
 }
 
 /// Appends a JSON string of bytes that should be UTF-8, as Java decodes them.
-fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
-    out.push_str(&Style::json(dialect).format(decode_utf8(bytes)));
+fn push_utf8(out: &mut String, bytes: &[u8], escaping: Escaping) {
+    out.push_str(&JsonStyle::json(escaping).format(decode_utf8(bytes)));
 }
 
 /// Appends the name of a member, after a comma if one is needed.
@@ -200,13 +200,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_dialect_escapes_its_characters() {
+    fn each_mode_escapes_its_characters() {
         let text = "a\"\\/\u{8}\t\n\u{c}\r\u{1}\u{1b}\u{7f}\u{202e}é\u{e0041}";
         let mut kafka = String::new();
-        push_utf8(&mut kafka, text.as_bytes(), Dialect::Kafka);
+        push_utf8(&mut kafka, text.as_bytes(), Escaping::Kafka);
         assert_eq!(kafka, "\"a\\\"\\\\/\\b\\t\\n\\f\\r\\u0001\\u001B\u{7f}\u{202e}é\u{e0041}\"");
         let mut safe = String::new();
-        push_utf8(&mut safe, text.as_bytes(), Dialect::Safe);
+        push_utf8(&mut safe, text.as_bytes(), Escaping::Safe);
         assert_eq!(safe, r#""a\"\\/\b\t\n\f\r\u0001\u001B\u007F\u202Eé\uDB40\uDC41""#);
         for json in [kafka, safe] {
             assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);

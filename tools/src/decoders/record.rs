@@ -4,7 +4,7 @@
 use redrive::internals::{group_record, kraft_record};
 use redrive::transaction_log::{Key, Value, decode_utf8};
 
-use super::json::{Dialect, Style, message, object};
+use super::json::{Escaping, JsonStyle, message, object};
 use crate::output::json::base64_unless_text;
 
 /// How keys and values are read.
@@ -36,17 +36,17 @@ pub(crate) enum Decoded {
 
 /// Decodes a record. `offset` is only for messages.
 ///
-/// With [`Dialect::Safe`], an id or topic that is not UTF-8 is also given in base64, next to its text.
+/// With [`Escaping::Safe`], an id or topic that is not UTF-8 is also given in base64, next to its text.
 pub(crate) fn decode(
     kind: DecoderKind,
     offset: i64,
     key: &[u8],
     value: Option<&[u8]>,
-    dialect: Dialect,
+    escaping: Escaping,
 ) -> Decoded {
     let read = match kind {
-        DecoderKind::TransactionLog => transaction_log(key, value, dialect),
-        _ => offsets(key, value, dialect),
+        DecoderKind::TransactionLog => transaction_log(key, value, escaping),
+        _ => offsets(key, value, escaping),
     };
 
     let error = |what: String| format!("Error at offset {offset}, skipping. {what}");
@@ -75,7 +75,11 @@ enum Skipped {
     Version(i16, i16),
     /// The named part, "key" or "value", is too short to have a version.
     NoVersion(&'static str),
-    Damaged { part: &'static str, version: i16, why: String },
+    Damaged {
+        part: &'static str,
+        version: i16,
+        why: String,
+    },
 }
 
 impl Skipped {
@@ -93,10 +97,10 @@ fn split_version<'a>(bytes: &'a [u8], part: &'static str) -> Result<(i16, &'a [u
     Ok((i16::from_be_bytes(*version), rest))
 }
 
-fn offsets(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result<Texts, Skipped> {
+fn offsets(key: &[u8], value: Option<&[u8]>, escaping: Escaping) -> Result<Texts, Skipped> {
     let (record_type, body) = split_version(key, "key")?;
     let (key_message, value_message) = group_record(record_type).ok_or(Skipped::Type(record_type))?;
-    let data = message(key_message, 0, body, dialect)
+    let data = message(key_message, 0, body, escaping)
         .map_err(|fault| Skipped::damaged("key", record_type, fault))?;
     let key_text = format!(r#"{{"type":"{record_type}","data":{data}}}"#);
 
@@ -105,12 +109,12 @@ fn offsets(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result<Texts, 
     if !(0..=value_message.version_max).contains(&version) {
         return Err(Skipped::Version(version, record_type));
     }
-    let data = message(value_message, version, body, dialect)
+    let data = message(value_message, version, body, escaping)
         .map_err(|fault| Skipped::damaged("value", version, fault))?;
     Ok((key_text, Some(format!(r#"{{"version":"{version}","data":{data}}}"#))))
 }
 
-fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result<Texts, Skipped> {
+fn transaction_log(key: &[u8], value: Option<&[u8]>, escaping: Escaping) -> Result<Texts, Skipped> {
     let (record_type, _) = split_version(key, "key")?;
     let id = match Key::parse(key) {
         Ok(Key::TransactionalId(id)) => id,
@@ -118,12 +122,12 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
         Err(fault) => return Err(Skipped::damaged("key", record_type, fault)),
     };
 
-    let base64 = |bytes| base64_unless_text(bytes).filter(|_| dialect == Dialect::Safe);
+    let base64 = |bytes| base64_unless_text(bytes).filter(|_| escaping == Escaping::Safe);
     let data = object! {
         transactional_id: decode_utf8(id),
         #[optional] transactional_id_base64: base64(id),
     };
-    let key_text = Style::json(dialect).format(object! { r#type: record_type.to_string(), data: data });
+    let key_text = JsonStyle::json(escaping).format(object! { r#type: record_type.to_string(), data: data });
 
     let Some(value) = value else { return Ok((key_text, None)) };
     let (version, _) = split_version(value, "value")?;
@@ -155,7 +159,10 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
         transaction_start_timestamp_ms: value.start_timestamp_ms,
         #[optional] client_transaction_version: Some(value.client_transaction_version).filter(|&n| n != 0),
     };
-    Ok((key_text, Some(Style::json(dialect).format(object! { version: version.to_string(), data: data }))))
+    Ok((
+        key_text,
+        Some(JsonStyle::json(escaping).format(object! { version: version.to_string(), data: data })),
+    ))
 }
 
 /// Decodes a KRaft control record (types 2 to 6). Returns the label that Kafka prints before it, and its JSON. Returns
@@ -166,7 +173,7 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
 pub(crate) fn kraft_control(
     record_type: i16,
     value: Option<&[u8]>,
-    dialect: Dialect,
+    escaping: Escaping,
 ) -> Option<Result<(&'static str, String), String>> {
     let table = kraft_record(record_type)?;
     let label = match record_type {
@@ -183,5 +190,7 @@ pub(crate) fn kraft_control(
     };
     // The version is the message's own first field. Like Kafka, read an unknown version as the nearest known version.
     let version = i16::from_be_bytes(*version).clamp(0, table.version_max);
-    Some(message(table, version, value, dialect).map(|text| (label, text)).map_err(|fault| fault.to_string()))
+    Some(
+        message(table, version, value, escaping).map(|text| (label, text)).map_err(|fault| fault.to_string()),
+    )
 }

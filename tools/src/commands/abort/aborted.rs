@@ -14,7 +14,7 @@ use redrive::types::Offset;
 pub(super) struct Aborted {
     pub(super) transaction: OngoingTransaction,
     /// The evidence that the transaction was hanging.
-    pub(super) why: Why,
+    pub(super) why: HangingEvidence,
     /// The broker with the only replica of the partition, if that is known.
     pub(super) replicas: Option<Vec<i32>>,
     pub(super) marker: TransactionMarker,
@@ -31,7 +31,7 @@ pub(super) struct Aborted {
 
 /// The evidence that no coordinator will complete a transaction.
 #[derive(Debug)]
-pub(super) struct Why {
+pub(super) struct HangingEvidence {
     /// The transactional id that has or had the transaction's producer id.
     pub(super) known: Option<Arc<IdState>>,
     pub(super) reason: String,

@@ -19,7 +19,7 @@ use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use super::aborted::{Aborted, Why};
+use super::aborted::{Aborted, HangingEvidence};
 use super::refusal::{Refusal, Wanted};
 use super::{json, text};
 use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_verdicts};
@@ -104,30 +104,30 @@ pub(crate) struct AbortFlags {
 
 /// Why no marker was written.
 #[derive(Debug)]
-enum Stop {
+enum NotAborted {
     Refused(Refusal),
     Failed(Failure),
 }
 
-impl From<Refusal> for Stop {
+impl From<Refusal> for NotAborted {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<Failure> for Stop {
+impl From<Failure> for NotAborted {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for NotAborted {
     fn from(error: Error) -> Self {
         Failure::of_log(error).into()
     }
 }
 
-impl From<AppendError> for Stop {
+impl From<AppendError> for NotAborted {
     fn from(error: AppendError) -> Self {
         match error {
             AppendError::Log(error) => error.into(),
@@ -154,34 +154,13 @@ pub(crate) fn run_with(
     end_on_interrupt()?;
     let found = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
     let partition = args.place.find(&found)?;
-    let result = abort(args, flags, &found, partition, console).map_err(|stop| match stop {
-        Stop::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
-            let first_offset = || {
-                let open = found.open_log(partition).ok()?.log.ongoing_transactions();
-                Some(open.iter().find(|one| Some(one.producer_id.0) == args.producer_id)?.first_offset.0)
-            };
-            let offset = args
-                .start_offset
-                .or_else(first_offset)
-                .map_or_else(|| "OFFSET".to_owned(), |offset| offset.to_string());
-            Stop::Failed(Failure::Input(format!(
-                "a running broker holds {}: stop it, or run kafka-transactions.sh --bootstrap-server \
-                 HOST:PORT abort --topic {} --partition {} --start-offset {offset}",
-                path.display(),
-                partition.topic_partition.topic,
-                partition.topic_partition.partition
-            )))
-        }
-        Stop::Failed(Failure::Engine(error @ Error::NeedsRecovery { .. })) => {
-            let command = CommandLine::new("recover").path(found.root()).arg("--in-place").to_string();
-            Refusal::NeedsRecovery { reason: error.to_string(), command }.into()
-        }
-        other => other,
-    });
+
+    let result = abort(args, flags, &found, partition, console)
+        .map_err(|stop| with_advice(stop, args, &found, partition));
     let result = match result {
         Ok(aborted) => Ok(aborted),
-        Err(Stop::Refused(refusal)) => Err(refusal),
-        Err(Stop::Failed(failure)) => return Err(failure),
+        Err(NotAborted::Refused(refusal)) => Err(refusal),
+        Err(NotAborted::Failed(failure)) => return Err(failure),
     };
 
     let status = result.as_ref().map_or_else(Refusal::status, |_| Status::Fine);
@@ -205,14 +184,43 @@ pub(crate) fn run_with(
     Ok(status)
 }
 
+/// Adds a command to the errors that the user can resolve with one.
+fn with_advice(stop: NotAborted, args: &AbortArgs, dir: &LogDir, partition: &PartitionDir) -> NotAborted {
+    match stop {
+        NotAborted::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
+            let first_offset = || {
+                let open = dir.open_log(partition).ok()?.log.ongoing_transactions();
+                Some(open.iter().find(|one| Some(one.producer_id.0) == args.producer_id)?.first_offset.0)
+            };
+            let offset = args
+                .start_offset
+                .or_else(first_offset)
+                .map_or_else(|| "OFFSET".to_owned(), |offset| offset.to_string());
+            NotAborted::Failed(Failure::Input(format!(
+                "a running broker holds {}: stop it, or run kafka-transactions.sh --bootstrap-server \
+                 HOST:PORT abort --topic {} --partition {} --start-offset {offset}",
+                path.display(),
+                partition.topic_partition.topic,
+                partition.topic_partition.partition
+            )))
+        }
+        NotAborted::Failed(Failure::Engine(error @ Error::NeedsRecovery { .. })) => {
+            let command = CommandLine::new("recover").path(dir.root()).arg("--in-place").to_string();
+            Refusal::NeedsRecovery { reason: error.to_string(), command }.into()
+        }
+        other => other,
+    }
+}
+
 fn abort(
     args: &AbortArgs,
     flags: &AbortFlags,
     dir: &LogDir,
     partition: &PartitionDir,
     console: &mut Console,
-) -> Result<Aborted, Stop> {
-    let (root, storage) = (dir.root(), preflight(dir, &[&partition.path], args.dry_run)?);
+) -> Result<Aborted, NotAborted> {
+    let root = dir.root();
+    let storage = preflight(dir, &[&partition.path], args.dry_run)?;
     let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
     let stopped_at = last_clean_shutdown(root);
 
@@ -269,7 +277,8 @@ fn abort(
     let (Some(offset), Some(segment)) = (offset, added.segment) else {
         return Err(Failure::Input("the log rejected the marker".to_owned()).into());
     };
-    let (leader_epoch, after) = (added.leader_epoch, added.offsets);
+    let leader_epoch = added.leader_epoch;
+    let after = added.offsets;
     Ok(Aborted { transaction, why, replicas, marker, offset, leader_epoch, segment, before, after, open })
 }
 
@@ -299,7 +308,7 @@ impl AbortArgs {
         transaction: &OngoingTransaction,
         dirs: &[LogDir],
         shows_progress: bool,
-    ) -> Result<Why, Stop> {
+    ) -> Result<HangingEvidence, NotAborted> {
         let bar = Bar::new("abort", shows_progress);
         let inspector = Inspector::new(dirs.to_vec())
             .limits(flags.limit.limits())
@@ -310,16 +319,18 @@ impl AbortArgs {
             return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
         };
 
-        let (partition, transaction, reason) =
-            (name.clone(), *transaction, commit_warning(&open).unwrap_or_else(|| reason(&open)));
+        let partition = name.clone();
+        let transaction = *transaction;
+        let reason = commit_warning(&open).unwrap_or_else(|| reason(&open));
         match open.verdict {
             Verdict::Hanging | Verdict::Undecided(_) if open.committed && !flags.even_if_committed => {
                 Err(Refusal::Committed { partition, transaction, reason }.into())
             }
-            Verdict::Hanging => Ok(Why { known: open.owner, reason }),
-            Verdict::Undecided(_) if self.even_if_undecided => {
-                Ok(Why { known: open.owner, reason: format!("unknown whether it hangs: {reason}") })
-            }
+            Verdict::Hanging => Ok(HangingEvidence { known: open.owner, reason }),
+            Verdict::Undecided(_) if self.even_if_undecided => Ok(HangingEvidence {
+                known: open.owner,
+                reason: format!("unknown whether it hangs: {reason}"),
+            }),
             Verdict::Undecided(_) => Err(Refusal::Undecided { partition, transaction, reason }.into()),
             Verdict::Coordinated => {
                 let state = open.owner.as_deref().map_or(reason, state_of);
@@ -331,7 +342,7 @@ impl AbortArgs {
 
 /// Refuses a partition that has other replicas. Returns the brokers that it is assigned to, or `None` if the inputs do
 /// not show them.
-fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, Stop> {
+fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, NotAborted> {
     let name = &partition.topic_partition;
     let refusal = |location| Refusal::OtherReplica { partition: name.clone(), location };
     let mut others = dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);

@@ -13,9 +13,9 @@ use crate::output::row::Id;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Document<'a> {
+struct AbortDocument<'a> {
     #[serde(flatten)]
-    outcome: Outcome<'a>,
+    outcome: AbortOutcomeJson<'a>,
     dry_run: bool,
     path: String,
     topic: &'a str,
@@ -24,7 +24,7 @@ struct Document<'a> {
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "outcome", rename_all = "camelCase")]
-enum Outcome<'a> {
+enum AbortOutcomeJson<'a> {
     Aborted(Box<AbortedJson<'a>>),
     Refused { kind: &'static str, message: String },
 }
@@ -86,10 +86,10 @@ pub(super) fn write(
     result: Result<&Aborted, &Refusal>,
 ) -> io::Result<()> {
     let TopicPartition { topic, partition: number } = &partition.topic_partition;
-    let document = Document {
+    let document = AbortDocument {
         outcome: match result {
-            Ok(aborted) => Outcome::Aborted(Box::new(aborted.into())),
-            Err(refusal) => Outcome::Refused { kind: refusal.kind(), message: refusal.to_string() },
+            Ok(aborted) => AbortOutcomeJson::Aborted(Box::new(aborted.into())),
+            Err(refusal) => AbortOutcomeJson::Refused { kind: refusal.kind(), message: refusal.to_string() },
         },
         dry_run,
         path: path_text(partition.path.as_os_str()),

@@ -16,7 +16,7 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
 use super::split::split_at;
-use super::work::Step;
+use super::work::Phase;
 use crate::input::partition::cuts;
 use crate::output::text::now_ms;
 
@@ -87,12 +87,13 @@ impl Cleaning {
         &self,
         dir: &LogDir,
         partition: &PartitionDir,
-        step: &Step<'_>,
+        step: &Phase<'_>,
     ) -> Result<(Cleaned, Vec<String>), Error> {
         let copy = dir.open_log_as_left(partition)?;
         let cuts = cuts(&copy);
         if let Some(damage) = cuts.iter().find(|cut| !cut.is_torn) {
-            let (path, reason) = (partition.path.clone(), damage.sentence.clone());
+            let path = partition.path.clone();
+            let reason = damage.sentence.clone();
             return Err(Error::NeedsRecovery { path, reason });
         }
         dir.check_complete(partition)?;
@@ -113,7 +114,7 @@ impl Cleaning {
     }
 
     /// Compacts a log according to its plan.
-    pub(super) fn clean(&self, log: &Log, plan: &Cleaned, step: &Step<'_>) -> Result<Cleaned, Error> {
+    pub(super) fn clean(&self, log: &Log, plan: &Cleaned, step: &Phase<'_>) -> Result<Cleaned, Error> {
         let cleaned = self.run(log, plan.high_watermark, false, step)?;
         log.remove_deleted(self.now_ms)?;
         Ok(cleaned)
@@ -126,7 +127,7 @@ impl Cleaning {
         log: &Log,
         high_watermark: Offset,
         is_plan: bool,
-        step: &Step<'_>,
+        step: &Phase<'_>,
     ) -> Result<Cleaned, Error> {
         log.set_limits(self.limits.clone());
         match self.tombstones.get(&log.topic_partition().partition) {
@@ -135,7 +136,8 @@ impl Cleaning {
             None => {}
         }
 
-        let (bytes, segments) = (log.size(), log.segments_count());
+        let bytes = log.size();
+        let segments = log.segments_count();
         // Stay below the high watermark: unreplicated records may still be truncated, which would make older values
         // live again.
         let high_watermark = log.update_high_watermark(high_watermark)?;

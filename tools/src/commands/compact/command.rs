@@ -15,10 +15,10 @@ use redrive::replay::{Loaded, ReplayedPartition};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 
 use super::cleaning::{Cleaned, Cleaning};
-use super::copy::Copy;
-use super::report::{PartitionReport, Report};
-use super::tombstones::Search;
-use super::work::Work;
+use super::copy::PartitionsCopy;
+use super::report::{CompactedPartition, CompactionReport};
+use super::tombstones::TombstoneSearch;
+use super::work::Phases;
 use super::{json, text};
 use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
@@ -116,11 +116,11 @@ pub(crate) fn run_with(
     let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);
     args.warn_about_settings(&dir, console);
 
-    let mut run = Run {
+    let mut run = CompactionRun {
         dir: &dir,
         partitions,
         cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, dedupe_buffer_bytes, flags.limits()),
-        work: Work {
+        work: Phases {
             threads,
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
             shows_progress: console.shows_progress,
@@ -128,7 +128,7 @@ pub(crate) fn run_with(
     };
 
     let used_at = last_use(&dir);
-    let search = Search { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, work: &run.work };
+    let search = TombstoneSearch { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, work: &run.work };
     run.cleaning.tombstones = search.run(&run.partitions, console)?;
     let mut report = run.plan(console)?;
     if let Some(target) = target.filter(|_| report.refused() == 0) {
@@ -233,16 +233,16 @@ impl CompactArgs {
 }
 
 /// The resolved inputs of one run.
-struct Run<'a> {
+struct CompactionRun<'a> {
     dir: &'a LogDir,
     partitions: Vec<PartitionDir>,
     cleaning: Cleaning,
-    work: Work,
+    work: Phases,
 }
 
-impl Run<'_> {
+impl CompactionRun<'_> {
     /// Plans the compaction of each partition.
-    fn plan(&self, console: &mut Console) -> Result<Report, Failure> {
+    fn plan(&self, console: &mut Console) -> Result<CompactionReport, Failure> {
         let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.listing(one).ok()?.0.bytes()));
         let step = self.work.step("planning", sizes.sum());
         let plans = parallel_map(&self.partitions, self.work.threads, |one| {
@@ -255,7 +255,7 @@ impl Run<'_> {
         // Time the load after planning, so that the page cache is as warm as it will be for the copy.
         let before = self.load(self.dir.root())?;
 
-        let mut report = Report {
+        let mut report = CompactionReport {
             root: self.dir.root().to_path_buf(),
             out: None,
             partitions: Vec::with_capacity(plans.len()),
@@ -270,19 +270,28 @@ impl Run<'_> {
                 cleaned
             });
             let before = outcome_of(&report.before, dir);
-            report.partitions.push(PartitionReport { dir: dir.clone(), cleaned, before, after: None });
+            report.partitions.push(CompactedPartition { dir: dir.clone(), cleaned, before, after: None });
         }
         Ok(report)
     }
 
     /// Makes the compacted copy in a staging directory, checks it, and publishes it. `used_at` is the input's
     /// modification time before planning.
-    fn copy(&self, report: &mut Report, target: Target, used_at: Option<SystemTime>) -> Result<(), Failure> {
+    fn copy(
+        &self,
+        report: &mut CompactionReport,
+        target: Target,
+        used_at: Option<SystemTime>,
+    ) -> Result<(), Failure> {
         let plans = report.partitions.iter().filter_map(|one| Some((one.dir.clone(), *one.outcome().ok()?)));
         let plans: Vec<(PartitionDir, Cleaned)> = plans.collect();
         let staging = target.stage("compacting")?;
-        let copy =
-            Copy { from: self.dir.root(), to: staging.directory(), partitions: &plans, work: &self.work };
+        let copy = PartitionsCopy {
+            from: self.dir.root(),
+            to: staging.directory(),
+            partitions: &plans,
+            work: &self.work,
+        };
         copy.fill().map_err(Failure::of_log)?;
 
         // The copy is consistent only if no broker has run since planning began.

@@ -18,7 +18,7 @@ use redrive::log_dir::{LogManager, OpenOptions, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
-use super::work::Work;
+use super::work::Phases;
 use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
 
@@ -31,17 +31,17 @@ const PIECE: u64 = 64 << 20;
 
 /// The source and destination of a copy.
 #[derive(Debug)]
-pub(super) struct Copy<'a> {
+pub(super) struct PartitionsCopy<'a> {
     /// The source log directory, as a canonical path.
     pub(super) from: &'a Path,
     /// An empty directory.
     pub(super) to: &'a Path,
     /// The partitions with their plans.
     pub(super) partitions: &'a [(PartitionDir, Cleaned)],
-    pub(super) work: &'a Work,
+    pub(super) work: &'a Phases,
 }
 
-impl Copy<'_> {
+impl PartitionsCopy<'_> {
     /// Copies the partitions, and the files of the log directory that describe them.
     ///
     /// # Errors

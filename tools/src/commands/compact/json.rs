@@ -5,12 +5,12 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 use super::cleaning::Cleaned;
-use super::report::{PartitionReport, Report};
+use super::report::{CompactedPartition, CompactionReport};
 use crate::output::json::{ErrorJson, path_text, write_line};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ReportJson<'a> {
+struct CompactionJson<'a> {
     log_dir: String,
     out: Option<String>,
     partitions_refused: usize,
@@ -22,21 +22,21 @@ struct ReportJson<'a> {
     /// Page cache state before each load.
     cache_before: Option<&'static str>,
     cache_after: Option<&'static str>,
-    partitions: Vec<PartitionJson<'a>>,
+    partitions: Vec<CompactedPartitionJson<'a>>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct PartitionJson<'a> {
+struct CompactedPartitionJson<'a> {
     topic: &'a str,
     partition: i32,
     #[serde(flatten)]
-    outcome: OutcomeJson,
+    outcome: CompactionOutcomeJson,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "outcome", rename_all = "camelCase")]
-enum OutcomeJson {
+enum CompactionOutcomeJson {
     Cleaned(CleanedJson),
     Refused { error: Box<ErrorJson> },
 }
@@ -59,8 +59,8 @@ struct CleanedJson {
     load_seconds_after: Option<f64>,
 }
 
-impl<'a> From<&'a PartitionReport> for PartitionJson<'a> {
-    fn from(partition: &'a PartitionReport) -> Self {
+impl<'a> From<&'a CompactedPartition> for CompactedPartitionJson<'a> {
+    fn from(partition: &'a CompactedPartition) -> Self {
         let live_bytes = partition.live_bytes();
         let load = partition.load_times().map(|times| times.map(|time| time.as_secs_f64()));
         let cleaned = |cleaned: &Cleaned| CleanedJson {
@@ -82,17 +82,17 @@ impl<'a> From<&'a PartitionReport> for PartitionJson<'a> {
             topic: &partition.dir.topic_partition.topic,
             partition: partition.dir.topic_partition.partition,
             outcome: match partition.outcome() {
-                Ok(done) => OutcomeJson::Cleaned(cleaned(done)),
-                Err(error) => OutcomeJson::Refused { error: Box::new(error.into()) },
+                Ok(done) => CompactionOutcomeJson::Cleaned(cleaned(done)),
+                Err(error) => CompactionOutcomeJson::Refused { error: Box::new(error.into()) },
             },
         }
     }
 }
 
 /// Writes one document, with the totals and then the partitions.
-pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+pub(super) fn write_document(out: &mut dyn Write, report: &CompactionReport) -> io::Result<()> {
     let load = report.load_times().map(|times| times.map(|time| time.as_secs_f64()));
-    let document = ReportJson {
+    let document = CompactionJson {
         log_dir: path_text(report.root.as_os_str()),
         out: report.out.as_ref().map(|out| path_text(out.as_os_str())),
         partitions_refused: report.refused(),
@@ -103,12 +103,15 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         load_seconds_after: load.map(|[_, after]| after),
         cache_before: report.before.as_ref().map(|load| load.cache.name()),
         cache_after: report.after.as_ref().map(|load| load.cache.name()),
-        partitions: report.partitions.iter().map(PartitionJson::from).collect(),
+        partitions: report.partitions.iter().map(CompactedPartitionJson::from).collect(),
     };
     write_line(out, &document)
 }
 
 /// Writes one line per partition.
-pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    report.partitions.iter().try_for_each(|partition| write_line(out, &PartitionJson::from(partition)))
+pub(super) fn write_lines(out: &mut dyn Write, report: &CompactionReport) -> io::Result<()> {
+    report
+        .partitions
+        .iter()
+        .try_for_each(|partition| write_line(out, &CompactedPartitionJson::from(partition)))
 }

@@ -13,26 +13,26 @@ use super::cleaning::Cleaned;
 
 /// The result for all selected partitions.
 #[derive(Debug)]
-pub(super) struct Report {
+pub(super) struct CompactionReport {
     /// The input directory, as a canonical path.
     pub(super) root: PathBuf,
     /// The compacted copy. It is `None` after a dry run, or if a partition was refused.
     pub(super) out: Option<PathBuf>,
-    pub(super) partitions: Vec<PartitionReport>,
+    pub(super) partitions: Vec<CompactedPartition>,
     /// The loads of the input and of the copy. Only the transaction log is loaded.
     pub(super) before: Option<Loaded>,
     pub(super) after: Option<Loaded>,
 }
 
 #[derive(Debug)]
-pub(super) struct PartitionReport {
+pub(super) struct CompactedPartition {
     pub(super) dir: PartitionDir,
     pub(super) cleaned: Result<Cleaned, Error>,
     pub(super) before: Option<Arc<ReplayedPartition>>,
     pub(super) after: Option<Arc<ReplayedPartition>>,
 }
 
-impl PartitionReport {
+impl CompactedPartition {
     /// The result of the compaction, or why the partition is refused. A transaction log that does not load is refused
     /// too.
     pub(super) fn outcome(&self) -> Result<&Cleaned, &Error> {
@@ -54,7 +54,7 @@ impl PartitionReport {
     }
 }
 
-impl Report {
+impl CompactionReport {
     /// The partitions that were compacted, or would be.
     pub(super) fn cleaned(&self) -> impl Iterator<Item = &Cleaned> {
         self.partitions.iter().filter_map(|partition| partition.outcome().ok())
@@ -71,16 +71,17 @@ impl Report {
 
     /// The total of the live bytes, if they are known for every compacted partition.
     pub(super) fn live_bytes(&self) -> Option<u64> {
-        self.partitions.iter().filter(|one| one.outcome().is_ok()).map(PartitionReport::live_bytes).sum()
+        self.partitions.iter().filter(|one| one.outcome().is_ok()).map(CompactedPartition::live_bytes).sum()
     }
 
     /// Total load time before and after compaction, or `None` if nothing is compacted.
     pub(super) fn load_times(&self) -> Option<[Duration; 2]> {
         self.cleaned().next()?;
         let before = self.before.as_ref()?.elapsed;
-        let bytes = [self.sum(|one| one.bytes_before), self.sum(|one| one.bytes_after)];
+        let bytes_before = self.sum(|one| one.bytes_before);
+        let bytes_after = self.sum(|one| one.bytes_after);
         let after = self.after.as_ref().map(|after| after.elapsed);
-        Some([before, after.unwrap_or_else(|| estimate(before, bytes[0], bytes[1]))])
+        Some([before, after.unwrap_or_else(|| estimate(before, bytes_before, bytes_after))])
     }
 }
 

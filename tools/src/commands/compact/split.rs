@@ -15,7 +15,8 @@ const TAIL_BYTES_MAX: usize = 64 << 20;
 /// again. A crash would lose those batches, so the log must be a private copy.
 pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Error> {
     let Some(tail) = read_tail(log, offset)? else { return Ok(()) };
-    let (start, high_watermark) = (tail[0].0, log.high_watermark());
+    let start = tail[0].0;
+    let high_watermark = log.high_watermark();
     let refused = |error| match error {
         AppendError::Log(error) => error,
         other => Error::Config {
@@ -46,7 +47,9 @@ fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
     let view = log.view();
     let first = view.segments().partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
     let segments = &view.segments()[first..];
-    let (mut tail, mut bytes, mut end) = (Tail::new(), 0, offset);
+    let mut tail = Tail::new();
+    let mut bytes = 0;
+    let mut end = offset;
     for segment in segments {
         segment.visit_from(offset, |found| {
             // Messages of magic 0 or 1 cannot be appended.
@@ -54,7 +57,8 @@ fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
                 bytes = usize::MAX;
                 return Ok(ControlFlow::Break(()));
             };
-            (bytes, end) = (bytes + batch.size(), batch.last_offset().next());
+            bytes = bytes + batch.size();
+            end = batch.last_offset().next();
             tail.push((batch.base_offset(), batch.bytes().to_vec()));
             Ok(if bytes > TAIL_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;

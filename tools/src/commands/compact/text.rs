@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use super::cleaning::Cleaned;
-use super::report::{PartitionReport, Report};
+use super::report::{CompactedPartition, CompactionReport};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{aligned, counted, cut, duration, percent, sanitize, size};
@@ -14,8 +14,13 @@ const COLUMNS: [&str; 7] = ["PARTITION", "SIZE", "LIVE", "DEAD", "AFTER", "SEGME
 const NAME_CHARS_MAX: usize = 60;
 
 /// Writes a row per partition, remarks and totals.
-pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
-    let row = |one: &PartitionReport| one.outcome().ok().map(|cleaned| row(one, cleaned));
+pub(super) fn write(
+    out: &mut dyn Write,
+    report: &CompactionReport,
+    paint: Paint,
+    wrap: Wrap,
+) -> io::Result<()> {
+    let row = |one: &CompactedPartition| one.outcome().ok().map(|cleaned| row(one, cleaned));
     if report.cleaned().next().is_some() {
         writeln!(out, "{}\n", aligned(&COLUMNS, &COLUMNS[..1], report.partitions.iter().filter_map(row)))?;
     }
@@ -25,7 +30,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     write_sum(out, report, paint, wrap)
 }
 
-fn row(partition: &PartitionReport, cleaned: &Cleaned) -> [String; COLUMNS.len()] {
+fn row(partition: &CompactedPartition, cleaned: &Cleaned) -> [String; COLUMNS.len()] {
     let Cleaned { bytes_before, bytes_after, segments, report, .. } = *cleaned;
     let live = partition.live_bytes();
     let known = |figure: Option<String>| figure.unwrap_or_else(|| "–".to_owned());
@@ -47,7 +52,7 @@ fn row(partition: &PartitionReport, cleaned: &Cleaned) -> [String; COLUMNS.len()
 /// Explains why a partition was not fully compacted.
 fn write_remark(
     out: &mut dyn Write,
-    partition: &PartitionReport,
+    partition: &CompactedPartition,
     paint: Paint,
     wrap: Wrap,
 ) -> io::Result<()> {
@@ -72,8 +77,9 @@ fn write_remark(
     writeln!(out)
 }
 
-fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
-    let (before, after) = (report.sum(|one| one.bytes_before), report.sum(|one| one.bytes_after));
+fn write_sum(out: &mut dyn Write, report: &CompactionReport, paint: Paint, wrap: Wrap) -> io::Result<()> {
+    let before = report.sum(|one| one.bytes_before);
+    let after = report.sum(|one| one.bytes_after);
     let partitions = counted(report.partitions.len() as u64, "partition");
     writeln!(out, "  {}  {partitions} · {}", shown_path(&report.root), size(before))?;
     if report.cleaned().next().is_some() {
@@ -87,7 +93,9 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> 
             Some(load) => format!("measured, page cache: {}", load.cache.name()),
             None => "estimated from the remaining size".to_owned(),
         };
-        let (before, after, cache) = (duration(before), duration(after), load.cache.name());
+        let before = duration(before);
+        let after = duration(after);
+        let cache = load.cache.name();
         let times = format!("{before} before (measured, page cache: {cache}), {after} after ({how})");
         wrap.write(out, "  redrive's load: ", 4, &times)?;
     }

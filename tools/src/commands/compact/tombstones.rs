@@ -12,7 +12,7 @@ use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{IoChoice, TableSettings, TableSnapshot};
 
 use super::cleaning::{Cleaning, Kept};
-use super::work::Work;
+use super::work::Phases;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::TopicPartitions;
@@ -25,14 +25,14 @@ use crate::process::memory;
 /// The memory that an expired tombstone takes besides its key, including the spare capacity of the list.
 const TOMBSTONE_BYTES: u64 = 128;
 
-pub(super) struct Search<'s> {
+pub(super) struct TombstoneSearch<'s> {
     pub(super) dir: &'s LogDir,
     pub(super) topic: &'s str,
     pub(super) cleaning: &'s Cleaning,
-    pub(super) work: &'s Work,
+    pub(super) work: &'s Phases,
 }
 
-impl Search<'_> {
+impl TombstoneSearch<'_> {
     /// Returns which tombstones each chosen partition must keep. The result is empty if no key can be in two
     /// partitions. Only one partition's index is in memory at a time.
     pub(super) fn run(

@@ -9,28 +9,28 @@ use crate::progress::Bar;
 
 /// What all phases share.
 #[derive(Debug)]
-pub(super) struct Work {
+pub(super) struct Phases {
     pub(super) threads: NonZero<usize>,
     pub(super) cancel: Cancel,
     pub(super) shows_progress: bool,
 }
 
-impl Work {
+impl Phases {
     /// Starts a phase that processes `bytes`.
-    pub(super) fn step(&self, name: &'static str, bytes: u64) -> Step<'_> {
+    pub(super) fn step(&self, name: &'static str, bytes: u64) -> Phase<'_> {
         let bar = Bar::new(name, self.shows_progress);
         bar.bytes(0, bytes);
-        Step { bar, cancel: &self.cancel }
+        Phase { bar, cancel: &self.cancel }
     }
 }
 
 /// One phase, with a progress bar of its own.
-pub(super) struct Step<'a> {
+pub(super) struct Phase<'a> {
     bar: Bar,
     cancel: &'a Cancel,
 }
 
-impl Step<'_> {
+impl Phase<'_> {
     /// Records progress and checks for cancellation.
     pub(super) fn spend(&self, bytes: u64) -> ControlFlow<()> {
         self.bar.add_bytes(bytes);

@@ -71,7 +71,8 @@ pub(super) fn interpret(loaded: &Loaded, id: String) -> Vec<String> {
 
 /// Reverses [`escape`](crate::output::text::escape), and the `""` that is printed for an empty id.
 fn unescape(shown: &str) -> Option<String> {
-    let (mut id, mut rest) = (String::new(), if shown == "\"\"" { "" } else { shown });
+    let mut id = String::new();
+    let mut rest = if shown == "\"\"" { "" } else { shown };
     while let Some((plain, escape)) = rest.split_once('\\') {
         let (hex, after) = match escape.strip_prefix('\\') {
             // An escaped backslash, whose code is 5c.
@@ -99,7 +100,8 @@ pub(super) fn partition_count(loaded: &Loaded) -> Option<NonZero<u32>> {
 
 /// Returns advice if the partition of `id` was not among the inputs.
 pub(super) fn absent_partition(loaded: &Loaded, id: &str, count: NonZero<u32>) -> Option<String> {
-    let (topic, number) = (&loaded.topic, partition_for(id.as_bytes(), count));
+    let topic = &loaded.topic;
+    let number = partition_for(id.as_bytes(), count);
     loaded.partitions.iter().all(|outcome| outcome.topic_partition.partition != number).then(|| {
         format!(
             "with {count} partitions it belongs to {topic}-{number}, which was not loaded; include that partition, \

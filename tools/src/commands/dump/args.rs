@@ -119,9 +119,11 @@ impl DumpArgs {
     /// Returns the files in order. As with Java's String.split, trailing empty names are dropped unless the whole list
     /// is empty.
     pub(super) fn paths<'a>(&'a self, flags: &'a DumpFlags) -> impl Iterator<Item = &'a Path> {
-        let last = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
-        let count =
-            last.map_or(usize::from(self.files.is_empty() && flags.paths.is_empty()), |(last, _)| last + 1);
+        let last_named = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
+        let count = match last_named {
+            Some((last, _)) => last + 1,
+            None => usize::from(self.files.is_empty() && flags.paths.is_empty()),
+        };
         let named = self.names().take(count).map(|name| Path::new(OsStr::from_bytes(name)));
         named.chain(flags.paths.iter().map(PathBuf::as_path))
     }

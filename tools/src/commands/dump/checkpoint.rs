@@ -9,7 +9,7 @@ use redrive::log_dir::files::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
 };
 
-use super::event::{Damage, Event, Sink, Stop};
+use super::event::{Damage, DumpEvent, ScanError, Sink};
 use super::input::read_whole;
 use std::path::Path;
 
@@ -51,10 +51,10 @@ impl CheckpointFile {
 /// Parses such a file, and reports its entries to `sink`.
 ///
 /// # Errors
-/// [`Stop`].
-pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Result<(), Stop> {
+/// [`ScanError`].
+pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Result<(), ScanError> {
     let bytes = read_whole(path)?;
-    let whole = |fault: &dyn ToString| Stop::damaged(None, None, fault.to_string());
+    let whole = |fault: &dyn ToString| ScanError::damaged(None, None, fault.to_string());
 
     match file {
         CheckpointFile::Offsets => {
@@ -65,7 +65,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
                     ("partition", partition.partition.into()),
                     ("offset", offset.0.into()),
                 ];
-                sink.event(Event::Item("offset", fields))?;
+                sink.event(DumpEvent::Item("offset", fields))?;
             }
             for partition in checkpoint.repeated {
                 problem(format!("{partition} is listed more than once; the last offset is used"), sink)?;
@@ -75,7 +75,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
             let checkpoint = LeaderEpochCheckpoint::parse(&bytes).map_err(|fault| whole(&fault))?;
             for entry in &checkpoint.entries {
                 let fields = &[("epoch", entry.epoch.into()), ("startOffset", entry.start_offset.0.into())];
-                sink.event(Event::Item("leaderEpoch", fields))?;
+                sink.event(DumpEvent::Item("leaderEpoch", fields))?;
             }
             if checkpoint.dropped > 0 {
                 problem(format!("{} lines are out of order and ignored", checkpoint.dropped), sink)?;
@@ -85,7 +85,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
             let metadata = PartitionMetadata::parse(&bytes).map_err(|fault| whole(&fault))?;
             let fields =
                 &[("version", metadata.version.into()), ("topicId", metadata.topic_id.to_string().into())];
-            sink.event(Event::Item("partitionMetadata", fields))?;
+            sink.event(DumpEvent::Item("partitionMetadata", fields))?;
         }
         CheckpointFile::MetaProperties => {
             let properties = MetaProperties::parse(&bytes).map_err(|fault| whole(&fault))?;
@@ -96,16 +96,16 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
                 ("clusterId", properties.cluster_id.into()),
                 ("directoryId", properties.directory_id.map(|id| id.to_string()).into()),
             ];
-            sink.event(Event::Item("metaProperties", fields))?;
+            sink.event(DumpEvent::Item("metaProperties", fields))?;
         }
         CheckpointFile::CleanShutdown => {
             let epoch = CleanShutdown::parse(&bytes).broker_epoch;
-            sink.event(Event::Item("cleanShutdown", &[("brokerEpoch", epoch.into())]))?;
+            sink.event(DumpEvent::Item("cleanShutdown", &[("brokerEpoch", epoch.into())]))?;
         }
     }
     Ok(())
 }
 
-fn problem(reason: String, sink: &mut dyn Sink) -> Result<(), Stop> {
-    sink.event(Event::Problem(Damage { offset: None, position: None, reason }))
+fn problem(reason: String, sink: &mut dyn Sink) -> Result<(), ScanError> {
+    sink.event(DumpEvent::Problem(Damage { offset: None, position: None, reason }))
 }

@@ -1,6 +1,6 @@
 //! The interface between the scanners of `dump` and its output formats.
 //!
-//! A scanner reads one file, and reports each thing that it finds as an [`Event`] to a [`Sink`]. There is one sink for
+//! A scanner reads one file, and reports each thing that it finds as an [`DumpEvent`] to a [`Sink`]. There is one sink for
 //! the format of `kafka-dump-log`, and one for redrive's own formats (text, JSON and NDJSON).
 
 use std::io;
@@ -13,7 +13,7 @@ use redrive::segment::index::AbortedTransaction;
 
 /// One thing found in a file.
 #[derive(Debug)]
-pub(super) enum Event<'a> {
+pub(super) enum DumpEvent<'a> {
     /// The start of a log, with the base offset from its file name. If the name is not an offset, redrive's own formats
     /// use the offset of the first batch, or 0.
     LogStart(i64),
@@ -75,7 +75,7 @@ pub(super) struct RecordEvent<'a> {
     pub(super) format: RecordFormat<'a>,
 }
 
-/// Fields specific to a message format.
+/// FieldList specific to a message format.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RecordFormat<'a> {
     /// Magic 0 and 1.
@@ -97,7 +97,7 @@ pub(super) struct Damage {
 
 /// An error that ends a scan.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum ScanError {
     /// The output cannot be written.
     Output(io::Error),
     /// A file cannot be opened or read.
@@ -108,13 +108,13 @@ pub(super) enum Stop {
     Unsupported(Damage),
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for ScanError {
     fn from(error: io::Error) -> Self {
         Self::Output(error)
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for ScanError {
     fn from(error: Error) -> Self {
         match error {
             Error::Io { path, source, .. } => Self::Unreadable { path, source },
@@ -125,7 +125,7 @@ impl From<Error> for Stop {
     }
 }
 
-impl Stop {
+impl ScanError {
     /// Corruption at a position.
     pub(super) fn damaged(offset: Option<i64>, position: Option<u64>, reason: impl ToString) -> Self {
         Self::Damaged(Damage { offset, position, reason: reason.to_string() })
@@ -146,6 +146,6 @@ pub(super) trait Sink {
     /// Shows one event.
     ///
     /// # Errors
-    /// [`Stop`] if the output cannot be written, or where Kafka's tool fails at this event.
-    fn event(&mut self, event: Event<'_>) -> Result<(), Stop>;
+    /// [`ScanError`] if the output cannot be written, or where Kafka's tool fails at this event.
+    fn event(&mut self, event: DumpEvent<'_>) -> Result<(), ScanError>;
 }

@@ -13,7 +13,7 @@ use redrive::segment::index::{
 use redrive::types::Offset;
 
 use super::args::DumpArgs;
-use super::event::{Damage, Event, Sink, Stop};
+use super::event::{Damage, DumpEvent, ScanError, Sink};
 use super::input::{Found, LogFile, read_whole};
 use super::log::{AnyBatch, parse_batch};
 
@@ -23,11 +23,11 @@ fn open_sibling<T>(
     path: &Path,
     suffix: &str,
     args: &DumpArgs,
-    open: impl Fn(&Path) -> Result<T, Stop>,
-) -> Result<Option<T>, Stop> {
+    open: impl Fn(&Path) -> Result<T, ScanError>,
+) -> Result<Option<T>, ScanError> {
     match open(&path.with_extension(suffix)) {
         Ok(opened) => Ok(Some(opened)),
-        Err(Stop::Unreadable { source, .. })
+        Err(ScanError::Unreadable { source, .. })
             if !args.as_kafka() && source.kind() == std::io::ErrorKind::NotFound =>
         {
             Ok(None)
@@ -45,15 +45,15 @@ fn used_bytes(file: &[u8], entry_bytes: usize) -> usize {
 
 /// Reports the result of an index's sanity check. Returns whether the scan is finished, which it is with
 /// `--index-sanity-check`.
-fn sanity(checked: Result<(), IndexError>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, Stop> {
+fn sanity(checked: Result<(), IndexError>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, ScanError> {
     match checked {
         Ok(()) => {
             if args.index_sanity_check {
-                sink.event(Event::Sane)?;
+                sink.event(DumpEvent::Sane)?;
             }
             Ok(args.index_sanity_check)
         }
-        Err(fault) if args.index_sanity_check => Err(Stop::damaged(None, None, fault)),
+        Err(fault) if args.index_sanity_check => Err(ScanError::damaged(None, None, fault)),
         Err(fault) if !args.as_kafka() => problem(None, None, fault, sink).map(|()| false),
         Err(_) => Ok(false),
     }
@@ -64,20 +64,25 @@ fn problem(
     position: Option<usize>,
     reason: impl ToString,
     sink: &mut dyn Sink,
-) -> Result<(), Stop> {
+) -> Result<(), ScanError> {
     let position = position.map(|position| position as u64);
-    sink.event(Event::Problem(Damage { offset, position, reason: reason.to_string() }))
+    sink.event(DumpEvent::Problem(Damage { offset, position, reason: reason.to_string() }))
 }
 
 /// Scans an offset index. In Kafka's format, its log must exist even if nothing is compared with it.
 ///
 /// # Errors
-/// [`Stop`].
-pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+/// [`ScanError`].
+pub(super) fn offset_index(
+    path: &Path,
+    base: i64,
+    args: &DumpArgs,
+    sink: &mut dyn Sink,
+) -> Result<(), ScanError> {
     let mut log = open_sibling(path, "log", args, LogFile::open)?;
     let mut file = &read_whole(path)?[..];
     if file.len() < OffsetIndexEntry::BYTES {
-        sink.event(Event::EmptyIndex)?;
+        sink.event(DumpEvent::EmptyIndex)?;
         return Ok(());
     }
 
@@ -96,10 +101,10 @@ pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut d
             && let Some(log_offset) = compare(log, entry, number, args, sink)?
             && log_offset != entry.offset.0
         {
-            sink.event(Event::IndexMismatch { index_offset: entry.offset.0, log_offset })?;
+            sink.event(DumpEvent::IndexMismatch { index_offset: entry.offset.0, log_offset })?;
         }
         if !args.verify_index_only {
-            sink.event(Event::OffsetIndexEntry { offset: entry.offset.0, position: entry.position })?;
+            sink.event(DumpEvent::OffsetIndexEntry { offset: entry.offset.0, position: entry.position })?;
         }
         if !args.as_kafka()
             && previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position)
@@ -120,7 +125,13 @@ pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut d
 
 /// Reports the bytes after the last entry, except in Kafka's format. The index has `shown` bytes of entries, `used`
 /// bytes up to its padding, and then `padding` zeros.
-fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+fn rest(
+    shown: usize,
+    used: usize,
+    padding: usize,
+    args: &DumpArgs,
+    sink: &mut dyn Sink,
+) -> Result<(), ScanError> {
     if args.as_kafka() {
         return Ok(());
     }
@@ -133,7 +144,7 @@ fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut d
         )?;
     }
     if padding > 0 {
-        sink.event(Event::Padding { bytes: padding })?;
+        sink.event(DumpEvent::Padding { bytes: padding })?;
     }
     Ok(())
 }
@@ -146,12 +157,12 @@ fn compare(
     number: usize,
     args: &DumpArgs,
     sink: &mut dyn Sink,
-) -> Result<Option<i64>, Stop> {
+) -> Result<Option<i64>, ScanError> {
     let at = (number * OffsetIndexEntry::BYTES) as u64;
     match batch_end(log, entry.position, u64::try_from(args.max_message_size).unwrap_or(0)) {
         Ok(last) => Ok(Some(last)),
-        Err(reason @ Stop::Damaged(_)) if args.as_kafka() => Err(reason),
-        Err(Stop::Damaged(Damage { reason, .. })) => {
+        Err(reason @ ScanError::Damaged(_)) if args.as_kafka() => Err(reason),
+        Err(ScanError::Damaged(Damage { reason, .. })) => {
             problem(Some(entry.offset.0), Some(at as usize), reason, sink)?;
             Ok(None)
         }
@@ -160,9 +171,9 @@ fn compare(
 }
 
 /// The last offset of the batch at `position`.
-fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, Stop> {
+fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, ScanError> {
     let no_batch = |reason: String| {
-        Stop::damaged(None, None, format!("no batch begins at byte {position} of the log: {reason}"))
+        ScanError::damaged(None, None, format!("no batch begins at byte {position} of the log: {reason}"))
     };
     let start = start_in(log, position)?;
     match log.batch_at(start, start.saturating_add(bytes_max))? {
@@ -177,23 +188,23 @@ fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, St
 }
 
 /// Checks that a position from an index is inside the log.
-fn start_in(log: &LogFile, position: i32) -> Result<u64, Stop> {
+fn start_in(log: &LogFile, position: i32) -> Result<u64, ScanError> {
     u64::try_from(position).ok().filter(|&position| position <= log.len()).ok_or_else(|| {
-        Stop::damaged(None, None, format!("byte {position} is outside the log of {} bytes", log.len()))
+        ScanError::damaged(None, None, format!("byte {position} is outside the log of {} bytes", log.len()))
     })
 }
 
 /// Scans a time index. In Kafka's format, its log and its offset index must exist.
 ///
 /// # Errors
-/// [`Stop`].
+/// [`ScanError`].
 pub(super) fn time_index(
     path: &Path,
     base: i64,
     args: &DumpArgs,
     limits: &Limits,
     sink: &mut dyn Sink,
-) -> Result<(), Stop> {
+) -> Result<(), ScanError> {
     let mut log = open_sibling(path, "log", args, LogFile::open)?;
     let offsets = open_sibling(path, "index", args, read_whole)?.unwrap_or_default();
     let offsets = Lookup::new(base, &offsets);
@@ -216,15 +227,16 @@ pub(super) fn time_index(
                 find(log, offsets.position(entry.offset), entry.offset.0, args, limits, &mut decompressor);
             match found {
                 Ok(found) => check_time_entry(&entry, found, previous, sink)?,
-                Err(Stop::Damaged(Damage { reason, .. })) if !args.as_kafka() => {
+                Err(ScanError::Damaged(Damage { reason, .. })) if !args.as_kafka() => {
                     problem(Some(entry.offset.0), Some(number * TimeIndexEntry::BYTES), reason, sink)?;
                 }
                 Err(stop) => return Err(stop),
             }
         }
         if !args.verify_index_only {
-            let (timestamp, offset) = (entry.timestamp, entry.offset.0);
-            sink.event(Event::TimeIndexEntry { timestamp, offset })?;
+            let timestamp = entry.timestamp;
+            let offset = entry.offset.0;
+            sink.event(DumpEvent::TimeIndexEntry { timestamp, offset })?;
         }
         previous = entry.timestamp;
     }
@@ -238,21 +250,22 @@ fn check_time_entry(
     found: Option<(i64, i64)>,
     previous: i64,
     sink: &mut dyn Sink,
-) -> Result<(), Stop> {
-    let (timestamp, index_offset) = (entry.timestamp, entry.offset.0);
+) -> Result<(), ScanError> {
+    let timestamp = entry.timestamp;
+    let index_offset = entry.offset.0;
     match found {
         Some((last, log_timestamp)) if last == index_offset => {
             if log_timestamp != timestamp {
-                sink.event(Event::TimestampMismatch { index_timestamp: timestamp, log_timestamp })?;
+                sink.event(DumpEvent::TimestampMismatch { index_timestamp: timestamp, log_timestamp })?;
             }
             if previous >= timestamp {
-                sink.event(Event::TimestampOutOfOrder { timestamp, previous })?;
+                sink.event(DumpEvent::TimestampOutOfOrder { timestamp, previous })?;
             }
             Ok(())
         }
         found => {
             let log_offset = found.map_or(-1, |(last, _)| last);
-            sink.event(Event::OffsetNotFound { index_offset, log_offset })
+            sink.event(DumpEvent::OffsetNotFound { index_offset, log_offset })
         }
     }
 }
@@ -266,14 +279,14 @@ fn find(
     args: &DumpArgs,
     limits: &Limits,
     decompressor: &mut Decompressor,
-) -> Result<Option<(i64, i64)>, Stop> {
+) -> Result<Option<(i64, i64)>, ScanError> {
     let mut position = start_in(log, position)?;
     loop {
         match log.batch_at(position, u64::MAX)? {
             Found::Batch { bytes, magic } => {
                 let size = bytes.len() as u64;
                 let mut bytes = Cow::Borrowed(bytes);
-                let damaged = |fault: String| Stop::damaged(None, Some(position), fault);
+                let damaged = |fault: String| ScanError::damaged(None, Some(position), fault);
                 let batch = parse_batch(&mut bytes, magic).map_err(|fault| damaged(fault.to_string()))?;
                 let last = batch.last_offset();
                 if last == offset {
@@ -287,9 +300,9 @@ fn find(
             }
             Found::End { .. } => return Ok(None),
             Found::NegativeMagic { .. } => {
-                return Err(Stop::damaged(None, Some(position), "the magic byte is negative"));
+                return Err(ScanError::damaged(None, Some(position), "the magic byte is negative"));
             }
-            Found::Bad(fault) => return Err(Stop::damaged(None, Some(position), fault)),
+            Found::Bad(fault) => return Err(ScanError::damaged(None, Some(position), fault)),
         }
     }
 }
@@ -304,10 +317,10 @@ fn largest_timestamp(
     args: &DumpArgs,
     limits: &Limits,
     decompressor: &mut Decompressor,
-) -> Result<i64, Stop> {
+) -> Result<i64, ScanError> {
     let stop = |is_unsupported: bool, reason: String| {
         let at = Damage { offset: None, position: Some(position), reason };
-        if is_unsupported { Stop::Unsupported(at) } else { Stop::Damaged(at) }
+        if is_unsupported { ScanError::Unsupported(at) } else { ScanError::Damaged(at) }
     };
 
     let batch = match batch {
@@ -363,25 +376,25 @@ impl<'a> Lookup<'a> {
 /// Scans a transaction index.
 ///
 /// # Errors
-/// [`Stop`]. In Kafka's format, an entry with an unknown version ends the whole dump.
+/// [`ScanError`]. In Kafka's format, an entry with an unknown version ends the whole dump.
 pub(super) fn transaction_index(
     path: &Path,
     base: i64,
     args: &DumpArgs,
     sink: &mut dyn Sink,
-) -> Result<(), Stop> {
+) -> Result<(), ScanError> {
     let file = read_whole(path)?;
     let index = TransactionIndex::new(Offset(base), &file);
     // Kafka's tool reads all entries before it prints the first.
     if args.as_kafka()
         && let Some(Err(fault)) = index.entries().find(Result::is_err)
     {
-        return Err(Stop::damaged(None, None, fault));
+        return Err(ScanError::damaged(None, None, fault));
     }
 
     for entry in index.entries() {
         match entry {
-            Ok(entry) => sink.event(Event::Aborted(&entry))?,
+            Ok(entry) => sink.event(DumpEvent::Aborted(&entry))?,
             Err(fault) => problem(None, None, fault, sink)?,
         }
     }

@@ -8,7 +8,7 @@ use redrive::internals::read_small;
 use redrive::io::{FileSystem, Storage};
 use redrive::segment::SegmentReader;
 
-use super::event::Stop;
+use super::event::ScanError;
 
 /// The number of bytes that are read at once. For a larger batch, the buffer grows to the batch's size.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -16,16 +16,19 @@ const WINDOW_BYTES: usize = 1 << 20;
 /// The size limit for index, snapshot and checkpoint files, which are read whole. Kafka's indexes have 10 MiB.
 const WHOLE_BYTES_MAX: usize = 256 << 20;
 
+/// The position of the magic byte, which is the same in every message format.
+pub(super) const MAGIC_AT: usize = 16;
+
 /// Reads an index, snapshot or checkpoint file whole.
 ///
 /// # Errors
-/// [`Stop::Unreadable`].
-pub(super) fn read_whole(path: &Path) -> Result<Vec<u8>, Stop> {
+/// [`ScanError::Unreadable`].
+pub(super) fn read_whole(path: &Path) -> Result<Vec<u8>, ScanError> {
     read_small(&FileSystem, path, WHOLE_BYTES_MAX).map_err(|source| unreadable(path, source))
 }
 
-fn unreadable(path: &Path, source: io::Error) -> Stop {
-    Stop::Unreadable { path: path.to_path_buf(), source }
+fn unreadable(path: &Path, source: io::Error) -> ScanError {
+    ScanError::Unreadable { path: path.to_path_buf(), source }
 }
 
 /// A log file, read through a window.
@@ -47,8 +50,8 @@ pub(super) enum Found<'a> {
 
 impl LogFile {
     /// # Errors
-    /// [`Stop::Unreadable`].
-    pub(super) fn open(path: &Path) -> Result<Self, Stop> {
+    /// [`ScanError::Unreadable`].
+    pub(super) fn open(path: &Path) -> Result<Self, ScanError> {
         let file = FileSystem.open(path).map_err(|source| unreadable(path, source))?;
         let len = file.size().map_err(|source| unreadable(path, source))?;
         Ok(Self(SegmentReader::unbounded(file, path, len, WINDOW_BYTES)))
@@ -62,8 +65,8 @@ impl LogFile {
     /// message before magic 2, it holds the offset of the last inner message.
     ///
     /// # Errors
-    /// [`Stop::Unreadable`].
-    pub(super) fn first_offset(&mut self) -> Result<i64, Stop> {
+    /// [`ScanError::Unreadable`].
+    pub(super) fn first_offset(&mut self) -> Result<i64, ScanError> {
         Ok(match self.batch_at(0, u64::MAX)? {
             Found::Batch { bytes, .. } => bytes.first_chunk().map_or(0, |offset| i64::from_be_bytes(*offset)),
             Found::NegativeMagic { offset } => offset,
@@ -75,7 +78,7 @@ impl LogFile {
     ///
     /// Checks follow the order of Kafka's FileLogInputStream: a short header ends the scan, a length that is too small
     /// is an error, and a batch that extends past the end ends the scan.
-    pub(super) fn batch_at(&mut self, position: u64, end: u64) -> Result<Found<'_>, Stop> {
+    pub(super) fn batch_at(&mut self, position: u64, end: u64) -> Result<Found<'_>, ScanError> {
         let left = end.min(self.0.len()).saturating_sub(position);
         if left <= PREFIX_LEN as u64 {
             let missing = PREFIX_LEN as u64 + 1 - left;
@@ -85,9 +88,10 @@ impl LogFile {
 
         let mut prefix = [0; PREFIX_LEN];
         prefix.copy_from_slice(self.0.bytes_at(position, PREFIX_LEN as u64)?);
-        let magic = prefix[16].cast_signed();
-        // Sizes are the same for every magic that Kafka does not know and takes for 1 or 2.
-        prefix[16] = magic.clamp(0, 2).cast_unsigned();
+        let magic = prefix[MAGIC_AT].cast_signed();
+        // Kafka's tool accepts an unknown magic, so find the size as for the nearest known magic.
+        prefix[MAGIC_AT] = magic.clamp(0, 2).cast_unsigned();
+
         match FramePrefix::parse(&prefix, left) {
             Ok(_) if magic < 0 => {
                 let [o0, o1, o2, o3, o4, o5, o6, o7, ..] = prefix;

@@ -12,8 +12,8 @@ use redrive::producer_state::ProducerEntry;
 use redrive::transaction_log::decode_utf8;
 
 use super::args::DumpArgs;
-use super::event::{Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
-use crate::decoders::json::Dialect;
+use super::event::{DumpEvent, RecordEvent, RecordFormat, ScanError, Sink, timestamp_type};
+use crate::decoders::json::Escaping;
 use crate::decoders::{self, Decoded, DecoderKind};
 use crate::output::text::sanitize;
 
@@ -64,12 +64,20 @@ macro_rules! push {
 
 impl<'w> KafkaSink<'w> {
     pub(super) fn new(out: &'w mut dyn Write, args: &'w DumpArgs, escape_control: bool) -> Self {
-        let (path, absolute_path, problems, messages, line) = Default::default();
-        Self { out, args, escape_control, path, absolute_path, problems, messages, line }
+        Self {
+            out,
+            args,
+            escape_control,
+            path: String::new(),
+            absolute_path: String::new(),
+            problems: Vec::new(),
+            messages: Vec::new(),
+            line: String::new(),
+        }
     }
 
     /// Begins a file.
-    pub(super) fn begin(&mut self, path: &str, absolute_path: &str) -> Result<(), Stop> {
+    pub(super) fn begin(&mut self, path: &str, absolute_path: &str) -> Result<(), ScanError> {
         path.clone_into(&mut self.path);
         absolute_path.clone_into(&mut self.absolute_path);
         push!(self.line, "Dumping {path}");
@@ -92,7 +100,7 @@ impl<'w> KafkaSink<'w> {
     }
 
     /// Writes what is in `line`, without a line end.
-    fn write_line(&mut self) -> Result<(), Stop> {
+    fn write_line(&mut self) -> Result<(), ScanError> {
         if self.escape_control {
             self.out.write_all(sanitize(&self.line).as_bytes())?;
         } else {
@@ -104,15 +112,15 @@ impl<'w> KafkaSink<'w> {
         Ok(())
     }
 
-    fn end_line(&mut self) -> Result<(), Stop> {
+    fn end_line(&mut self) -> Result<(), ScanError> {
         self.write_line()?;
         Ok(self.out.write_all(b"\n")?)
     }
 
     /// Leaves the line unfinished, as Kafka's tool does where it fails.
-    fn fail(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), Stop> {
+    fn fail(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), ScanError> {
         self.write_line()?;
-        Err(Stop::damaged(Some(offset), Some(position), reason))
+        Err(ScanError::damaged(Some(offset), Some(position), reason))
     }
 
     /// Writes everything for standard error. `ended` says that a failure has ended the dump early.
@@ -145,7 +153,7 @@ impl<'w> KafkaSink<'w> {
         magic: i8,
         position: u64,
         is_valid: bool,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), ScanError> {
         push!(
             self.line,
             "baseOffset: {} lastOffset: {} count: {} baseSequence: {} lastSequence: {} producerId: {} \
@@ -176,7 +184,12 @@ impl<'w> KafkaSink<'w> {
         self.batch_end(frame.base_offset().0, &head)
     }
 
-    fn legacy(&mut self, message: &LegacyMessage<'_>, position: u64, is_valid: bool) -> Result<(), Stop> {
+    fn legacy(
+        &mut self,
+        message: &LegacyMessage<'_>,
+        position: u64,
+        is_valid: bool,
+    ) -> Result<(), ScanError> {
         push!(self.line, "offset: {}", message.offset());
         let end = BatchEnd {
             position,
@@ -191,7 +204,7 @@ impl<'w> KafkaSink<'w> {
         self.batch_end(message.offset().0, &end)
     }
 
-    fn batch_end(&mut self, offset: i64, end: &BatchEnd) -> Result<(), Stop> {
+    fn batch_end(&mut self, offset: i64, end: &BatchEnd) -> Result<(), ScanError> {
         let compression = match end.compression {
             Ok(compression) => compression,
             Err(id) => {
@@ -213,7 +226,7 @@ impl<'w> KafkaSink<'w> {
         self.end_line()
     }
 
-    fn record(&mut self, event: &RecordEvent<'_>) -> Result<(), Stop> {
+    fn record(&mut self, event: &RecordEvent<'_>) -> Result<(), ScanError> {
         let with_metadata = !self.args.skip_record_metadata;
         if with_metadata {
             self.record_metadata(event);
@@ -255,18 +268,19 @@ impl<'w> KafkaSink<'w> {
         }
     }
 
-    fn control(&mut self, record: &Record<'_>, position: u64) -> Result<(), Stop> {
+    fn control(&mut self, record: &Record<'_>, position: u64) -> Result<(), ScanError> {
         let offset = record.offset.0;
         let control = match ControlRecord::parse(record) {
             Ok(control) => control,
             Err(fault) => return self.fail(offset, position, fault),
         };
         if let Some(marker) = control.marker {
-            let (name, epoch) = (control.kind.name(), marker.coordinator_epoch);
+            let name = control.kind.name();
+            let epoch = marker.coordinator_epoch;
             push!(self.line, " endTxnMarker: {name} coordinatorEpoch: {epoch}");
             return Ok(());
         }
-        match (control.kind, decoders::kraft_control(control.kind.code(), control.value, Dialect::Kafka)) {
+        match (control.kind, decoders::kraft_control(control.kind.code(), control.value, Escaping::Kafka)) {
             (ControlRecordType::Kraft(_), Some(Ok((label, json)))) => push!(self.line, " {label} {json}"),
             (ControlRecordType::Kraft(_), Some(Err(reason))) => return self.fail(offset, position, reason),
             (kind, _) => push!(self.line, " controlType: UNKNOWN({})", kind.code()),
@@ -274,7 +288,7 @@ impl<'w> KafkaSink<'w> {
         Ok(())
     }
 
-    fn data(&mut self, event: &RecordEvent<'_>) -> Result<(), Stop> {
+    fn data(&mut self, event: &RecordEvent<'_>) -> Result<(), ScanError> {
         if self.args.decoder() == DecoderKind::Plain {
             let text = |bytes| decode_utf8(bytes);
             self.key_and_payload(event.key.map(text).as_deref(), event.value.map(text).as_deref());
@@ -283,9 +297,9 @@ impl<'w> KafkaSink<'w> {
 
         let Some(key) = event.key else {
             self.write_line()?;
-            return Err(Stop::damaged(Some(event.offset), None, "the record has no key to decode"));
+            return Err(ScanError::damaged(Some(event.offset), None, "the record has no key to decode"));
         };
-        match decoders::decode(self.args.decoder(), event.offset, key, event.value, Dialect::Kafka) {
+        match decoders::decode(self.args.decoder(), event.offset, key, event.value, Escaping::Kafka) {
             Decoded::Record { key, value } => {
                 self.key_and_payload(Some(&key), Some(value.as_deref().unwrap_or("<DELETE>")));
             }
@@ -306,7 +320,7 @@ impl<'w> KafkaSink<'w> {
         }
     }
 
-    fn producer(&mut self, entry: &ProducerEntry) -> Result<(), Stop> {
+    fn producer(&mut self, entry: &ProducerEntry) -> Result<(), ScanError> {
         push!(
             self.line,
             "producerId: {} producerEpoch: {} coordinatorEpoch: {} currentTxnFirstOffset: {} lastTimestamp: {}",
@@ -369,38 +383,38 @@ impl Problems {
 }
 
 impl Sink for KafkaSink<'_> {
-    fn event(&mut self, event: Event<'_>) -> Result<(), Stop> {
+    fn event(&mut self, event: DumpEvent<'_>) -> Result<(), ScanError> {
         match event {
-            Event::Batch { frame, magic, position, is_valid } => {
+            DumpEvent::Batch { frame, magic, position, is_valid } => {
                 return self.batch(&frame, magic, position, is_valid);
             }
-            Event::Legacy { message, position, is_valid } => {
+            DumpEvent::Legacy { message, position, is_valid } => {
                 return self.legacy(&message, position, is_valid);
             }
-            Event::Record(record) => return self.record(&record),
-            Event::Producer(entry) => return self.producer(entry),
-            Event::NegativeMagic { offset } => {
+            DumpEvent::Record(record) => return self.record(&record),
+            DumpEvent::Producer(entry) => return self.producer(entry),
+            DumpEvent::NegativeMagic { offset } => {
                 push!(self.line, "offset: {offset}");
                 return self.write_line();
             }
-            Event::Unsupported(batch) => return Err(Stop::Unsupported(batch)),
-            Event::LogStart(base) => push!(self.line, "Log starting offset: {base}"),
-            Event::SnapshotStart { end_offset, epoch } => {
+            DumpEvent::Unsupported(batch) => return Err(ScanError::Unsupported(batch)),
+            DumpEvent::LogStart(base) => push!(self.line, "Log starting offset: {base}"),
+            DumpEvent::SnapshotStart { end_offset, epoch } => {
                 push!(self.line, "Snapshot end offset: {end_offset}, epoch: {epoch}");
             }
-            Event::Tail { bytes } => {
+            DumpEvent::Tail { bytes } => {
                 let name = self.path.rsplit('/').next().unwrap_or_default();
                 push!(self.line, "Found {bytes} invalid bytes at the end of {name}");
             }
-            Event::EmptyIndex => push!(self.line, "{} is empty.", self.path),
-            Event::Sane => push!(self.line, "{} passed sanity check.", self.path),
-            Event::OffsetIndexEntry { offset, position } => {
+            DumpEvent::EmptyIndex => push!(self.line, "{} is empty.", self.path),
+            DumpEvent::Sane => push!(self.line, "{} passed sanity check.", self.path),
+            DumpEvent::OffsetIndexEntry { offset, position } => {
                 push!(self.line, "offset: {offset} position: {position}");
             }
-            Event::TimeIndexEntry { timestamp, offset } => {
+            DumpEvent::TimeIndexEntry { timestamp, offset } => {
                 push!(self.line, "timestamp: {timestamp} offset: {offset}");
             }
-            Event::Aborted(entry) => push!(
+            DumpEvent::Aborted(entry) => push!(
                 self.line,
                 "version: 0 producerId: {} firstOffset: {} lastOffset: {} lastStableOffset: {}",
                 entry.producer_id,
@@ -408,26 +422,26 @@ impl Sink for KafkaSink<'_> {
                 entry.last_offset,
                 entry.last_stable_offset
             ),
-            Event::NonConsecutive { previous, offset } => {
+            DumpEvent::NonConsecutive { previous, offset } => {
                 self.problems().non_consecutive.insert(previous, offset);
             }
-            Event::IndexMismatch { index_offset, log_offset } => {
+            DumpEvent::IndexMismatch { index_offset, log_offset } => {
                 self.problems().index_mismatches.insert(index_offset, log_offset);
             }
-            Event::TimestampMismatch { index_timestamp, log_timestamp } => {
+            DumpEvent::TimestampMismatch { index_timestamp, log_timestamp } => {
                 self.problems().timestamp_mismatches.push((index_timestamp, log_timestamp));
             }
-            Event::TimestampOutOfOrder { timestamp, previous } => {
+            DumpEvent::TimestampOutOfOrder { timestamp, previous } => {
                 self.problems().out_of_order.push((timestamp, previous));
             }
-            Event::OffsetNotFound { index_offset, log_offset } => {
+            DumpEvent::OffsetNotFound { index_offset, log_offset } => {
                 self.problems().not_found.push((index_offset, log_offset));
             }
-            Event::BadSnapshot { kafka, .. } => {
+            DumpEvent::BadSnapshot { kafka, .. } => {
                 self.messages.push(kafka);
             }
             // Only redrive's own formats report these.
-            Event::Padding { .. } | Event::Item(..) | Event::Problem(_) => {}
+            DumpEvent::Padding { .. } | DumpEvent::Item(..) | DumpEvent::Problem(_) => {}
         }
 
         if self.line.is_empty() { Ok(()) } else { self.end_line() }

@@ -9,8 +9,8 @@ use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{Batch, BatchFrame, CrcMismatch, Decompressor, FrameError, Limits, Record};
 
 use super::args::DumpArgs;
-use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
-use super::input::{Found, LogFile};
+use super::event::{Damage, DumpEvent, RecordEvent, RecordFormat, ScanError, Sink, timestamp_type};
+use super::input::{Found, LogFile, MAGIC_AT};
 
 /// A batch of magic 2, or a message of magic 0 or 1.
 pub(super) enum AnyBatch<'a> {
@@ -33,7 +33,7 @@ pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result
         return LegacyMessage::parse(bytes).map(|(message, _)| AnyBatch::Legacy(message));
     }
     if magic > 2 {
-        bytes.to_mut()[16] = 2;
+        bytes.to_mut()[MAGIC_AT] = 2;
     }
     BatchFrame::unchecked_fields(bytes).map(|frame| AnyBatch::Current(frame.without_crc_check()))
 }
@@ -41,13 +41,13 @@ pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result
 /// Scans a log from its first byte.
 ///
 /// # Errors
-/// [`Stop`] where kafka-dump-log fails, or where corruption makes the rest unreadable.
+/// [`ScanError`] where kafka-dump-log fails, or where corruption makes the rest unreadable.
 pub(super) fn walk(
     log: &mut LogFile,
     args: &DumpArgs,
     limits: &Limits,
     sink: &mut dyn Sink,
-) -> Result<(), Stop> {
+) -> Result<(), ScanError> {
     let end = args.log_bytes_max().unwrap_or(u64::MAX);
     let mut state = Walk { args, limits, sink, decompressor: Decompressor::new(), previous: -1 };
     let mut position = 0;
@@ -58,11 +58,11 @@ pub(super) fn walk(
             Found::Batch { bytes, magic } => {
                 let size = bytes.len() as u64;
                 if magic > 2 && !args.as_kafka() {
-                    return Err(Stop::damaged(None, Some(position), FrameError::Magic { magic }));
+                    return Err(ScanError::damaged(None, Some(position), FrameError::Magic { magic }));
                 }
                 let mut bytes = Cow::Borrowed(bytes);
                 let batch = parse_batch(&mut bytes, magic)
-                    .map_err(|fault| Stop::damaged(None, Some(position), fault))?;
+                    .map_err(|fault| ScanError::damaged(None, Some(position), fault))?;
                 let last = match &batch {
                     AnyBatch::Current(batch) => state.current(batch, magic, position, previous_last)?,
                     AnyBatch::Legacy(message) => state.legacy(message, position)?,
@@ -76,18 +76,18 @@ pub(super) fn walk(
                 if args.log_bytes_max().is_some() {
                     return Ok(());
                 }
-                state.sink.event(Event::Tail { bytes: left })?;
+                state.sink.event(DumpEvent::Tail { bytes: left })?;
                 if let Some(fault) = fault {
                     state.problem(None, position, fault)?;
                 }
                 return Ok(());
             }
             Found::NegativeMagic { offset } => {
-                state.sink.event(Event::NegativeMagic { offset })?;
+                state.sink.event(DumpEvent::NegativeMagic { offset })?;
                 let magic = -1;
-                return Err(Stop::damaged(Some(offset), Some(position), FrameError::Magic { magic }));
+                return Err(ScanError::damaged(Some(offset), Some(position), FrameError::Magic { magic }));
             }
-            Found::Bad(fault) => return Err(Stop::damaged(None, Some(position), fault)),
+            Found::Bad(fault) => return Err(ScanError::damaged(None, Some(position), fault)),
         }
     }
 }
@@ -103,18 +103,23 @@ struct Walk<'s> {
 
 impl Walk<'_> {
     /// Reports corruption that kafka-dump-log ignores.
-    fn problem(&mut self, offset: Option<i64>, position: u64, reason: impl ToString) -> Result<(), Stop> {
+    fn problem(
+        &mut self,
+        offset: Option<i64>,
+        position: u64,
+        reason: impl ToString,
+    ) -> Result<(), ScanError> {
         if self.args.as_kafka() {
             return Ok(());
         }
         let reason = reason.to_string();
-        self.sink.event(Event::Problem(Damage { offset, position: Some(position), reason }))
+        self.sink.event(DumpEvent::Problem(Damage { offset, position: Some(position), reason }))
     }
 
     /// Reports corruption that stops kafka-dump-log. The other formats continue with the next batch.
-    fn fatal(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), Stop> {
+    fn fatal(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), ScanError> {
         if self.args.as_kafka() {
-            return Err(Stop::damaged(Some(offset), Some(position), reason));
+            return Err(ScanError::damaged(Some(offset), Some(position), reason));
         }
         self.problem(Some(offset), position, reason)
     }
@@ -126,11 +131,11 @@ impl Walk<'_> {
         magic: i8,
         position: u64,
         previous_last: Option<i64>,
-    ) -> Result<i64, Stop> {
+    ) -> Result<i64, ScanError> {
         let frame = *batch.frame();
         let base = frame.base_offset().0;
         let crc = frame.verify().err();
-        self.sink.event(Event::Batch { frame, magic, position, is_valid: crc.is_none() })?;
+        self.sink.event(DumpEvent::Batch { frame, magic, position, is_valid: crc.is_none() })?;
 
         self.crc_problem(crc, base, position)?;
         if let Err(fault) = BatchFrame::new(frame.bytes()) {
@@ -152,16 +157,17 @@ impl Walk<'_> {
         Ok(frame.last_offset().0)
     }
 
-    fn unsupported(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), Stop> {
-        let (offset, position) = (Some(offset), Some(position));
-        self.sink.event(Event::Unsupported(Damage { offset, position, reason: reason.to_string() }))
+    fn unsupported(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), ScanError> {
+        let offset = Some(offset);
+        let position = Some(position);
+        self.sink.event(DumpEvent::Unsupported(Damage { offset, position, reason: reason.to_string() }))
     }
 
-    fn crc_problem(&mut self, crc: Option<CrcMismatch>, offset: i64, position: u64) -> Result<(), Stop> {
+    fn crc_problem(&mut self, crc: Option<CrcMismatch>, offset: i64, position: u64) -> Result<(), ScanError> {
         crc.map_or(Ok(()), |crc| self.problem(Some(offset), position, crc))
     }
 
-    fn records(&mut self, batch: &Batch<'_>, magic: i8, position: u64) -> Result<(), Stop> {
+    fn records(&mut self, batch: &Batch<'_>, magic: i8, position: u64) -> Result<(), ScanError> {
         let frame = *batch.frame();
         let base = frame.base_offset().0;
         if frame.records_count() < 0 {
@@ -190,9 +196,9 @@ impl Walk<'_> {
         frame: &BatchFrame<'_>,
         magic: i8,
         position: u64,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), ScanError> {
         self.consecutive(record.offset.0)?;
-        self.sink.event(Event::Record(RecordEvent {
+        self.sink.event(DumpEvent::Record(RecordEvent {
             offset: record.offset.0,
             timestamp: record.timestamp,
             timestamp_type: timestamp_type(magic, frame.is_log_append_time()),
@@ -202,19 +208,19 @@ impl Walk<'_> {
         }))
     }
 
-    fn consecutive(&mut self, offset: i64) -> Result<(), Stop> {
+    fn consecutive(&mut self, offset: i64) -> Result<(), ScanError> {
         let previous = std::mem::replace(&mut self.previous, offset);
         if previous.wrapping_add(1) != offset {
-            self.sink.event(Event::NonConsecutive { previous, offset })?;
+            self.sink.event(DumpEvent::NonConsecutive { previous, offset })?;
         }
         Ok(())
     }
 
     /// Shows a message of magic 0 or 1 and returns its offset field.
-    fn legacy(&mut self, message: &LegacyMessage<'_>, position: u64) -> Result<i64, Stop> {
+    fn legacy(&mut self, message: &LegacyMessage<'_>, position: u64) -> Result<i64, ScanError> {
         let offset = message.offset().0;
         let crc = message.verify().err();
-        self.sink.event(Event::Legacy { message: *message, position, is_valid: crc.is_none() })?;
+        self.sink.event(DumpEvent::Legacy { message: *message, position, is_valid: crc.is_none() })?;
         self.crc_problem(crc, offset, position)?;
 
         if self.args.is_deep() {
@@ -231,7 +237,7 @@ impl Walk<'_> {
             };
             for record in records {
                 self.consecutive(record.offset.0)?;
-                self.sink.event(Event::Record(RecordEvent {
+                self.sink.event(DumpEvent::Record(RecordEvent {
                     offset: record.offset.0,
                     timestamp: record.timestamp,
                     timestamp_type: timestamp_type(message.magic(), message.is_log_append_time()),

@@ -4,19 +4,21 @@
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
-use redrive::batch::{Compression, ControlRecord, Header, Record};
+use redrive::batch::legacy::LegacyMessage;
+use redrive::batch::{BatchFrame, Compression, ControlRecord, Header, Record};
+use redrive::producer_state::ProducerEntry;
 use redrive::transaction_log::decode_utf8;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::args::{DumpArgs, DumpFormat};
-use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
-use crate::decoders::json::{Dialect, Raw, Style, object};
+use super::event::{Damage, DumpEvent, RecordEvent, RecordFormat, ScanError, Sink, timestamp_type};
+use crate::decoders::json::{Escaping, JsonStyle, Raw, object};
 use crate::decoders::{self, Decoded, DecoderKind};
 use crate::output::json::{base64, base64_unless_text};
 use crate::output::text::sanitize;
 
-const JSON: Style = Style::json(Dialect::Safe);
+const JSON: JsonStyle = JsonStyle::json(Escaping::Safe);
 
 /// Writes redrive's own formats, and also reports corruption on standard error.
 pub(super) struct OwnSink<'w> {
@@ -32,9 +34,9 @@ pub(super) struct OwnSink<'w> {
 }
 
 /// A list of names and values, which is serialized as an object.
-struct Fields<'a>(&'a [(&'static str, Value)]);
+struct FieldList<'a>(&'a [(&'static str, Value)]);
 
-impl Serialize for Fields<'_> {
+impl Serialize for FieldList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().cloned())
     }
@@ -62,11 +64,14 @@ impl<'w> OwnSink<'w> {
     }
 
     pub(super) fn begin_file(&mut self, path: &str, kind: &str) -> io::Result<()> {
-        (self.path, self.files, self.items) = (path.to_owned(), self.files + 1, 0);
+        self.path = path.to_owned();
+        self.files = self.files + 1;
+        self.items = 0;
         if self.args.format != DumpFormat::Json {
             return self.write("file", object! { path: path, file_kind: self.word(kind) });
         }
-        let (comma, path) = (if self.files > 1 { "," } else { "" }, JSON.format(path));
+        let comma = if self.files > 1 { "," } else { "" };
+        let path = JSON.format(path);
         write!(self.out, "{comma}\n{{\"path\":{path},\"fileKind\":\"{kind}\",\"items\":[")
     }
 
@@ -91,7 +96,8 @@ impl<'w> OwnSink<'w> {
     fn write(&mut self, kind: &str, fields: impl Serialize) -> io::Result<()> {
         self.items += 1;
         if self.is_text() {
-            let (indent, fields) = (if kind == "record" { "  " } else { "" }, Style::TEXT.format(fields));
+            let indent = if kind == "record" { "  " } else { "" };
+            let fields = JsonStyle::TEXT.format(fields);
             return writeln!(self.out, "{indent}{kind}{}", &fields[1..fields.len() - 1]);
         }
         let item = JSON.format(object! { kind: kind, #[flatten] fields: fields });
@@ -119,7 +125,8 @@ impl<'w> OwnSink<'w> {
     fn problem(&mut self, damage: &Damage) -> io::Result<()> {
         self.found_wrong = true;
         if !self.is_text() {
-            let (path, Damage { offset, position, reason }) = (self.path.clone(), damage);
+            let path = self.path.clone();
+            let Damage { offset, position, reason } = damage;
             self.write("error", object! { path: path, offset: offset, position: position, reason: reason })?;
         }
 
@@ -140,9 +147,69 @@ impl<'w> OwnSink<'w> {
         self.problem(&Damage { offset, position, reason })
     }
 
+    fn batch(&mut self, frame: &BatchFrame<'_>, magic: i8, position: u64, is_valid: bool) -> io::Result<()> {
+        let fields = object! {
+            base_offset: frame.base_offset().0,
+            last_offset: frame.last_offset().0,
+            count: frame.records_count(),
+            base_sequence: frame.base_sequence(),
+            last_sequence: frame.last_sequence(),
+            producer_id: frame.producer_id().0,
+            producer_epoch: frame.producer_epoch(),
+            partition_leader_epoch: frame.partition_leader_epoch(),
+            is_transactional: frame.is_transactional(),
+            is_control: frame.is_control(),
+            delete_horizon_ms: frame.delete_horizon_ms(),
+            position: position,
+            timestamp_type: self.word(timestamp_type(magic, frame.is_log_append_time())),
+            max_timestamp: frame.max_timestamp(),
+            size: frame.size(),
+            magic: magic,
+            compression_codec: self.codec(frame.compression()),
+            crc: frame.crc(),
+            is_valid: is_valid,
+        };
+        self.write("batch", fields)
+    }
+
+    fn legacy(&mut self, message: &LegacyMessage<'_>, position: u64, is_valid: bool) -> io::Result<()> {
+        let fields = object! {
+            offset: message.offset().0,
+            position: position,
+            timestamp_type: self.word(timestamp_type(message.magic(), message.is_log_append_time())),
+            timestamp: message.timestamp(),
+            size: message.size(),
+            magic: message.magic(),
+            compression_codec: self.codec(message.compression()),
+            crc: message.crc(),
+            is_valid: is_valid,
+        };
+        self.write("message", fields)
+    }
+
+    fn producer(&mut self, entry: &ProducerEntry) -> io::Result<()> {
+        let fields = object! {
+            producer_id: entry.producer_id.0,
+            producer_epoch: entry.producer_epoch,
+            coordinator_epoch: entry.coordinator_epoch,
+            current_txn_first_offset: entry.current_txn_first_offset.map(|offset| offset.0),
+            last_timestamp: entry.last_timestamp,
+            #[flatten] last_batch: entry.last_batch.map(|batch| object! {
+                first_sequence: batch.first_sequence(),
+                last_sequence: batch.last_sequence,
+                last_offset: batch.last_offset.0,
+                offset_delta: batch.offset_delta,
+            }),
+        };
+        self.write("producer", fields)
+    }
+
     fn record(&mut self, event: &RecordEvent<'_>) -> io::Result<()> {
-        let (mut legacy, mut current, mut control, mut failure, mut position) =
-            (None, None, None, None, None);
+        let mut legacy = None;
+        let mut current = None;
+        let mut control = None;
+        let mut failure = None;
+        let mut position = None;
         match event.format {
             RecordFormat::Legacy { is_valid, crc } => legacy = Some(object! { is_valid: is_valid, crc: crc }),
             RecordFormat::Current { record, is_control, position: batch_position } => {
@@ -174,7 +241,9 @@ impl<'w> OwnSink<'w> {
     fn headers(&self, record: &Record<'_>) -> Raw {
         let mut list = String::new();
         for Header { key, value } in record.headers() {
-            let (text, base64, value) = (decode_utf8(key), base64_unless_text(key), self.bytes(value));
+            let text = decode_utf8(key);
+            let base64 = base64_unless_text(key);
+            let value = self.bytes(value);
             list += &match self.is_text() {
                 true => format!("{}={},", JSON.format(text), JSON.format(value)),
                 false => {
@@ -188,12 +257,13 @@ impl<'w> OwnSink<'w> {
     /// The fields for a record's key and value, raw and decoded. The text format omits the raw bytes of a decoded
     /// record. If decoding fails, `failure` gets the reason.
     fn data(&self, event: &RecordEvent<'_>, failure: &mut Option<String>) -> impl Serialize + use<> {
-        let (mut decoded, mut unknown) = (None, None);
+        let mut decoded = None;
+        let mut unknown = None;
         match (self.args.decoder(), event.key) {
             (DecoderKind::Plain, _) => {}
             (_, None) => *failure = Some("the record has no key to decode".to_owned()),
             (kind, Some(key)) => {
-                match decoders::decode(kind, event.offset, key, event.value, Dialect::Safe) {
+                match decoders::decode(kind, event.offset, key, event.value, Escaping::Safe) {
                     Decoded::Record { key, value } => {
                         decoded = Some(object! { decoded_key: Raw(key), decoded_value: value.map(Raw) })
                     }
@@ -212,7 +282,7 @@ impl<'w> OwnSink<'w> {
     fn control(&self, record: &Record<'_>, failure: &mut Option<String>) -> Option<impl Serialize + use<>> {
         let ControlRecord { kind, value, marker } =
             ControlRecord::parse(record).map_err(|fault| *failure = Some(fault.to_string())).ok()?;
-        let kraft = decoders::kraft_control(kind.code(), value, Dialect::Safe);
+        let kraft = decoders::kraft_control(kind.code(), value, Escaping::Safe);
         let kraft = kraft.map(|decoded| decoded.map_err(|reason| *failure = Some(reason)).ok());
         Some(object! {
             control_type: self.word(kind.name()),
@@ -225,68 +295,19 @@ impl<'w> OwnSink<'w> {
 }
 
 impl Sink for OwnSink<'_> {
-    fn event(&mut self, event: Event<'_>) -> Result<(), Stop> {
+    fn event(&mut self, event: DumpEvent<'_>) -> Result<(), ScanError> {
         Ok(match event {
-            Event::LogStart(base) => self.write("log", object! { log_starting_offset: base }),
-            Event::SnapshotStart { end_offset, epoch } => {
+            DumpEvent::LogStart(base) => self.write("log", object! { log_starting_offset: base }),
+            DumpEvent::SnapshotStart { end_offset, epoch } => {
                 self.write("snapshot", object! { end_offset: end_offset, epoch: epoch })
             }
-            Event::Batch { frame, magic, position, is_valid } => self.write(
-                "batch",
-                object! {
-                    base_offset: frame.base_offset().0,
-                    last_offset: frame.last_offset().0,
-                    count: frame.records_count(),
-                    base_sequence: frame.base_sequence(),
-                    last_sequence: frame.last_sequence(),
-                    producer_id: frame.producer_id().0,
-                    producer_epoch: frame.producer_epoch(),
-                    partition_leader_epoch: frame.partition_leader_epoch(),
-                    is_transactional: frame.is_transactional(),
-                    is_control: frame.is_control(),
-                    delete_horizon_ms: frame.delete_horizon_ms(),
-                    position: position,
-                    timestamp_type: self.word(timestamp_type(magic, frame.is_log_append_time())),
-                    max_timestamp: frame.max_timestamp(),
-                    size: frame.size(),
-                    magic: magic,
-                    compression_codec: self.codec(frame.compression()),
-                    crc: frame.crc(),
-                    is_valid: is_valid,
-                },
-            ),
-            Event::Legacy { message, position, is_valid } => self.write(
-                "message",
-                object! {
-                    offset: message.offset().0,
-                    position: position,
-                    timestamp_type: self.word(timestamp_type(message.magic(), message.is_log_append_time())),
-                    timestamp: message.timestamp(),
-                    size: message.size(),
-                    magic: message.magic(),
-                    compression_codec: self.codec(message.compression()),
-                    crc: message.crc(),
-                    is_valid: is_valid,
-                },
-            ),
-            Event::Record(record) => self.record(&record),
-            Event::Producer(entry) => self.write(
-                "producer",
-                object! {
-                    producer_id: entry.producer_id.0,
-                    producer_epoch: entry.producer_epoch,
-                    coordinator_epoch: entry.coordinator_epoch,
-                    current_txn_first_offset: entry.current_txn_first_offset.map(|offset| offset.0),
-                    last_timestamp: entry.last_timestamp,
-                    #[flatten] last_batch: entry.last_batch.map(|batch| object! {
-                        first_sequence: batch.first_sequence(),
-                        last_sequence: batch.last_sequence,
-                        last_offset: batch.last_offset.0,
-                        offset_delta: batch.offset_delta,
-                    }),
-                },
-            ),
-            Event::Aborted(entry) => self.write(
+            DumpEvent::Batch { frame, magic, position, is_valid } => {
+                self.batch(&frame, magic, position, is_valid)
+            }
+            DumpEvent::Legacy { message, position, is_valid } => self.legacy(&message, position, is_valid),
+            DumpEvent::Record(record) => self.record(&record),
+            DumpEvent::Producer(entry) => self.producer(entry),
+            DumpEvent::Aborted(entry) => self.write(
                 "abortedTransaction",
                 object! {
                     producer_id: entry.producer_id.0,
@@ -295,53 +316,53 @@ impl Sink for OwnSink<'_> {
                     last_stable_offset: entry.last_stable_offset.0,
                 },
             ),
-            Event::Tail { bytes } => self.write("tail", object! { invalid_bytes: bytes }),
-            Event::EmptyIndex => self.write("emptyIndex", Fields(&[])),
-            Event::Sane => self.write("passedSanityCheck", Fields(&[])),
-            Event::Padding { bytes } => self.write("padding", object! { bytes: bytes }),
-            Event::OffsetIndexEntry { offset, position } => {
+            DumpEvent::Tail { bytes } => self.write("tail", object! { invalid_bytes: bytes }),
+            DumpEvent::EmptyIndex => self.write("emptyIndex", FieldList(&[])),
+            DumpEvent::Sane => self.write("passedSanityCheck", FieldList(&[])),
+            DumpEvent::Padding { bytes } => self.write("padding", object! { bytes: bytes }),
+            DumpEvent::OffsetIndexEntry { offset, position } => {
                 self.write("offsetIndexEntry", object! { offset: offset, position: position })
             }
-            Event::TimeIndexEntry { timestamp, offset } => {
+            DumpEvent::TimeIndexEntry { timestamp, offset } => {
                 self.write("timeIndexEntry", object! { timestamp: timestamp, offset: offset })
             }
 
             // The remaining events are mostly problems.
-            Event::NonConsecutive { previous, offset } if offset <= previous => {
+            DumpEvent::NonConsecutive { previous, offset } if offset <= previous => {
                 self.wrong(Some(offset), None, format!("the record follows one with offset {previous}"))
             }
             // Compaction leaves gaps, and a negative magic is reported by the error that follows.
-            Event::NonConsecutive { .. } | Event::NegativeMagic { .. } => Ok(()),
-            Event::IndexMismatch { index_offset, log_offset } => self.wrong(
+            DumpEvent::NonConsecutive { .. } | DumpEvent::NegativeMagic { .. } => Ok(()),
+            DumpEvent::IndexMismatch { index_offset, log_offset } => self.wrong(
                 Some(index_offset),
                 None,
                 format!("the batch that the index entry points at ends with offset {log_offset}"),
             ),
-            Event::TimestampMismatch { index_timestamp, log_timestamp } => self.wrong(
+            DumpEvent::TimestampMismatch { index_timestamp, log_timestamp } => self.wrong(
                 None,
                 None,
                 format!("time index entry with timestamp {index_timestamp}, the batch has {log_timestamp}"),
             ),
-            Event::TimestampOutOfOrder { timestamp, previous } => self.wrong(
+            DumpEvent::TimestampOutOfOrder { timestamp, previous } => self.wrong(
                 None,
                 None,
                 format!("time index entry with timestamp {timestamp} after {previous}"),
             ),
-            Event::OffsetNotFound { index_offset, log_offset: -1 } => {
+            DumpEvent::OffsetNotFound { index_offset, log_offset: -1 } => {
                 self.wrong(Some(index_offset), None, "no batch ends with the offset of the entry".to_owned())
             }
-            Event::OffsetNotFound { index_offset, log_offset } => self.wrong(
+            DumpEvent::OffsetNotFound { index_offset, log_offset } => self.wrong(
                 Some(index_offset),
                 None,
                 format!("no batch ends with the offset of the entry, the next one ends with {log_offset}"),
             ),
-            Event::BadSnapshot { reason, .. } => self.wrong(None, None, reason),
-            Event::Item(kind, fields) => self.write(kind, Fields(fields)),
-            Event::Unsupported(batch) => {
+            DumpEvent::BadSnapshot { reason, .. } => self.wrong(None, None, reason),
+            DumpEvent::Item(kind, fields) => self.write(kind, FieldList(fields)),
+            DumpEvent::Unsupported(batch) => {
                 self.unreadable = true;
                 self.problem(&batch)
             }
-            Event::Problem(damage) => self.problem(&damage),
+            DumpEvent::Problem(damage) => self.problem(&damage),
         }?)
     }
 }

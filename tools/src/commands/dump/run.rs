@@ -8,7 +8,7 @@ use redrive::batch::Limits;
 
 use super::args::{DumpArgs, DumpFlags, DumpFormat};
 use super::checkpoint::{self, CheckpointFile};
-use super::event::{Damage, Event, Sink, Stop};
+use super::event::{Damage, DumpEvent, ScanError, Sink};
 use super::index;
 use super::input::LogFile;
 use super::kafka::KafkaSink;
@@ -139,7 +139,7 @@ fn run_kafka(
         });
         match result {
             Ok(()) => {}
-            Err(Stop::Output(error)) => return Err(error),
+            Err(ScanError::Output(error)) => return Err(error),
             Err(stop) => {
                 ended = Some((name.into_owned(), stop));
                 break;
@@ -150,12 +150,14 @@ fn run_kafka(
     sink.finish(ended.is_some(), err)?;
     let (sentence, status) = match ended {
         None => return Ok(DumpStatus::Clean),
-        Some((path, Stop::Damaged(damage))) => (damage_sentence(&path, &damage), DumpStatus::FoundWrong),
-        Some((path, Stop::Unsupported(batch))) => (damage_sentence(&path, &batch), DumpStatus::Unreadable),
-        Some((_, Stop::Unreadable { path, source })) => {
+        Some((path, ScanError::Damaged(damage))) => (damage_sentence(&path, &damage), DumpStatus::FoundWrong),
+        Some((path, ScanError::Unsupported(batch))) => {
+            (damage_sentence(&path, &batch), DumpStatus::Unreadable)
+        }
+        Some((_, ScanError::Unreadable { path, source })) => {
             (format!("cannot read {}: {source}", path.display()), DumpStatus::Unreadable)
         }
-        Some((_, Stop::Output(error))) => return Err(error),
+        Some((_, ScanError::Output(error))) => return Err(error),
     };
     write_sentence(err, &sentence)?;
     Ok(status)
@@ -174,13 +176,13 @@ fn run_own(
         sink.begin_file(&path.to_string_lossy(), kind.name())?;
         let damage = match dump(kind, path, args, &flags.limit.limits(), &mut sink) {
             Ok(()) => None,
-            Err(Stop::Output(error)) => return Err(error),
-            Err(Stop::Damaged(damage)) => Some(damage),
-            Err(Stop::Unsupported(batch)) => {
+            Err(ScanError::Output(error)) => return Err(error),
+            Err(ScanError::Damaged(damage)) => Some(damage),
+            Err(ScanError::Unsupported(batch)) => {
                 sink.unreadable = true;
                 Some(batch)
             }
-            Err(Stop::Unreadable { path: unread, source }) => {
+            Err(ScanError::Unreadable { path: unread, source }) => {
                 sink.unreadable = true;
                 // The unreadable file may be another than the one being dumped, such as the log of an index.
                 let reason = match unread == path {
@@ -215,16 +217,16 @@ fn write_sentence(err: &mut dyn Write, sentence: &str) -> io::Result<()> {
 }
 
 /// The number in front of the first dot of a file name.
-fn base_offset(path: &Path) -> Result<i64, Stop> {
+fn base_offset(path: &Path) -> Result<i64, ScanError> {
     let name = file_name(path);
     let number = name.split_once('.').map_or("", |(number, _)| number);
     number.parse().map_err(|_| {
-        Stop::damaged(None, None, format!("the file name {number:?} is not an offset; restore its name"))
+        ScanError::damaged(None, None, format!("the file name {number:?} is not an offset; restore its name"))
     })
 }
 
 /// Returns an index's base offset. kafka-dump-log rejects a bad name before it opens the file.
-fn index_base(path: &Path, as_kafka: bool) -> Result<i64, Stop> {
+fn index_base(path: &Path, as_kafka: bool) -> Result<i64, ScanError> {
     if as_kafka {
         return base_offset(path);
     }
@@ -236,8 +238,11 @@ fn index_base(path: &Path, as_kafka: bool) -> Result<i64, Stop> {
 }
 
 /// The error for a file that exists but cannot be interpreted.
-fn unusable(path: &Path, reason: &str) -> Stop {
-    Stop::Unreadable { path: path.to_path_buf(), source: io::Error::new(io::ErrorKind::InvalidInput, reason) }
+fn unusable(path: &Path, reason: &str) -> ScanError {
+    ScanError::Unreadable {
+        path: path.to_path_buf(),
+        source: io::Error::new(io::ErrorKind::InvalidInput, reason),
+    }
 }
 
 /// Scans one file. Kafka's tool interprets a file's name before it opens the file, and the other formats do the
@@ -248,28 +253,28 @@ fn dump(
     args: &DumpArgs,
     limits: &Limits,
     sink: &mut dyn Sink,
-) -> Result<(), Stop> {
+) -> Result<(), ScanError> {
     let as_kafka = args.as_kafka();
     match kind {
         FileKind::Log if as_kafka => {
-            sink.event(Event::LogStart(base_offset(path)?))?;
+            sink.event(DumpEvent::LogStart(base_offset(path)?))?;
             log::walk(&mut LogFile::open(path)?, args, limits, sink)
         }
         FileKind::Log => {
             let mut log = LogFile::open(path)?;
             let base = base_offset(path).or_else(|_| log.first_offset())?;
-            sink.event(Event::LogStart(base))?;
+            sink.event(DumpEvent::LogStart(base))?;
             log::walk(&mut log, args, limits, sink)
         }
         FileKind::KraftSnapshot if as_kafka => {
             let (end_offset, epoch) = snapshot_id(path)?;
-            sink.event(Event::SnapshotStart { end_offset, epoch })?;
+            sink.event(DumpEvent::SnapshotStart { end_offset, epoch })?;
             log::walk(&mut LogFile::open(path)?, args, limits, sink)
         }
         FileKind::KraftSnapshot => {
             let mut log = LogFile::open(path)?;
             if let Ok((end_offset, epoch)) = snapshot_id(path) {
-                sink.event(Event::SnapshotStart { end_offset, epoch })?;
+                sink.event(DumpEvent::SnapshotStart { end_offset, epoch })?;
             }
             log::walk(&mut log, args, limits, sink)
         }
@@ -291,12 +296,12 @@ fn dump(
 }
 
 /// End offset and epoch from the name of a KRaft snapshot, `OFFSET-EPOCH.checkpoint`.
-fn snapshot_id(path: &Path) -> Result<(i64, i32), Stop> {
+fn snapshot_id(path: &Path) -> Result<(i64, i32), ScanError> {
     let name = file_name(path);
     name.split_once('.')
         .and_then(|(name, _)| name.split_once('-'))
         .and_then(|(offset, epoch)| Some((offset.parse().ok()?, epoch.parse().ok()?)))
         .ok_or_else(|| {
-            Stop::damaged(None, None, format!("the file name {name:?} is not OFFSET-EPOCH.checkpoint"))
+            ScanError::damaged(None, None, format!("the file name {name:?} is not OFFSET-EPOCH.checkpoint"))
         })
 }

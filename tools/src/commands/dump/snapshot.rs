@@ -5,20 +5,20 @@ use std::path::Path;
 
 use redrive::producer_state::{ProducerSnapshot, SnapshotError};
 
-use super::event::{Event, Sink, Stop};
+use super::event::{DumpEvent, ScanError, Sink};
 use super::input::read_whole;
 
 /// Shows every producer in file order, or why the file cannot be used.
 ///
 /// # Errors
-/// [`Stop`].
-pub(super) fn walk(path: &Path, sink: &mut dyn Sink) -> Result<(), Stop> {
+/// [`ScanError`].
+pub(super) fn walk(path: &Path, sink: &mut dyn Sink) -> Result<(), ScanError> {
     let file = read_whole(path)?;
     match ProducerSnapshot::parse(&file) {
-        Ok(snapshot) => snapshot.entries.iter().try_for_each(|entry| sink.event(Event::Producer(entry))),
+        Ok(snapshot) => snapshot.entries.iter().try_for_each(|entry| sink.event(DumpEvent::Producer(entry))),
         Err(fault) => {
             let reason = fault.to_string();
-            sink.event(Event::BadSnapshot { kafka: kafka_reason(&file, &fault), reason })
+            sink.event(DumpEvent::BadSnapshot { kafka: kafka_reason(&file, &fault), reason })
         }
     }
 }

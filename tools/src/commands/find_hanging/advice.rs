@@ -14,7 +14,7 @@ use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
 use redrive::types::{Offset, TopicPartition};
 use serde::Serialize;
 
-use super::report::{Finding, Kind};
+use super::report::{FindingKind, TransactionFinding};
 use crate::cluster::{Client, ClusterFlags};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
@@ -157,22 +157,22 @@ fn selection(name: &TopicPartition) -> String {
 }
 
 /// The next steps for a transaction that was found on a live cluster.
-pub(super) fn live_advice(finding: &Finding, connection: &Connection) -> Vec<Step> {
-    let Finding { partition, transaction, .. } = finding;
+pub(super) fn live_advice(finding: &TransactionFinding, connection: &Connection) -> Vec<Step> {
+    let TransactionFinding { partition, transaction, .. } = finding;
     let history = finding.owner.as_ref().map(|(id, _)| {
         connection.redrive("describe").option("--transactional-id", &*decode_utf8(id)).arg("--history")
     });
     let loss = "an abort discards its records in this partition, even if the transaction was committed";
     match (finding.kind, history) {
-        (Kind::Hanging, history) => vec![
+        (FindingKind::Hanging, history) => vec![
             match history {
                 Some(history) => Step::run(format!("{loss}; first check how it ended"), history),
                 None => Step::new(loss),
             },
             connection.abort("to unblock consumers, abort it", partition, transaction.first_offset),
         ],
-        (Kind::LongRunning, _) => running_advice(finding, connection),
-        (Kind::Late, Some(history)) => vec![Step::run(CHECK_COORDINATOR, history)],
+        (FindingKind::LongRunning, _) => running_advice(finding, connection),
+        (FindingKind::Late, Some(history)) => vec![Step::run(CHECK_COORDINATOR, history)],
         _ => vec![Step::run(
             "do not abort it yet; remove the cause, then check again",
             connection.find_hanging(partition),
@@ -181,7 +181,7 @@ pub(super) fn live_advice(finding: &Finding, connection: &Connection) -> Vec<Ste
 }
 
 /// The next steps for a transaction that is within its timeout.
-pub(super) fn running_advice(finding: &Finding, connection: &Connection) -> Vec<Step> {
+pub(super) fn running_advice(finding: &TransactionFinding, connection: &Connection) -> Vec<Step> {
     finding.owner.iter().flat_map(|(id, _)| connection.end_running(&decode_utf8(id))).collect()
 }
 
@@ -200,7 +200,8 @@ pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
 /// The next steps for a hanging, late or undecided transaction that was found in log directories.
 pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     let Diagnosis { partition, transaction, .. } = open;
-    let (name, root) = (&partition.topic_partition, partition.path.parent().unwrap_or(&partition.path));
+    let name = &partition.topic_partition;
+    let root = partition.path.parent().unwrap_or(&partition.path);
     let has_log = |dir: &&LogDir| {
         dir.partitions().iter().any(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC)
     };

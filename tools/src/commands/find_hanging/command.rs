@@ -12,7 +12,9 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
 use super::advice::{Connection, advice, running_advice};
-use super::report::{Finding, Kind, Refused, Report, coordinated_reason, reason, state_of};
+use super::report::{
+    FindingKind, HangingReport, Refused, TransactionFinding, coordinated_reason, reason, state_of,
+};
 use super::{json, live, text};
 use crate::cluster::ClusterFlags;
 use crate::commands::facts::Deadline;
@@ -123,7 +125,7 @@ pub(crate) fn run_with(
 }
 
 /// Checks log directories.
-fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Result<Report, Failure> {
+fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Result<HangingReport, Failure> {
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = &inspector.directories().to_vec();
     if dirs.iter().any(|dir| read_named(dir.root()).is_ok_and(|topics| !topics.is_empty())) {
@@ -171,39 +173,9 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
     for notice in &open.notices {
         console.say(Style::Warning, format!("{}: {}", notice.path.display(), notice.kind));
     }
-    let finding = |open: &Diagnosis| {
-        let coordinated = open.owner.as_deref().filter(|_| open.verdict == Verdict::Coordinated);
-        let deadline = coordinated.map(|owner| Deadline::of(&owner.metadata));
-        let kind = match (&open.verdict, deadline) {
-            (_, Some(deadline)) => Kind::of_coordinated(deadline, now_ms, args.max_transaction_timeout)?,
-            (Verdict::Hanging, None) => Kind::Hanging,
-            _ if open.is_late(now_ms, args.max_transaction_timeout) => Kind::Late,
-            _ => Kind::Undecided,
-        };
-        let reason = match coordinated.zip(deadline) {
-            Some((owner, deadline)) => coordinated_reason(&state_of(owner), deadline, now_ms),
-            None => reason(open),
-        };
-        let mut finding = Finding {
-            path: Some(open.partition.path.clone()),
-            offsets: Some((open.offsets.last_stable_offset.0, open.offsets.high_watermark.0)),
-            owner: open
-                .owner
-                .as_ref()
-                .map(|owner| (owner.id.clone(), owner.metadata.state.name().to_owned())),
-            committed: open.committed,
-            records: open.records,
-            groups: open.groups.iter().cloned().collect(),
-            deadline,
-            ..Finding::new(kind, open.partition.topic_partition.clone(), open.transaction, reason)
-        };
-        finding.remedy = match kind {
-            Kind::LongRunning => running_advice(&finding, &Connection::unknown()),
-            _ => advice(open, dirs),
-        };
-        Some(finding)
-    };
-    Ok(Report {
+
+    let finding = |open| to_finding(open, dirs, now_ms, args.max_transaction_timeout);
+    Ok(HangingReport {
         cluster_id: None,
         is_moving: dirs.iter().any(LogDir::is_held),
         now_ms,
@@ -218,6 +190,43 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         coverage,
         hides_topics: false,
     })
+}
+
+/// Classifies an open transaction, and adds its remedy. Returns `None` if it needs no attention.
+fn to_finding(
+    open: &Diagnosis,
+    dirs: &[LogDir],
+    now_ms: i64,
+    max_timeout_ms: i64,
+) -> Option<TransactionFinding> {
+    let coordinated = open.owner.as_deref().filter(|_| open.verdict == Verdict::Coordinated);
+    let deadline = coordinated.map(|owner| Deadline::of(&owner.metadata));
+    let kind = match (&open.verdict, deadline) {
+        (_, Some(deadline)) => FindingKind::of_coordinated(deadline, now_ms, max_timeout_ms)?,
+        (Verdict::Hanging, None) => FindingKind::Hanging,
+        _ if open.is_late(now_ms, max_timeout_ms) => FindingKind::Late,
+        _ => FindingKind::Undecided,
+    };
+    let reason = match coordinated.zip(deadline) {
+        Some((owner, deadline)) => coordinated_reason(&state_of(owner), deadline, now_ms),
+        None => reason(open),
+    };
+
+    let mut finding = TransactionFinding {
+        path: Some(open.partition.path.clone()),
+        offsets: Some((open.offsets.last_stable_offset.0, open.offsets.high_watermark.0)),
+        owner: open.owner.as_ref().map(|owner| (owner.id.clone(), owner.metadata.state.name().to_owned())),
+        committed: open.committed,
+        records: open.records,
+        groups: open.groups.iter().cloned().collect(),
+        deadline,
+        ..TransactionFinding::new(kind, open.partition.topic_partition.clone(), open.transaction, reason)
+    };
+    finding.remedy = match kind {
+        FindingKind::LongRunning => running_advice(&finding, &Connection::unknown()),
+        _ => advice(open, dirs),
+    };
+    Some(finding)
 }
 
 /// The failure for a selection that matches no partition.

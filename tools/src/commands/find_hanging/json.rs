@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 use super::advice::Step;
-use super::report::{Finding, Kind, Refused, Report};
+use super::report::{FindingKind, HangingReport, Refused, TransactionFinding};
 use crate::commands::facts::Deadline;
 use crate::input::coverage::Coverage;
 use crate::output::json::{path_text, write_line};
@@ -13,7 +13,7 @@ use crate::output::row::Id;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct FindingJson<'a> {
+struct HangingFindingJson<'a> {
     kind: String,
     path: Option<String>,
     topic: &'a str,
@@ -48,7 +48,7 @@ struct FindingJson<'a> {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ReportJson<'a> {
+struct HangingReportJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<&'a str>,
     moving: bool,
@@ -62,15 +62,15 @@ struct ReportJson<'a> {
     refused: &'a [Refused],
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     coverage: &'a [Coverage],
-    findings: Vec<FindingJson<'a>>,
+    findings: Vec<HangingFindingJson<'a>>,
     /// Long-running transactions are listed apart from the findings, because nothing is wrong with the cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    long_running: Vec<FindingJson<'a>>,
+    long_running: Vec<HangingFindingJson<'a>>,
 }
 
-impl<'a> FindingJson<'a> {
-    fn new(report: &Report, finding: &'a Finding) -> Self {
-        let Finding { kind, partition, transaction, reason, .. } = finding;
+impl<'a> HangingFindingJson<'a> {
+    fn new(report: &HangingReport, finding: &'a TransactionFinding) -> Self {
+        let TransactionFinding { kind, partition, transaction, reason, .. } = finding;
         Self {
             kind: format!("{}-transaction", kind.name()),
             path: finding.path.as_ref().map(|path| path_text(path.as_os_str())),
@@ -105,10 +105,10 @@ impl<'a> FindingJson<'a> {
     }
 }
 
-pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+pub(super) fn write_document(out: &mut dyn Write, report: &HangingReport) -> io::Result<()> {
     let (long_running, findings): (Vec<_>, Vec<_>) =
-        report.findings.iter().partition(|finding| finding.kind == Kind::LongRunning);
-    let document = ReportJson {
+        report.findings.iter().partition(|finding| finding.kind == FindingKind::LongRunning);
+    let document = HangingReportJson {
         cluster_id: report.cluster_id.as_deref(),
         moving: report.is_moving,
         now_ms: report.now_ms,
@@ -118,13 +118,13 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         topics_hidden: report.cluster_id.as_ref().map(|_| report.hides_topics),
         refused: &report.refused,
         coverage: &report.coverage,
-        findings: findings.iter().map(|finding| FindingJson::new(report, finding)).collect(),
-        long_running: long_running.iter().map(|finding| FindingJson::new(report, finding)).collect(),
+        findings: findings.iter().map(|finding| HangingFindingJson::new(report, finding)).collect(),
+        long_running: long_running.iter().map(|finding| HangingFindingJson::new(report, finding)).collect(),
     };
     write_line(out, &document)
 }
 
-pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    let mut findings = report.findings.iter().filter(|finding| finding.kind != Kind::LongRunning);
-    findings.try_for_each(|finding| write_line(out, &FindingJson::new(report, finding)))
+pub(super) fn write_lines(out: &mut dyn Write, report: &HangingReport) -> io::Result<()> {
+    let mut findings = report.findings.iter().filter(|finding| finding.kind != FindingKind::LongRunning);
+    findings.try_for_each(|finding| write_line(out, &HangingFindingJson::new(report, finding)))
 }

@@ -26,7 +26,7 @@ const LONG_RUNNING_MS: i64 = 60_000;
 pub(super) const NO_OWNER: &str = "no transactional id has its producer id";
 
 #[derive(Debug)]
-pub(super) struct Report {
+pub(super) struct HangingReport {
     /// Set if a live cluster was asked.
     pub(super) cluster_id: Option<String>,
     /// Whether a broker was running, so that the result is not a consistent snapshot.
@@ -42,7 +42,7 @@ pub(super) struct Report {
     /// ACLs may have hidden topics.
     pub(super) hides_topics: bool,
     /// Sorted by partition and first offset.
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<TransactionFinding>,
 }
 
 /// A partition without a readable replica, or whose leader did not answer.
@@ -55,8 +55,8 @@ pub(super) struct Refused {
 
 /// An open transaction that needs attention, in one of its partitions.
 #[derive(Debug)]
-pub(super) struct Finding {
-    pub(super) kind: Kind,
+pub(super) struct TransactionFinding {
+    pub(super) kind: FindingKind,
     pub(super) partition: TopicPartition,
     /// The directory of the replica that was read. It is `None` for a live cluster.
     pub(super) path: Option<PathBuf>,
@@ -77,7 +77,7 @@ pub(super) struct Finding {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum FindingKind {
     /// No coordinator will complete the transaction.
     Hanging,
     /// The transaction has been open for well over its timeout.
@@ -89,7 +89,7 @@ pub(super) enum Kind {
     LongRunning,
 }
 
-impl Kind {
+impl FindingKind {
     /// The kind of a transaction that a coordinator is going to end. `None` if it needs no attention.
     pub(super) fn of_coordinated(deadline: Deadline, now_ms: i64, max_timeout_ms: i64) -> Option<Self> {
         if deadline.is_missed(now_ms, max_timeout_ms) {
@@ -117,9 +117,9 @@ impl Refused {
     }
 }
 
-impl Finding {
+impl TransactionFinding {
     pub(super) fn new(
-        kind: Kind,
+        kind: FindingKind,
         partition: TopicPartition,
         transaction: OngoingTransaction,
         reason: String,
@@ -141,9 +141,9 @@ impl Finding {
     }
 }
 
-impl Report {
+impl HangingReport {
     /// Groups the findings by transaction. A transaction has one finding in each of its partitions.
-    pub(super) fn by_transaction(&self) -> Vec<Vec<&Finding>> {
+    pub(super) fn by_transaction(&self) -> Vec<Vec<&TransactionFinding>> {
         let mut transactions = BTreeMap::<_, Vec<_>>::new();
         for finding in &self.findings {
             transactions.entry((producer(&finding.transaction), finding.kind)).or_default().push(finding);
@@ -152,7 +152,7 @@ impl Report {
     }
 
     /// The number of transactions of one kind.
-    pub(super) fn count(&self, kind: Kind) -> usize {
+    pub(super) fn count(&self, kind: FindingKind) -> usize {
         self.by_transaction().iter().filter(|findings| findings[0].kind == kind).count()
     }
 
@@ -163,10 +163,10 @@ impl Report {
         for transaction in &self.open {
             *running_partitions.entry(producer(transaction)).or_default() += 1;
         }
-        for finding in self.findings.iter().filter(|finding| finding.kind == Kind::Hanging) {
+        for finding in self.findings.iter().filter(|finding| finding.kind == FindingKind::Hanging) {
             *running_partitions.entry(producer(&finding.transaction)).or_default() -= 1;
         }
-        running_partitions.values().filter(|count| **count > 0).count() + self.count(Kind::Hanging)
+        running_partitions.values().filter(|count| **count > 0).count() + self.count(FindingKind::Hanging)
     }
 
     /// Number of partitions that could not be checked in full.
@@ -180,9 +180,9 @@ impl Report {
         let has_refused_log = self.cluster_id.is_none() && !self.refused.is_empty();
         let has_damage =
             has_refused_log || self.coverage.iter().any(|coverage| coverage.status() == Status::FoundWrong);
-        if self.count(Kind::Hanging) + self.count(Kind::Late) > 0 || has_damage {
+        if self.count(FindingKind::Hanging) + self.count(FindingKind::Late) > 0 || has_damage {
             Status::FoundWrong
-        } else if self.count(Kind::Undecided) + self.incomplete() > 0 || self.hides_topics {
+        } else if self.count(FindingKind::Undecided) + self.incomplete() > 0 || self.hides_topics {
             Status::Unreadable
         } else {
             Status::Fine
@@ -190,7 +190,7 @@ impl Report {
     }
 
     /// Time since the transaction's last record, if that has a timestamp.
-    pub(super) fn idle_ms(&self, finding: &Finding) -> Option<u64> {
+    pub(super) fn idle_ms(&self, finding: &TransactionFinding) -> Option<u64> {
         let last = finding.transaction.last_timestamp;
         (last >= 0).then(|| self.now_ms.saturating_sub(last).try_into().unwrap_or(0))
     }

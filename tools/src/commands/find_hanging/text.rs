@@ -8,14 +8,14 @@ use std::time::Duration;
 use redrive::internals::{ColdCollect, ColdSort};
 
 use super::advice::Step;
-use super::report::{Finding, Kind, Report};
+use super::report::{FindingKind, HangingReport, TransactionFinding};
 use crate::output::console::{Paint, Style};
 use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, sanitize};
 use crate::output::wrap::Wrap;
 
 /// Writes each transaction once, under the partitions that it blocks, and then a summary.
-pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
+pub(super) fn write(out: &mut dyn Write, report: &HangingReport, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let mut by_partitions = BTreeMap::<Vec<_>, Vec<_>>::new();
     for findings in report.by_transaction() {
         let partitions = findings.iter().map(|finding| &finding.partition).collect();
@@ -42,7 +42,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
 }
 
 /// Names the blocked partitions of one topic.
-fn write_heading(out: &mut dyn Write, findings: &[&Finding], paint: Paint) -> io::Result<()> {
+fn write_heading(out: &mut dyn Write, findings: &[&TransactionFinding], paint: Paint) -> io::Result<()> {
     let lags = findings.iter().filter_map(|finding| finding.offsets).map(|(stable, end)| end - stable);
     let lag = lags.max().map(|lag| count(u64::try_from(lag).unwrap_or(0)));
     let (name, offsets) = if let [only] = findings {
@@ -59,13 +59,14 @@ fn write_heading(out: &mut dyn Write, findings: &[&Finding], paint: Paint) -> io
 
 fn write_transaction(
     out: &mut dyn Write,
-    report: &Report,
-    findings: &[&Finding],
+    report: &HangingReport,
+    findings: &[&TransactionFinding],
     paint: Paint,
     wrap: Wrap,
 ) -> io::Result<()> {
-    let Finding { kind, transaction, .. } = findings[0];
-    let style = if matches!(kind, Kind::Hanging | Kind::Late) { Style::Bad } else { Style::Warning };
+    let TransactionFinding { kind, transaction, .. } = findings[0];
+    let style =
+        if matches!(kind, FindingKind::Hanging | FindingKind::Late) { Style::Bad } else { Style::Warning };
     let label = paint.style(style, format_args!("{}-transaction", kind.name()));
     let place = match findings.len() {
         1 => format!("since offset {}", transaction.first_offset),
@@ -89,7 +90,7 @@ fn write_transaction(
 }
 
 /// Writes each action once, with the command for each partition that needs its own.
-fn write_remedies(out: &mut dyn Write, findings: &[&Finding], wrap: Wrap) -> io::Result<()> {
+fn write_remedies(out: &mut dyn Write, findings: &[&TransactionFinding], wrap: Wrap) -> io::Result<()> {
     let mut seen = HashSet::new();
     let mut steps: Vec<&Step> = findings.iter().flat_map(|finding| &finding.remedy).collect();
     steps.retain(|step| seen.insert((step.action(), step.command())));
@@ -109,9 +110,10 @@ fn write_remedies(out: &mut dyn Write, findings: &[&Finding], wrap: Wrap) -> io:
     Ok(())
 }
 
-fn write_summary(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
-    let kinds =
-        [Kind::Hanging, Kind::Late, Kind::Undecided].into_iter().filter(|kind| report.count(*kind) > 0);
+fn write_summary(out: &mut dyn Write, report: &HangingReport, paint: Paint) -> io::Result<()> {
+    let kinds = [FindingKind::Hanging, FindingKind::Late, FindingKind::Undecided]
+        .into_iter()
+        .filter(|kind| report.count(*kind) > 0);
     let mut found: Vec<_> =
         kinds.map(|kind| format!("{} {}", count(report.count(kind) as u64), kind.name())).collect();
     if report.incomplete() > 0 {

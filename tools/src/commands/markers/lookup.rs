@@ -58,7 +58,8 @@ impl Markers {
         is_wanted: impl Fn(&TransactionEntry) -> bool,
         console: &mut Console,
     ) -> Result<Self, Failure> {
-        let (mut records, mut pending) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut pending = Vec::new();
         for outcome in &load.loaded.partitions {
             let number = outcome.topic_partition.partition;
             for entry in outcome.map().into_iter().flat_map(|map| map.pending_completion()) {

@@ -18,7 +18,7 @@ const PARTITIONS_CHARS_MAX: usize = 80;
 /// Whether a marker has been written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Status {
+enum MarkerStatus {
     Written,
     Missing,
     /// The partition does not know the producer, or is unreadable.
@@ -28,12 +28,12 @@ enum Status {
 }
 
 impl Marker {
-    fn status(&self) -> Status {
+    fn status(&self) -> MarkerStatus {
         match &self.found {
-            MarkerState::Checked(Completion::Written(_)) => Status::Written,
-            MarkerState::Checked(Completion::Open(_) | Completion::Missing) => Status::Missing,
-            MarkerState::Checked(Completion::Unknown) | MarkerState::Unreadable(_) => Status::Unknown,
-            MarkerState::Absent => Status::Absent,
+            MarkerState::Checked(Completion::Written(_)) => MarkerStatus::Written,
+            MarkerState::Checked(Completion::Open(_) | Completion::Missing) => MarkerStatus::Missing,
+            MarkerState::Checked(Completion::Unknown) | MarkerState::Unreadable(_) => MarkerStatus::Unknown,
+            MarkerState::Absent => MarkerStatus::Absent,
         }
     }
 }
@@ -49,7 +49,8 @@ impl fmt::Display for Marker {
         write!(f, "{}  ", sanitize(&self.partition.to_string()))?;
         match &self.found {
             MarkerState::Checked(Completion::Written(Some(WrittenMarker { marker, offset }))) => {
-                let (is_committed, epoch) = (marker.end.committed, marker.end.coordinator_epoch);
+                let is_committed = marker.end.committed;
+                let epoch = marker.end.coordinator_epoch;
                 write!(f, "{} at offset {offset}, coordinator epoch {epoch}", control(is_committed))?;
                 match is_committed == self.is_commit {
                     true => Ok(()),
@@ -70,8 +71,12 @@ impl fmt::Display for Marker {
 
 /// Summarises the outstanding markers on one line.
 pub fn summary(markers: &[Marker]) -> String {
-    let named = [(Status::Missing, "missing"), (Status::Unknown, "unknown"), (Status::Absent, "elsewhere")];
-    let part = |(status, words): (Status, &str)| {
+    let named = [
+        (MarkerStatus::Missing, "missing"),
+        (MarkerStatus::Unknown, "unknown"),
+        (MarkerStatus::Absent, "elsewhere"),
+    ];
+    let part = |(status, words): (MarkerStatus, &str)| {
         let of_it = markers.iter().filter(|marker| marker.status() == status);
         let names: Vec<_> = of_it.map(|marker| marker.partition.to_string()).collect();
         (!names.is_empty()).then(|| format!("{words} {}", cut(&names.join(" "), PARTITIONS_CHARS_MAX)))
@@ -86,7 +91,7 @@ pub fn summary(markers: &[Marker]) -> String {
 pub struct MarkerJson<'a> {
     topic: &'a str,
     partition: i32,
-    marker: Status,
+    marker: MarkerStatus,
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -184,10 +189,10 @@ impl Markers {
         for marker in self.all() {
             let counts = all.entry(&marker.partition).or_default();
             *match marker.status() {
-                Status::Written => &mut counts.written,
-                Status::Missing => &mut counts.missing,
-                Status::Unknown => &mut counts.unknown,
-                Status::Absent => &mut counts.absent,
+                MarkerStatus::Written => &mut counts.written,
+                MarkerStatus::Missing => &mut counts.missing,
+                MarkerStatus::Unknown => &mut counts.unknown,
+                MarkerStatus::Absent => &mut counts.absent,
             } += 1;
         }
         all.into_iter()

@@ -12,7 +12,7 @@ use redrive::internals::ColdCollect;
 use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror, Scope};
-use super::space::{Space, unusable};
+use super::space::{TemporarySpace, unusable};
 use crate::cluster::{Client, ClusterFlags};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
@@ -108,7 +108,7 @@ pub(crate) fn copy(
     console: &mut Console,
 ) -> Result<(), Failure> {
     let directory = env::temp_dir();
-    let space = Space::of(&directory)?;
+    let space = TemporarySpace::of(&directory)?;
     let is_new = !out.exists();
     let copied = Mirror::open(client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
         if is_new {
@@ -144,14 +144,8 @@ fn write_failure(failure: &Failure, out: &Path) -> Option<String> {
 
 /// Returns the leader of each partition, if `dir` is a mirror.
 pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>> {
-    Some(
-        Manifest::read(dir, of)
-            .ok()??
-            .partitions
-            .iter()
-            .map(|state| (state.partition, state.leader))
-            .cold_collect(),
-    )
+    let manifest = Manifest::read(dir, of).ok()??;
+    Some(manifest.partitions.iter().map(|state| (state.partition, state.leader)).cold_collect())
 }
 
 /// Runs a mirror to its end, closes it, and checks that every copy is complete.

@@ -14,7 +14,7 @@ use redrive::log::LogConfig;
 use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::types::TopicPartition;
 
-use super::replica::Replica;
+use super::replica::PartitionCopy;
 use crate::cluster::{NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -32,14 +32,14 @@ const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 /// is deleted sooner and checked faster.
 const SEGMENT_BYTES: u32 = 128 << 20;
 
-pub(super) struct Directory {
+pub(super) struct MirrorDirectory {
     root: LogManager,
     manifests: Manifests,
     /// The copy of each partition. The partitions of one topic are in ascending order.
-    pub(super) replicas: Vec<Replica>,
+    pub(super) replicas: Vec<PartitionCopy>,
 }
 
-impl Directory {
+impl MirrorDirectory {
     /// Locks and recovers an earlier mirror of the same cluster, or creates a mirror. `topology` must have all its
     /// topics.
     pub(super) fn open(path: &Path, topology: &Topology) -> Result<Self, Failure> {
@@ -102,7 +102,7 @@ impl Directory {
         let replicas = parallel_map(&partitions, cap_threads(IO_THREADS), |(partition, topic_id, state)| {
             let log = self.root.create(partition, *topic_id, log_config(partition), now_ms())?;
             log.update_high_watermark(log.log_end_offset())?;
-            Ok(Replica::new(log, *topic_id, *state, damaged.contains(partition)))
+            Ok(PartitionCopy::new(log, *topic_id, *state, damaged.contains(partition)))
         })?;
         self.replicas.extend(replicas.into_iter().collect::<Result<Vec<_>, Error>>()?);
         Ok(())
@@ -110,7 +110,7 @@ impl Directory {
 
     /// Whether the saved manifest still marks a finished copy as incomplete.
     pub(super) fn has_unsaved_completion(&self) -> bool {
-        let saved = |of: &Replica| self.manifests[of.topic()].partitions[of.state.partition as usize];
+        let saved = |of: &PartitionCopy| self.manifests[of.topic()].partitions[of.state.partition as usize];
         self.replicas.iter().any(|replica| replica.state.complete && !saved(replica).complete)
     }
 
@@ -131,7 +131,10 @@ impl Directory {
         Ok(self.root.close(-1)?)
     }
 
-    fn save_after(&mut self, flush: impl Fn(&Replica) -> Result<(), Error> + Sync) -> Result<(), Failure> {
+    fn save_after(
+        &mut self,
+        flush: impl Fn(&PartitionCopy) -> Result<(), Error> + Sync,
+    ) -> Result<(), Failure> {
         parallel_map(&self.replicas, cap_threads(IO_THREADS), flush)?
             .into_iter()
             .collect::<Result<(), _>>()?;

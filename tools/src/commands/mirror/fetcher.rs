@@ -1,6 +1,6 @@
 //! Fetches the partitions of one leader for a mirror, over one connection, for one round of about a second.
 //!
-//! A [`Replica`] is the local copy of a partition. Followers are never read: their high watermarks lag, and each broker
+//! A [`PartitionCopy`] is the local copy of a partition. Followers are never read: their high watermarks lag, and each broker
 //! compacts its log independently.
 
 use std::cmp::Reverse;
@@ -25,7 +25,7 @@ use redrive::internals::ColdSort;
 use redrive::types::Offset;
 
 use super::gaps::Compaction;
-use super::replica::{FetchContext, Replica};
+use super::replica::{FetchContext, PartitionCopy};
 use crate::cluster::{Broker, Client, ClusterError, topic_name};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -74,7 +74,7 @@ pub(super) struct Fetcher<'a> {
 
 impl Fetcher<'_> {
     /// Whether a replica still has to be fetched.
-    pub(super) fn needs(&self, replica: &Replica) -> bool {
+    pub(super) fn needs(&self, replica: &PartitionCopy) -> bool {
         replica.is_wanted && (self.follow || !replica.has_caught_up)
     }
 
@@ -82,7 +82,7 @@ impl Fetcher<'_> {
     pub(super) fn round(
         &self,
         broker: &mut Broker<'_>,
-        mut topics: Vec<Vec<&mut Replica>>,
+        mut topics: Vec<Vec<&mut PartitionCopy>>,
     ) -> Result<(), Failure> {
         let started = Instant::now();
         // A quota can end a round early. Start with the topic that has been held back longest, or it could time out
@@ -124,7 +124,7 @@ impl Fetcher<'_> {
     fn turn(
         &self,
         broker: &mut Broker<'_>,
-        mut replicas: Vec<&mut Replica>,
+        mut replicas: Vec<&mut PartitionCopy>,
         wait_share: f64,
     ) -> Result<(), Failure> {
         // Find the offset at which each copy starts, and the target that it must reach.
@@ -159,11 +159,12 @@ impl Fetcher<'_> {
     fn fetch(
         &self,
         broker: &mut Broker<'_>,
-        replicas: &mut [&mut Replica],
+        replicas: &mut [&mut PartitionCopy],
         version: i16,
         wait_share: f64,
     ) -> Result<(), Failure> {
-        let (sent, sent_ms) = (Instant::now(), now_ms());
+        let sent = Instant::now();
+        let sent_ms = now_ms();
         let prefers_id = version == FETCH_VERSION && replicas[0].topic_id.is_some();
         let newest = if prefers_id { TOPIC_ID_FETCH_VERSION } else { version };
         let response = call(broker, replicas, &self.request(replicas, version, wait_share), version..=newest);
@@ -183,7 +184,9 @@ impl Fetcher<'_> {
 
         let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
         let compaction = self.compaction.get(replicas[0].topic()).copied().unwrap_or_default();
-        let (mut bytes, mut has_advanced, mut is_at_end) = (0, false, true);
+        let mut bytes = 0;
+        let mut has_advanced = false;
+        let mut is_at_end = true;
         for replica in &mut *replicas {
             let Some(data) =
                 partitions(&response).find(|data| data.partition_index == replica.state.partition)
@@ -238,7 +241,7 @@ impl Fetcher<'_> {
         self.fetch_bytes.store(bytes.clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX), Relaxed);
     }
 
-    fn request(&self, replicas: &[&mut Replica], version: i16, wait_share: f64) -> FetchRequest {
+    fn request(&self, replicas: &[&mut PartitionCopy], version: i16, wait_share: f64) -> FetchRequest {
         let size = self.fetch_bytes.load(Relaxed);
         let max_bytes = self.max_rate.map_or(size, |rate| (rate.get() / 10).clamp(1, size)) as i32;
         let waits = wait_share > 0.0 && replicas.iter().all(|replica| replica.failing.is_none());
@@ -279,7 +282,7 @@ impl Fetcher<'_> {
 }
 
 /// A sort key that puts the copy that lags most first.
-fn lag_order(replica: &Replica) -> (bool, i64) {
+fn lag_order(replica: &PartitionCopy) -> (bool, i64) {
     (replica.has_caught_up, replica.state.as_of_ms)
 }
 
@@ -295,7 +298,7 @@ fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> 
 /// timestamps.
 fn has_compacted_tail(
     broker: &mut Broker<'_>,
-    replica: &mut Replica,
+    replica: &mut PartitionCopy,
     compaction: Compaction,
 ) -> Result<bool, Failure> {
     let position = replica.log.log_end_offset().0;
@@ -312,7 +315,7 @@ fn has_compacted_tail(
 /// Returns one replica's offset for `timestamp`, or `None` if the request fails.
 fn list_offset(
     broker: &mut Broker<'_>,
-    replica: &mut Replica,
+    replica: &mut PartitionCopy,
     timestamp: i64,
 ) -> Result<Option<i64>, Failure> {
     let mut found = None;
@@ -335,8 +338,8 @@ pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16,
 
 /// Compares each copy with the leader's log, once per leader epoch (KIP-320). Removes the copies that fail or diverge
 /// from `replicas`.
-fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -> Result<(), Failure> {
-    let unchecked = |replica: &Replica| {
+fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut PartitionCopy>) -> Result<(), Failure> {
+    let unchecked = |replica: &PartitionCopy| {
         replica
             .log
             .leader_epochs()
@@ -395,9 +398,9 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -
 /// become invalid from `replicas`.
 fn list_offsets(
     broker: &mut Broker<'_>,
-    replicas: &mut Vec<&mut Replica>,
+    replicas: &mut Vec<&mut PartitionCopy>,
     timestamp: i64,
-    mut apply: impl FnMut(&mut Replica, i64) -> Result<(), Failure>,
+    mut apply: impl FnMut(&mut PartitionCopy, i64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     if replicas.is_empty() {
         return Ok(());
@@ -445,18 +448,18 @@ fn list_offsets(
 /// Sends a request to the leader of `replicas`, which is not empty.
 fn call<R: Request>(
     broker: &mut Broker<'_>,
-    replicas: &[&mut Replica],
+    replicas: &[&mut PartitionCopy],
     request: &R,
     versions: RangeInclusive<i16>,
 ) -> Result<R::Response, ClusterError> {
     broker.call(request, versions).map_err(|error| error.advertised_by(replicas[0].state.leader))
 }
 
-fn fail_all(replicas: &mut [&mut Replica], error: &ClusterError) -> Result<(), Failure> {
+fn fail_all(replicas: &mut [&mut PartitionCopy], error: &ClusterError) -> Result<(), Failure> {
     replicas.iter_mut().try_for_each(|replica| replica.fail(error.clone()))
 }
 
-fn throttled(replica: &Replica) -> ClusterError {
+fn throttled(replica: &PartitionCopy) -> ClusterError {
     ClusterError::Retriable(format!(
         "broker {} throttles the fetch at offset {}, and never sends a batch that exceeds the quota of about 10 s; raise \
          the client's consumer_byte_rate or request_percentage",

@@ -26,7 +26,7 @@ const RESTARTS_MAX: u32 = 5;
 /// missed are then recorded.
 const CONFIRMATIONS_MAX: u32 = 3;
 
-pub(super) struct Replica {
+pub(super) struct PartitionCopy {
     pub(super) log: Arc<Log>,
     /// The topic id, if the cluster reports it. It is `None` for a coordinator's topic, which users do not delete and
     /// create again.
@@ -70,7 +70,7 @@ pub(super) struct FetchContext {
     pub(super) has_topic_id: bool,
 }
 
-impl Replica {
+impl PartitionCopy {
     pub(super) fn new(
         log: Arc<Log>,
         topic_id: Option<Uuid>,
@@ -120,7 +120,8 @@ impl Replica {
             self.target = None;
             self.earlier_tally = None;
         }
-        (self.state.leader, self.leader_epoch) = (leader.id, leader.epoch);
+        self.state.leader = leader.id;
+        self.leader_epoch = leader.epoch;
         has_moved
     }
 
@@ -154,7 +155,8 @@ impl Replica {
 
         let failing = self.failing.take();
         // Before appending, check whether the gaps in the response make the copy invalid.
-        let (records, position) = (data.records.as_deref().unwrap_or_default(), self.log.log_end_offset().0);
+        let records = data.records.as_deref().unwrap_or_default();
+        let position = self.log.log_end_offset().0;
         let ends_in_gap = context.ends_in_gap;
         let next = position.max(self.state.empty_until.unwrap_or(0));
         let gaps = match ends_in_gap {
@@ -198,8 +200,10 @@ impl Replica {
                     self.state.delete_retention_ms = context.compaction.delete_retention_ms;
                 }
                 self.state.as_of_ms = if reached >= latest.0 { latest.1 } else { as_of_ms };
-                (self.state.complete, self.has_caught_up, self.restarts, self.target) =
-                    (true, true, 0, Some(latest));
+                self.state.complete = true;
+                self.has_caught_up = true;
+                self.restarts = 0;
+                self.target = Some(latest);
             }
             _ if context.is_empty => {
                 self.failing = failing;
@@ -283,7 +287,9 @@ impl Replica {
         self.log.truncate_fully_and_start_at(Offset(0), None, now_ms())?;
         self.log.remove_deleted(now_ms())?;
         self.state = self.saved_state();
-        (self.invalid, self.target, self.restarts) = (None, None, self.restarts + 1);
+        self.invalid = None;
+        self.target = None;
+        self.restarts = self.restarts + 1;
         Ok(())
     }
 
@@ -292,7 +298,8 @@ impl Replica {
     }
 
     fn invalidate(&mut self, reason: &'static str) {
-        (self.invalid, self.has_caught_up) = (Some(reason), false);
+        self.invalid = Some(reason);
+        self.has_caught_up = false;
         self.tally = None;
         self.earlier_tally = None;
     }
@@ -357,17 +364,18 @@ impl Replica {
         }
         // No epoch check is needed here: the leader has checked the request's epoch, and a consumer sees only committed
         // batches.
-        let appended =
-            self.log.append_as_follower(records, i32::MAX, now_ms()).map_err(|error| {
-                match error {
-            AppendError::Log(error) => Failure::Engine(error),
-            error => self.failure(&format!(
-                "broker {} sent an invalid batch for offset {}: {error}; run `redrive verify` on that broker",
-                self.state.leader,
-                self.log.log_end_offset()
-            )),
-        }
-            })?;
+        let appended = match self.log.append_as_follower(records, i32::MAX, now_ms()) {
+            Ok(appended) => appended,
+            Err(AppendError::Log(error)) => return Err(Failure::Engine(error)),
+            Err(error) => {
+                return Err(self.failure(&format!(
+                    "broker {} sent an invalid batch for offset {}: {error}; run `redrive verify` on that broker",
+                    self.state.leader,
+                    self.log.log_end_offset()
+                )));
+            }
+        };
+
         self.fetched_bytes += appended.map_or(0, |appended| appended.info.bytes as u64);
         self.log.update_high_watermark(self.log.log_end_offset())?;
         self.log.start_writeback();

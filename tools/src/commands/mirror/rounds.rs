@@ -2,7 +2,7 @@
 //!
 //! In each *round*, one thread per leader fetches for about a second. Between rounds, the loop reports stalled
 //! partitions, refreshes the metadata, restarts the copies that have become invalid, and saves the progress. A
-//! `Replica` is the local copy of one partition.
+//! `PartitionCopy` is the local copy of one partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -13,11 +13,11 @@ use std::{panic, thread};
 use parking_lot::Mutex;
 use redrive::transaction_log::partition_for;
 
-use super::directory::Directory;
+use super::directory::MirrorDirectory;
 use super::fetcher::{FETCH_BYTES_MAX, Fetcher, test_read};
 use super::gaps::Compaction;
-use super::replica::Replica;
-use super::space::Space;
+use super::replica::PartitionCopy;
+use super::space::TemporarySpace;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -61,7 +61,7 @@ pub(crate) struct Scope<'a> {
 }
 
 pub(super) struct Mirror<'a> {
-    pub(super) directory: Directory,
+    pub(super) directory: MirrorDirectory,
     flags: CopyFlags,
     fetcher: Fetcher<'a>,
     bootstrap: Bootstrap<'a>,
@@ -69,7 +69,7 @@ pub(super) struct Mirror<'a> {
     /// The connection to each leader, by its address.
     connections: BTreeMap<String, Broker<'a>>,
     /// The limit on the mirror's size. Only a temporary mirror has one.
-    space: Option<Space>,
+    space: Option<TemporarySpace>,
 }
 
 impl<'a> Mirror<'a> {
@@ -99,7 +99,7 @@ impl<'a> Mirror<'a> {
             bar: Bar::new("mirroring", console.shows_progress),
         };
 
-        let mut directory = Directory::open(out, &topology)?;
+        let mut directory = MirrorDirectory::open(out, &topology)?;
         let groups = topology.topics.iter().find(|topic| topic.coordinator == Coordinator::Group);
         if let Some(count) = groups.and_then(|topic| NonZero::new(topic.partitions as u32))
             && !scope.groups.is_empty()
@@ -115,7 +115,7 @@ impl<'a> Mirror<'a> {
 
     /// Tells the user the size of the copy, and limits it to `space`. A copy that does not fit is refused, now or while
     /// it grows.
-    pub(super) fn confine(&mut self, space: Space, console: &mut Console) -> Result<(), Failure> {
+    pub(super) fn confine(&mut self, space: TemporarySpace, console: &mut Console) -> Result<(), Failure> {
         let bytes = self.bytes_on_leaders();
         space.check(bytes.unwrap_or(0))?;
         console.say(Style::Dim, space.announce(bytes));
@@ -148,7 +148,7 @@ impl<'a> Mirror<'a> {
     /// The leader of each replica, in the same order.
     fn leaders(&self) -> Vec<Leader> {
         let topics = self.topology.all_topics();
-        let leader = |replica: &Replica| {
+        let leader = |replica: &PartitionCopy| {
             let topic = topics.iter().find(|topic| topic.name == replica.topic())?;
             topic.leaders.get(replica.state.partition as usize).copied()
         };
@@ -158,7 +158,9 @@ impl<'a> Mirror<'a> {
 
     /// Copies until every partition has caught up or, when following, until the client is cancelled.
     pub(super) fn run(&mut self, console: &mut Console) -> Result<(), Failure> {
-        let (mut saved, mut is_following, mut was_stalled) = (Instant::now(), false, false);
+        let mut saved = Instant::now();
+        let mut is_following = false;
+        let mut was_stalled = false;
         // A mirror can do without the settings. `warn_about_retention` tells the user what that means.
         if let Err(error) = self.fetcher.client.retry_and_warn(console, || self.read_compaction()) {
             tracing::info!(%error, "cannot read the topics' settings");
@@ -172,7 +174,8 @@ impl<'a> Mirror<'a> {
                 self.refresh()?;
             }
 
-            let (replicas, client) = (&self.directory.replicas, self.fetcher.client);
+            let replicas = &self.directory.replicas;
+            let client = self.fetcher.client;
             let done = replicas.iter().filter(|replica| replica.has_caught_up || !replica.is_wanted).count();
             let is_done = done == replicas.len();
             self.fetcher.bar.partitions(done, replicas.len());
@@ -200,7 +203,8 @@ impl<'a> Mirror<'a> {
             if let Some(since) = newest_failure {
                 // The pause holds up every partition, so it grows with the length of a failure only if no partition is
                 // healthy.
-                let is_healthy = |replica: &Replica| self.fetcher.needs(replica) && replica.failing.is_none();
+                let is_healthy =
+                    |replica: &PartitionCopy| self.fetcher.needs(replica) && replica.failing.is_none();
                 client.back_off(if replicas.iter().any(is_healthy) { Instant::now() } else { since });
             }
             if is_due || newest_failure.is_some() || replicas.iter().any(|replica| replica.invalid.is_some())
@@ -216,7 +220,8 @@ impl<'a> Mirror<'a> {
             }
 
             if is_done && !is_following {
-                (is_following, self.fetcher.bar) = (true, Bar::new("", false));
+                is_following = true;
+                self.fetcher.bar = Bar::new("", false);
                 self.warn_about_missed(console);
                 console.say(Style::Good, "caught up; following until Ctrl-C");
             }

@@ -9,14 +9,14 @@ use crate::failure::Failure;
 use crate::output::text::size;
 
 /// The space for a temporary mirror.
-pub(super) struct Space {
+pub(super) struct TemporarySpace {
     directory: PathBuf,
     free_bytes: u64,
     /// Whether the limit comes from the container's memory, and not from the file system.
     is_memory: bool,
 }
 
-impl Space {
+impl TemporarySpace {
     pub(super) fn of(directory: &Path) -> Result<Self, Failure> {
         let file_system = statfs(directory).map_err(|error| unusable(directory, &error.to_string()))?;
         let block_bytes = u64::try_from(file_system.block_size()).unwrap_or(0);

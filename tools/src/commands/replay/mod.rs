@@ -90,7 +90,7 @@ pub(crate) fn run_with(
             .loaded
             .partitions
             .iter()
-            .try_for_each(|outcome| write_line(out, &PartitionJson::new(outcome))),
+            .try_for_each(|outcome| write_line(out, &ReplayedPartitionJson::new(outcome))),
     };
     console.finish(written, status)
 }
@@ -130,13 +130,13 @@ struct ReplayJson<'a> {
     partitions_loaded: usize,
     partitions_refused: usize,
     notices: Vec<NoticeJson>,
-    partitions: Vec<PartitionJson>,
+    partitions: Vec<ReplayedPartitionJson>,
     coverage: &'a [Coverage],
 }
 
 impl<'a> ReplayJson<'a> {
     fn new(loaded: &'a Loaded, coverage: &'a [Coverage], markers: Option<Vec<PartitionMarkers<'a>>>) -> Self {
-        let totals = Totals::of(loaded);
+        let totals = ReplayTotals::of(loaded);
         Self {
             topic: &loaded.topic,
             threads: loaded.threads,
@@ -162,14 +162,14 @@ impl<'a> ReplayJson<'a> {
             partitions_loaded: totals.loaded,
             partitions_refused: totals.refused,
             notices: loaded.notices.iter().map(NoticeJson::from).collect(),
-            partitions: loaded.partitions.iter().map(|outcome| PartitionJson::new(outcome)).collect(),
+            partitions: loaded.partitions.iter().map(|outcome| ReplayedPartitionJson::new(outcome)).collect(),
         }
     }
 }
 
 /// Sums over the loaded partitions.
 #[derive(Debug, Default)]
-pub(crate) struct Totals {
+pub(crate) struct ReplayTotals {
     pub(crate) loaded: usize,
     pub(crate) refused: usize,
     pub(crate) bytes: u64,
@@ -186,7 +186,7 @@ pub(crate) struct Totals {
     pub(crate) by_state: Vec<(&'static str, u64)>,
 }
 
-impl Totals {
+impl ReplayTotals {
     pub(crate) fn of(loaded: &Loaded) -> Self {
         let mut totals = Self { by_state: named(&StateCounts::default()), ..Self::default() };
         for outcome in &loaded.partitions {
@@ -239,7 +239,7 @@ impl Serialize for ByState {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct PartitionJson {
+struct ReplayedPartitionJson {
     partition: i32,
     outcome: &'static str,
     directory: String,
@@ -250,7 +250,7 @@ struct PartitionJson {
     notices: Vec<NoticeJson>,
 }
 
-impl PartitionJson {
+impl ReplayedPartitionJson {
     fn new(outcome: &ReplayedPartition) -> Self {
         Self {
             partition: outcome.topic_partition.partition,

@@ -14,7 +14,7 @@ use redrive::replay::{PartitionMap, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
-use crate::commands::replay::Totals;
+use crate::commands::replay::ReplayTotals;
 use crate::input::clock::Clock;
 use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
 use crate::output::console::{Paint, Style};
@@ -37,20 +37,21 @@ pub(crate) fn write(
     clock: Clock,
     paint: Paint,
 ) -> io::Result<()> {
-    Summary { load, markers, totals: Totals::of(&load.loaded), directories, paint, clock }.write(out)
+    SummaryText { load, markers, totals: ReplayTotals::of(&load.loaded), directories, paint, clock }
+        .write(out)
 }
 
-struct Summary<'a> {
+struct SummaryText<'a> {
     load: &'a Load,
     /// Marker counts by data partition, with `--markers`.
     markers: Option<&'a [PartitionMarkers<'a>]>,
-    totals: Totals,
+    totals: ReplayTotals,
     directories: &'a [PathBuf],
     paint: Paint,
     clock: Clock,
 }
 
-impl Summary<'_> {
+impl SummaryText<'_> {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         self.head(out)?;
         for note in self.load.checkpoint_notes() {
@@ -75,7 +76,8 @@ impl Summary<'_> {
 
     /// Writes how the log was loaded, and how long that took.
     fn head(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (loaded, totals) = (&self.load.loaded, &self.totals);
+        let loaded = &self.load.loaded;
+        let totals = &self.totals;
         let partitions = loaded.partitions.len();
         writeln!(
             out,

@@ -14,7 +14,7 @@ use redrive::producer_state::OngoingTransaction;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
-use super::coordinators::Coordinators;
+use super::coordinators::CoordinatorAnswers;
 use super::leaders::{Leaders, check_data, leaders};
 use super::partitions::{Confirmed, confirm, open_transactions};
 use crate::cluster::{Bootstrap, ClusterError, ClusterFlags};
@@ -22,7 +22,7 @@ use crate::commands::facts::Deadline;
 use crate::commands::find_hanging::advice::{Connection, Step, live_advice};
 use crate::commands::find_hanging::command::FindHangingArgs;
 use crate::commands::find_hanging::report::{
-    Finding, Kind, NO_OWNER, Refused, Report, coordinated_reason, shown_id,
+    FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, coordinated_reason, shown_id,
 };
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -39,7 +39,7 @@ const OPEN: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpo
 /// shows whether ACLs may hide topics.
 const UNUSED_TOPIC: &str = "unused-by-redrive";
 
-struct Check<'a> {
+struct LiveCheck<'a> {
     args: &'a FindHangingArgs,
     leaders: Leaders<'a>,
     coordinator_partitions: NonZero<u32>,
@@ -52,10 +52,10 @@ pub(in crate::commands::find_hanging) fn check(
     args: &FindHangingArgs,
     flags: &ClusterFlags,
     console: &mut Console,
-) -> Result<Report, Failure> {
+) -> Result<HangingReport, Failure> {
     let client = &flags.client(console)?;
     let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction], console)?;
-    let mut check = Check {
+    let mut check = LiveCheck {
         args,
         leaders: Leaders { client, bootstrap },
         coordinator_partitions: NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN),
@@ -67,7 +67,8 @@ pub(in crate::commands::find_hanging) fn check(
     let (selected, hides_topics) =
         if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { selected }?;
 
-    let (mut partitions, mut open) = (0, Vec::new());
+    let mut partitions = 0;
+    let mut open = Vec::new();
     for (name, answer) in check.leaders.ask(selected, open_transactions)? {
         match answer {
             Ok(found) => {
@@ -81,7 +82,7 @@ pub(in crate::commands::find_hanging) fn check(
     let transactions = open.iter().map(|(_, transaction)| *transaction).collect();
     let mut findings = check.round(open)?;
     // An undecided transaction is not checked again, because its requests have already used up their timeout.
-    let suspects = findings.extract_if(.., |finding| finding.kind != Kind::Undecided);
+    let suspects = findings.extract_if(.., |finding| finding.kind != FindingKind::Undecided);
     let suspects: Vec<_> = suspects.map(|finding| (finding.partition, finding.transaction)).collect();
     if !suspects.is_empty() {
         client.sleep(PAUSE);
@@ -100,7 +101,7 @@ pub(in crate::commands::find_hanging) fn check(
     warn(&check.failed, hides_topics, console);
     let refused =
         check.failed.into_iter().map(|(name, error)| Refused::new(name, ErrorJson::unavailable(error)));
-    Ok(Report {
+    Ok(HangingReport {
         cluster_id: Some(topology.cluster_id),
         is_moving: true,
         now_ms: check.now_ms,
@@ -113,7 +114,7 @@ pub(in crate::commands::find_hanging) fn check(
     })
 }
 
-impl Check<'_> {
+impl LiveCheck<'_> {
     /// Returns the partitions to check, and whether ACLs may hide others.
     fn select(&mut self) -> Result<(Vec<TopicPartition>, bool), Failure> {
         let wanted = self.args.topic.as_deref();
@@ -140,13 +141,17 @@ impl Check<'_> {
 
     /// Asks the coordinators about transactions that were open. Returns a finding for each suspect that is still open
     /// afterwards.
-    fn round(&mut self, open: Vec<(TopicPartition, OngoingTransaction)>) -> Result<Vec<Finding>, Failure> {
+    fn round(
+        &mut self,
+        open: Vec<(TopicPartition, OngoingTransaction)>,
+    ) -> Result<Vec<TransactionFinding>, Failure> {
         let producer_ids: BTreeSet<_> =
             open.iter().map(|(_, transaction)| transaction.producer_id.0).cold_collect();
         if producer_ids.is_empty() {
             return Ok(Vec::new());
         }
-        let coordinators = Coordinators::ask(&mut self.leaders, self.coordinator_partitions, &producer_ids)?;
+        let coordinators =
+            CoordinatorAnswers::ask(&mut self.leaders, self.coordinator_partitions, &producer_ids)?;
 
         let mut findings: Vec<_> = open
             .into_iter()
@@ -164,8 +169,8 @@ impl Check<'_> {
             }
             Err(error) => {
                 self.failed.insert(finding.partition.clone(), error.clone());
-                (finding.kind, finding.reason) =
-                    (Kind::Undecided, "its leader could not confirm that it is still open".to_owned());
+                finding.kind = FindingKind::Undecided;
+                finding.reason = "its leader could not confirm that it is still open".to_owned();
                 true
             }
         });
@@ -182,9 +187,10 @@ impl Check<'_> {
         &self,
         partition: TopicPartition,
         transaction: OngoingTransaction,
-        coordinators: &Coordinators,
-    ) -> Option<Finding> {
-        let (owner, mut remedy) = (coordinators.owners.get(&transaction.producer_id.0), Vec::new());
+        coordinators: &CoordinatorAnswers,
+    ) -> Option<TransactionFinding> {
+        let owner = coordinators.owners.get(&transaction.producer_id.0);
+        let mut remedy = Vec::new();
         let (kind, reason) = match owner {
             Some(owner) => self.diagnose_owned(&partition, owner)?,
             None if !coordinators.unavailable.is_empty() => {
@@ -192,41 +198,53 @@ impl Check<'_> {
                     ranges(&coordinators.unavailable.keys().map(|name| name.partition).cold_collect());
                 let cause =
                     format!("a partition of {TRANSACTION_STATE_TOPIC} that could not be asked: {numbers}");
-                (Kind::Undecided, format!("its transactional id may be in {cause}"))
+                (FindingKind::Undecided, format!("its transactional id may be in {cause}"))
             }
             None if coordinators.hides_ids => {
                 remedy.push(Step::new(grant("a DESCRIBE ACL on the transactional id '*'")));
-                (Kind::Undecided, "its transactional id may be one that the user may not describe".to_owned())
+                (
+                    FindingKind::Undecided,
+                    "its transactional id may be one that the user may not describe".to_owned(),
+                )
             }
             None if coordinators.hides_acls => {
                 remedy.push(Step::new(grant("a DESCRIBE ACL on the cluster, to read the ACLs")));
                 (
-                    Kind::Undecided,
+                    FindingKind::Undecided,
                     "its transactional id may be hidden by an ACL that the user cannot read".to_owned(),
                 )
             }
-            None => (Kind::Hanging, NO_OWNER.to_owned()),
+            None => (FindingKind::Hanging, NO_OWNER.to_owned()),
         };
 
-        let deadline = owner.map(deadline).filter(|_| kind != Kind::Hanging);
+        let deadline = owner.map(deadline).filter(|_| kind != FindingKind::Hanging);
         let owner = owner
             .map(|owner| (owner.transactional_id.as_bytes().to_vec(), owner.transaction_state.to_string()));
-        Some(Finding { owner, deadline, remedy, ..Finding::new(kind, partition, transaction, reason) })
+        Some(TransactionFinding {
+            owner,
+            deadline,
+            remedy,
+            ..TransactionFinding::new(kind, partition, transaction, reason)
+        })
     }
 
     /// Classifies a transaction whose producer id belongs to the transactional id `owner`.
-    fn diagnose_owned(&self, partition: &TopicPartition, owner: &TransactionState) -> Option<(Kind, String)> {
+    fn diagnose_owned(
+        &self,
+        partition: &TopicPartition,
+        owner: &TransactionState,
+    ) -> Option<(FindingKind, String)> {
         let id = shown_id(owner.transactional_id.as_bytes());
         let state = format!("transactional id {id} is {}", cut(&owner.transaction_state, 40));
         let mut topics = owner.topics.iter().filter(|topic| topic.topic.as_str() == partition.topic);
         if !OPEN.contains(&owner.transaction_state.as_str()) {
-            Some((Kind::Hanging, state))
+            Some((FindingKind::Hanging, state))
         } else if !topics.any(|topic| topic.partitions.contains(&partition.partition)) {
-            Some((Kind::Hanging, format!("{state}, but not in {partition}")))
+            Some((FindingKind::Hanging, format!("{state}, but not in {partition}")))
         } else {
             // The producer chooses the timestamps of its records, so they do not show the transaction's age.
             let deadline = deadline(owner);
-            let kind = Kind::of_coordinated(deadline, self.now_ms, self.args.max_transaction_timeout)?;
+            let kind = FindingKind::of_coordinated(deadline, self.now_ms, self.args.max_transaction_timeout)?;
             Some((kind, coordinated_reason(&state, deadline, self.now_ms)))
         }
     }

@@ -22,7 +22,7 @@ use redrive::internals::ColdCollect;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use redrive::types::TopicPartition;
 
-use super::leaders::{Answer, Answers, Leaders, Led, retriable};
+use super::leaders::{LeaderAnswer, LeaderAnswers, Leaders, LedPartitions, retriable};
 use crate::cluster::{Broker, ClusterError};
 use crate::failure::Failure;
 
@@ -33,7 +33,7 @@ const ANY: i8 = 1;
 
 /// The combined answers of all coordinators.
 #[derive(Default)]
-pub(super) struct Coordinators {
+pub(super) struct CoordinatorAnswers {
     /// The state of the transactional id that owns each producer id.
     pub(super) owners: BTreeMap<i64, TransactionState>,
     pub(super) unavailable: BTreeMap<TopicPartition, ClusterError>,
@@ -45,12 +45,12 @@ pub(super) struct Coordinators {
 
 /// The answer for one partition of `__transaction_state`.
 #[derive(Default)]
-struct Partition {
+struct StatePartitionAnswer {
     owners: Vec<TransactionState>,
     hides_ids: bool,
 }
 
-impl Coordinators {
+impl CoordinatorAnswers {
     pub(super) fn ask(
         leaders: &mut Leaders<'_>,
         partitions: NonZero<u32>,
@@ -89,7 +89,7 @@ impl Coordinators {
 }
 
 /// Whether an ACL on a name or prefix keeps the user from describing some id.
-fn has_denied_id(broker: &mut Broker<'_>) -> Answer<bool> {
+fn has_denied_id(broker: &mut Broker<'_>) -> LeaderAnswer<bool> {
     // A server without this API has no ACLs.
     if !broker.supports::<DescribeAclsRequest>(0..=i16::MAX)? {
         return Ok(false);
@@ -125,7 +125,11 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    fn send(&self, broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Partition>> {
+    fn send(
+        &self,
+        broker: &mut Broker<'_>,
+        led: &LedPartitions,
+    ) -> LeaderAnswer<LeaderAnswers<StatePartitionAnswer>> {
         let unused: Vec<_> = led.iter().map(|(name, _)| self.unused[&name.partition].clone()).collect();
         let mut states = describe(broker, unused.clone())?;
         let filter = self.producer_ids.iter().map(|&id| id.into()).collect();
@@ -135,8 +139,8 @@ impl Query<'_> {
         let ids = listed.transaction_states.into_iter().map(|one| one.transactional_id);
         states.extend(describe(broker, ids.chain(unused).collect())?);
 
-        let mut answers: Answers<_> =
-            led.iter().map(|(name, _)| (name.clone(), Ok(Partition::default()))).cold_collect();
+        let mut answers: LeaderAnswers<_> =
+            led.iter().map(|(name, _)| (name.clone(), Ok(StatePartitionAnswer::default()))).cold_collect();
         for state in states {
             let number = partition_for(state.transactional_id.as_bytes(), self.partitions);
             let Some(answer) = answers.get_mut(&TopicPartition::new(TRANSACTION_STATE_TOPIC, number)) else {
@@ -156,7 +160,7 @@ impl Query<'_> {
     }
 }
 
-fn describe(broker: &mut Broker<'_>, ids: Vec<TransactionalId>) -> Answer<Vec<TransactionState>> {
+fn describe(broker: &mut Broker<'_>, ids: Vec<TransactionalId>) -> LeaderAnswer<Vec<TransactionState>> {
     let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
     let response = broker.call(&request, 0..=0)?;
     broker.throttle(response.throttle_time_ms);

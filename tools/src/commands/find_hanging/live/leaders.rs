@@ -19,10 +19,10 @@ const THREADS: NonZero<usize> = NonZero::new(16).unwrap();
 /// The most partitions in one request. Each partition can have thousands of producers.
 const PARTITIONS_PER_REQUEST: usize = 200;
 
-pub(super) type Answer<T> = Result<T, ClusterError>;
-pub(super) type Answers<T> = BTreeMap<TopicPartition, Answer<T>>;
+pub(super) type LeaderAnswer<T> = Result<T, ClusterError>;
+pub(super) type LeaderAnswers<T> = BTreeMap<TopicPartition, LeaderAnswer<T>>;
 /// The partitions that one broker leads, sorted.
-pub(super) type Led = [(TopicPartition, Leader)];
+pub(super) type LedPartitions = [(TopicPartition, Leader)];
 
 pub(super) struct Leaders<'a> {
     pub(super) client: &'a Client,
@@ -31,11 +31,11 @@ pub(super) struct Leaders<'a> {
 
 impl Leaders<'_> {
     /// Describes these topics, or all that the user may see. Creates none.
-    pub(super) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> Answer<MetadataResponse> {
+    pub(super) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> LeaderAnswer<MetadataResponse> {
         self.client.retry(|| self.metadata_once(topics.clone()))
     }
 
-    fn metadata_once(&mut self, topics: Option<BTreeSet<&str>>) -> Answer<MetadataResponse> {
+    fn metadata_once(&mut self, topics: Option<BTreeSet<&str>>) -> LeaderAnswer<MetadataResponse> {
         let topic = |name| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
         let request = MetadataRequest::default()
             .with_topics(topics.map(|names| names.into_iter().map(topic).collect()))
@@ -48,26 +48,16 @@ impl Leaders<'_> {
     pub(super) fn ask<T: Send>(
         &mut self,
         partitions: impl IntoIterator<Item = TopicPartition>,
-        request: impl Fn(&mut Broker<'_>, &Led) -> Answer<Answers<T>> + Sync,
-    ) -> Result<Answers<T>, Failure> {
-        let mut answers = Answers::new();
+        request: impl Fn(&mut Broker<'_>, &LedPartitions) -> LeaderAnswer<LeaderAnswers<T>> + Sync,
+    ) -> Result<LeaderAnswers<T>, Failure> {
+        let mut answers = LeaderAnswers::new();
         let mut first_failure = None;
         let mut pending: BTreeSet<_> = partitions.into_iter().cold_collect();
         while !pending.is_empty() {
-            let (client, by_leader) = (self.client, self.group(&pending, &mut answers));
+            let client = self.client;
+            let by_leader = self.group(&pending, &mut answers);
             let replies = parallel_map(&by_leader, THREADS, |(address, led)| {
-                let (mut broker, mut replies, mut failure) = (client.broker(address), Vec::new(), None);
-                for chunk in led.chunks(PARTITIONS_PER_REQUEST) {
-                    // A broker that has failed would cost a timeout for every further request.
-                    let reply = failure.take().map_or_else(|| request(&mut broker, chunk), Err);
-                    let mut reply = reply.map_err(|error| failure = Some(error)).unwrap_or_default();
-                    for (name, _) in chunk {
-                        let omitted =
-                            || failure.clone().unwrap_or_else(|| retriable("the leader's response omits it"));
-                        replies.push((name.clone(), reply.remove(name).unwrap_or_else(|| Err(omitted()))));
-                    }
-                }
-                replies
+                ask_leader(&mut client.broker(address), led, &request)
             })?;
             answers.extend(replies.into_iter().flatten());
             if client.cancel.is_cancelled() {
@@ -87,7 +77,7 @@ impl Leaders<'_> {
     fn group<T>(
         &mut self,
         partitions: &BTreeSet<TopicPartition>,
-        answers: &mut Answers<T>,
+        answers: &mut LeaderAnswers<T>,
     ) -> Vec<(String, Vec<(TopicPartition, Leader)>)> {
         let metadata = self.metadata_once(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
         let found = metadata.map(|metadata| {
@@ -115,6 +105,33 @@ impl Leaders<'_> {
     }
 }
 
+/// Asks one leader about its partitions, with as many requests as that takes. Returns an answer for each partition.
+fn ask_leader<T>(
+    broker: &mut Broker<'_>,
+    led: &LedPartitions,
+    request: &impl Fn(&mut Broker<'_>, &LedPartitions) -> LeaderAnswer<LeaderAnswers<T>>,
+) -> Vec<(TopicPartition, LeaderAnswer<T>)> {
+    let mut replies = Vec::new();
+    let mut failure = None;
+    for chunk in led.chunks(PARTITIONS_PER_REQUEST) {
+        let mut reply = LeaderAnswers::new();
+        // A broker that has failed is not asked again, because each further request would cost a timeout.
+        if failure.is_none() {
+            match request(broker, chunk) {
+                Ok(answers) => reply = answers,
+                Err(error) => failure = Some(error),
+            }
+        }
+
+        for (name, _) in chunk {
+            let omitted = || failure.clone().unwrap_or_else(|| retriable("the leader's response omits it"));
+            replies.push((name.clone(), reply.remove(name).unwrap_or_else(|| Err(omitted()))));
+        }
+    }
+    replies
+}
+
+/// Each partition in the metadata, with its leader.
 pub(super) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (TopicPartition, Leader)> {
     metadata.topics.iter().flat_map(|topic| {
         let name = topic.name.as_ref().map_or("", |name| name.as_str());
@@ -128,7 +145,7 @@ pub(super) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (Topi
 }
 
 /// Converts the error code of a data partition or topic.
-pub(super) fn check_data(code: i16) -> Answer<()> {
+pub(super) fn check_data(code: i16) -> LeaderAnswer<()> {
     if code == ResponseError::TopicAuthorizationFailed.code() {
         return Err(ClusterError::Fatal("the user may not read the topic; add a READ ACL on it".to_owned()));
     }

@@ -9,7 +9,7 @@ use redrive::internals::ColdCollect;
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use super::leaders::{Answer, Answers, Led, check_data, retriable};
+use super::leaders::{LeaderAnswer, LeaderAnswers, LedPartitions, check_data, retriable};
 use crate::cluster::{Broker, topic_name};
 
 /// The timestamps with which ListOffsets asks for the end and the start of a log.
@@ -27,8 +27,8 @@ pub(super) struct Confirmed {
 
 pub(super) fn open_transactions(
     broker: &mut Broker<'_>,
-    led: &Led,
-) -> Answer<Answers<Vec<OngoingTransaction>>> {
+    led: &LedPartitions,
+) -> LeaderAnswer<LeaderAnswers<Vec<OngoingTransaction>>> {
     let topics = by_topic(led).map(|same| {
         TopicRequest::default()
             .with_name(topic_name(&same[0].0.topic))
@@ -37,7 +37,7 @@ pub(super) fn open_transactions(
     let response = broker.call(&DescribeProducersRequest::default().with_topics(topics.collect()), 0..=0)?;
     broker.throttle(response.throttle_time_ms);
 
-    let mut answers = Answers::new();
+    let mut answers = LeaderAnswers::new();
     for topic in &response.topics {
         for partition in &topic.partitions {
             let open = partition.active_producers.iter().filter(|one| one.current_txn_start_offset >= 0);
@@ -57,12 +57,16 @@ pub(super) fn open_transactions(
 
 /// Reads the open transactions again, and then the offsets. A lagging follower also answers DescribeProducers, but only
 /// the leader answers ListOffsets. So the second request proves that the first went to the leader.
-pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Confirmed>> {
+pub(super) fn confirm(
+    broker: &mut Broker<'_>,
+    led: &LedPartitions,
+) -> LeaderAnswer<LeaderAnswers<Confirmed>> {
     let open = open_transactions(broker, led)?;
-    let (mut stable, mut end) =
-        (offsets(broker, led, LATEST, READ_COMMITTED)?, offsets(broker, led, LATEST, READ_UNCOMMITTED)?);
+    let mut stable = offsets(broker, led, LATEST, READ_COMMITTED)?;
+    let mut end = offsets(broker, led, LATEST, READ_UNCOMMITTED)?;
     let confirmed = open.into_iter().filter_map(|(name, open)| {
-        let (stable, end) = (stable.remove(&name)?, end.remove(&name)?);
+        let stable = stable.remove(&name)?;
+        let end = end.remove(&name)?;
         Some((
             name,
             open.and_then(|open| Ok(Confirmed { open, last_stable_offset: stable?, high_watermark: end? })),
@@ -72,7 +76,10 @@ pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Conf
 }
 
 /// The offsets from each log's start to its high watermark.
-pub(super) fn offset_ranges(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Range<i64>>> {
+pub(super) fn offset_ranges(
+    broker: &mut Broker<'_>,
+    led: &LedPartitions,
+) -> LeaderAnswer<LeaderAnswers<Range<i64>>> {
     let starts = offsets(broker, led, EARLIEST, READ_UNCOMMITTED)?;
     let mut ends = offsets(broker, led, LATEST, READ_UNCOMMITTED)?;
     let ranges = starts.into_iter().filter_map(|(name, start)| {
@@ -82,7 +89,12 @@ pub(super) fn offset_ranges(broker: &mut Broker<'_>, led: &Led) -> Answer<Answer
     Ok(ranges.cold_collect())
 }
 
-fn offsets(broker: &mut Broker<'_>, led: &Led, timestamp: i64, isolation: i8) -> Answer<Answers<i64>> {
+fn offsets(
+    broker: &mut Broker<'_>,
+    led: &LedPartitions,
+    timestamp: i64,
+    isolation: i8,
+) -> LeaderAnswer<LeaderAnswers<i64>> {
     let topics = by_topic(led).map(|same| {
         let partitions = same.iter().map(|(name, leader)| {
             ListOffsetsPartition::default()
@@ -99,7 +111,7 @@ fn offsets(broker: &mut Broker<'_>, led: &Led, timestamp: i64, isolation: i8) ->
         .with_isolation_level(isolation)
         .with_topics(topics.collect());
 
-    let mut answers = Answers::new();
+    let mut answers = LeaderAnswers::new();
     let response = broker.call(&request, 5..=7)?;
     broker.throttle(response.throttle_time_ms);
     for topic in response.topics {
@@ -114,6 +126,6 @@ fn offsets(broker: &mut Broker<'_>, led: &Led, timestamp: i64, isolation: i8) ->
     Ok(answers)
 }
 
-fn by_topic(led: &Led) -> impl Iterator<Item = &Led> {
+fn by_topic(led: &LedPartitions) -> impl Iterator<Item = &LedPartitions> {
     led.chunk_by(|a, b| a.0.topic == b.0.topic)
 }
