@@ -4,60 +4,23 @@
 //! it by now. It is *undecided* if the inputs do not show whether it hangs, and *long-running* if it is old but within
 //! its timeout.
 
-use std::fmt::Display;
-use std::io::{self, Write};
-
 use redrive::inspect::{Diagnosis, Verdict, assigned_replicas};
 use redrive::internals::is_replicated_by_servers;
 use redrive::log_dir::LogDir;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
 use redrive::types::{Offset, TopicPartition};
-use serde::Serialize;
 
 use super::report::{FindingKind, TransactionFinding};
+use super::step::Step;
 use crate::cluster::{Client, ClusterFlags};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
-use crate::output::text::{counted, cut, sanitize};
-use crate::output::wrap::Wrap;
+use crate::output::text::{counted, cut};
 
 /// The precondition and effect of Kafka's abort command.
 const ABORT_TERMS: &str = "needs ALTER on the cluster; takes effect once the marker is replicated";
 const CHECK_COORDINATOR: &str =
     "do not abort it; check that its coordinator is running, and review its history";
-
-/// One step of a remedy.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Step {
-    action: String,
-    /// A shell command, with every argument quoted.
-    command: Option<String>,
-}
-
-impl Step {
-    pub(crate) fn new(action: impl Into<String>) -> Self {
-        Self { action: action.into(), command: None }
-    }
-
-    pub(crate) fn run(action: impl Into<String>, command: impl Display) -> Self {
-        Self { action: action.into(), command: Some(command.to_string()) }
-    }
-
-    pub(crate) fn action(&self) -> &str {
-        &self.action
-    }
-
-    pub(crate) fn command(&self) -> Option<&str> {
-        self.command.as_deref()
-    }
-
-    pub(crate) fn write(&self, out: &mut dyn Write, indent: usize, wrap: Wrap) -> io::Result<()> {
-        let action = sanitize(&self.action);
-        let Some(command) = &self.command else { return wrap.paragraph(out, indent, &action) };
-        wrap.paragraph(out, indent, &format!("{action}:"))?;
-        writeln!(out, "{:indent$}  {command}", "")
-    }
-}
 
 /// The options with which a printed command connects to the cluster.
 pub(crate) struct Connection {

@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::advice::Step;
 use super::report::{FindingKind, HangingReport, Refused, TransactionFinding};
+use super::step::Step;
 use crate::commands::facts::Deadline;
 use crate::input::coverage::Coverage;
 use crate::output::json::{path_text, write_line};

@@ -6,14 +6,18 @@
 //! remedies from `advice`. `text` and `json` print it.
 
 mod advice;
+mod args;
 mod command;
 mod json;
 mod live;
 mod report;
+mod step;
 mod text;
 
-pub(crate) use advice::{Connection, Step, advice, commit_warning};
-pub use command::{FindHangingArgs, run};
+pub(crate) use advice::{Connection, advice, commit_warning};
+pub use args::FindHangingArgs;
+pub use command::run;
 pub(crate) use command::{FindHangingFlags, nothing_checked, run_with, withhold_verdicts};
 pub(crate) use live::log_ranges;
 pub(crate) use report::{reason, shown_id, state_of};
+pub(crate) use step::Step;

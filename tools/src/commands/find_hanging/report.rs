@@ -11,7 +11,7 @@ use redrive::transaction_log::decode_utf8;
 use redrive::types::{ProducerId, TopicPartition};
 use serde::Serialize;
 
-use super::advice::Step;
+use super::step::Step;
 use crate::commands::facts::Deadline;
 use crate::failure::Status;
 use crate::input::coverage::Coverage;

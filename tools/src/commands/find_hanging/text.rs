@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use redrive::internals::{ColdCollect, ColdSort};
 
-use super::advice::Step;
 use super::report::{FindingKind, HangingReport, TransactionFinding};
+use super::step::Step;
 use crate::output::console::{Paint, Style};
 use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, sanitize};

@@ -19,11 +19,12 @@ use super::leaders::{Leaders, check_data, leaders};
 use super::partitions::{Confirmed, confirm, open_transactions};
 use crate::cluster::{Bootstrap, ClusterError, ClusterFlags};
 use crate::commands::facts::Deadline;
-use crate::commands::find_hanging::advice::{Connection, Step, live_advice};
-use crate::commands::find_hanging::command::FindHangingArgs;
+use crate::commands::find_hanging::advice::{Connection, live_advice};
+use crate::commands::find_hanging::args::FindHangingArgs;
 use crate::commands::find_hanging::report::{
     FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, coordinated_reason, shown_id,
 };
+use crate::commands::find_hanging::step::Step;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};
