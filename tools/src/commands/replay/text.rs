@@ -13,8 +13,8 @@ use redrive::internals::ColdSort;
 use redrive::replay::{PartitionMap, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
+use super::totals::ReplayTotals;
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
-use crate::commands::replay::ReplayTotals;
 use crate::input::clock::Clock;
 use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
 use crate::output::console::{Paint, Style};

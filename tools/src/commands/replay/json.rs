@@ -1,0 +1,329 @@
+//! The JSON that `redrive replay` prints: the totals of a load, and the figures, timings and problems of each partition.
+
+use std::time::Duration;
+
+use redrive::replay::{
+    CheckpointStatus, Loaded, PartitionStats, Phases, ReplayedPartition, Skipped, Tail, UnknownKind,
+    UnknownRecord,
+};
+use serde::Serialize;
+
+use super::totals::{ReplayTotals, named};
+use crate::commands::markers::PartitionMarkers;
+use crate::input::coverage::Coverage;
+use crate::output::json::{ErrorJson, NoticeJson, path_text};
+
+/// The document of `--format json`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ReplayJson<'a> {
+    topic: &'a str,
+    threads: usize,
+    io: &'static str,
+    /// The page cache state before the load.
+    cache: &'static str,
+    identity: &'static str,
+    /// The instruction set of the replay loop.
+    cpu: &'static str,
+    /// The CRC implementation.
+    crc: &'static str,
+    /// A broker is running, so the result is not a consistent snapshot.
+    moving: bool,
+    lenient: bool,
+    /// The time until the last map was published.
+    seconds: f64,
+    /// The time after that, to release the log and to read the live records whose sizes the scan did not keep.
+    decode_seconds: f64,
+    peak_map_bytes: u64,
+    bytes: u64,
+    batches: u64,
+    records: u64,
+    ids: u64,
+    tombstones: u64,
+    by_state: ByState,
+    pending_completion: u64,
+    /// The status of their markers by data partition, with `--markers`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    markers: Option<Vec<PartitionMarkers<'a>>>,
+    partitions_loaded: usize,
+    partitions_refused: usize,
+    notices: Vec<NoticeJson>,
+    partitions: Vec<ReplayedPartitionJson>,
+    coverage: &'a [Coverage],
+}
+
+impl<'a> ReplayJson<'a> {
+    pub(super) fn new(
+        loaded: &'a Loaded,
+        coverage: &'a [Coverage],
+        markers: Option<Vec<PartitionMarkers<'a>>>,
+    ) -> Self {
+        let totals = ReplayTotals::of(loaded);
+        Self {
+            topic: &loaded.topic,
+            threads: loaded.threads,
+            io: loaded.io.name(),
+            cache: loaded.cache.name(),
+            identity: loaded.identity.name(),
+            cpu: loaded.cpu.name(),
+            crc: loaded.crc,
+            moving: loaded.is_moving,
+            lenient: loaded.lenient,
+            seconds: loaded.elapsed.as_secs_f64(),
+            decode_seconds: loaded.decoding.as_secs_f64(),
+            peak_map_bytes: loaded.peak_map_bytes,
+            bytes: totals.bytes,
+            batches: totals.batches,
+            records: totals.records,
+            ids: totals.ids,
+            tombstones: totals.tombstones,
+            pending_completion: totals.pending_completion(),
+            by_state: ByState(totals.by_state),
+            markers,
+            coverage,
+            partitions_loaded: totals.loaded,
+            partitions_refused: totals.refused,
+            notices: loaded.notices.iter().map(NoticeJson::from).collect(),
+            partitions: loaded.partitions.iter().map(|outcome| ReplayedPartitionJson::new(outcome)).collect(),
+        }
+    }
+}
+
+/// The number of ids by state. It has all eight states, so that a script need not know which ones occur.
+#[derive(Debug)]
+struct ByState(Vec<(&'static str, u64)>);
+
+impl Serialize for ByState {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().copied())
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ReplayedPartitionJson {
+    partition: i32,
+    outcome: &'static str,
+    directory: String,
+    #[serde(flatten)]
+    loaded: Option<LoadedJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<ErrorJson>,
+    notices: Vec<NoticeJson>,
+}
+
+impl ReplayedPartitionJson {
+    pub(super) fn new(outcome: &ReplayedPartition) -> Self {
+        Self {
+            partition: outcome.topic_partition.partition,
+            outcome: if outcome.result.is_ok() { "loaded" } else { "refused" },
+            directory: path_text(outcome.directory.as_os_str()),
+            loaded: outcome
+                .result
+                .as_ref()
+                .ok()
+                .map(|(map, stats)| LoadedJson::new(outcome, map.len(), stats)),
+            error: outcome.error().map(ErrorJson::from),
+            notices: outcome.notices.iter().map(NoticeJson::from).collect(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LoadedJson {
+    log_start_offset: i64,
+    log_end_offset: i64,
+    segments: usize,
+    bytes: u64,
+    batches: u64,
+    records: u64,
+    ids: usize,
+    tombstones: u64,
+    unknown_records: u64,
+    empty_batches: u64,
+    control_batches: u64,
+    odd_values: u64,
+    gaps: u64,
+    gap_offsets: u64,
+    by_state: ByState,
+    pending_completion: u64,
+    /// It is null if the log could not be read again to measure it.
+    live_bytes: Option<u64>,
+    map_bytes: u64,
+    wait_seconds: f64,
+    seconds: f64,
+    phases: PhasesJson,
+    /// The first few records with unknown versions.
+    unknown: Vec<UnknownJson>,
+    /// A tolerated torn tail.
+    tail: Option<TailJson>,
+    /// The data that a lenient load skipped.
+    skipped: SkippedJson,
+    /// Present with `--checkpoint`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checkpoint: Option<CheckpointJson>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CheckpointJson {
+    used: bool,
+    rejected: Option<String>,
+    end_offset: i64,
+    covered_bytes: u64,
+    verified: bool,
+}
+
+impl CheckpointJson {
+    fn new(status: CheckpointStatus) -> Option<Self> {
+        let CheckpointStatus {
+            is_used: used,
+            rejected,
+            end_offset,
+            covered_bytes,
+            is_verified: verified,
+            ..
+        } = status;
+        (used || rejected.is_some()).then_some(Self {
+            used,
+            rejected,
+            end_offset: end_offset.0,
+            covered_bytes,
+            verified,
+        })
+    }
+}
+
+impl LoadedJson {
+    fn new(outcome: &ReplayedPartition, ids: usize, stats: &PartitionStats) -> Self {
+        Self {
+            log_start_offset: stats.log_start_offset.0,
+            log_end_offset: stats.log_end_offset.0,
+            segments: stats.segments,
+            bytes: stats.bytes,
+            batches: stats.batches,
+            records: stats.records,
+            ids,
+            tombstones: stats.tombstones,
+            unknown_records: stats.unknown_records,
+            empty_batches: stats.empty_batches,
+            control_batches: stats.control_batches,
+            odd_values: stats.odd_values,
+            gaps: stats.gaps,
+            gap_offsets: stats.gap_offsets,
+            by_state: ByState(named(&stats.by_state)),
+            pending_completion: stats.by_state.pending_completion(),
+            live_bytes: outcome.live_bytes(),
+            map_bytes: stats.map_bytes,
+            wait_seconds: stats.wait.as_secs_f64(),
+            seconds: stats.elapsed.as_secs_f64(),
+            phases: PhasesJson::new(&stats.phases, outcome.decode_time()),
+            unknown: stats.unknown.iter().map(UnknownJson::from).collect(),
+            tail: stats.tail.as_ref().map(TailJson::from),
+            skipped: SkippedJson::from(&stats.skipped),
+            checkpoint: CheckpointJson::new(outcome.checkpoint()),
+        }
+    }
+}
+
+/// The seconds of each phase of one partition's load. If several threads worked on it, `scan` and `index` are sums over
+/// the threads.
+#[derive(Debug, Serialize)]
+struct PhasesJson {
+    open: f64,
+    scan: f64,
+    index: f64,
+    finish: f64,
+    publish: f64,
+    /// The decoding that follows the publication of the map.
+    decode: f64,
+}
+
+impl PhasesJson {
+    fn new(phases: &Phases, decode: Option<Duration>) -> Self {
+        Self {
+            open: phases.open.as_secs_f64(),
+            scan: phases.scan.as_secs_f64(),
+            index: phases.index.as_secs_f64(),
+            finish: phases.finish.as_secs_f64(),
+            publish: phases.publish.as_secs_f64(),
+            decode: decode.unwrap_or_default().as_secs_f64(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct UnknownJson {
+    offset: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_version: Option<i16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_version: Option<i16>,
+}
+
+impl From<&UnknownRecord> for UnknownJson {
+    fn from(record: &UnknownRecord) -> Self {
+        let (key_version, value_version) = match record.kind {
+            UnknownKind::Key(version) => (Some(version), None),
+            UnknownKind::Value(version) => (None, Some(version)),
+        };
+        Self { offset: record.offset.0, key_version, value_version }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct TailJson {
+    path: String,
+    offset: i64,
+    position: u64,
+    bytes: u64,
+    reason: String,
+}
+
+impl From<&Tail> for TailJson {
+    fn from(tail: &Tail) -> Self {
+        Self {
+            path: path_text(tail.path.as_os_str()),
+            offset: tail.offset.0,
+            position: tail.position,
+            bytes: tail.bytes,
+            reason: tail.reason.to_string(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SkippedJson {
+    batches: u64,
+    records: u64,
+    bytes: u64,
+    /// The first few corrupt ranges.
+    places: Vec<CorruptRangeJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct CorruptRangeJson {
+    path: String,
+    offset: i64,
+    position: u64,
+    reason: String,
+}
+
+impl From<&Skipped> for SkippedJson {
+    fn from(skipped: &Skipped) -> Self {
+        let places = skipped.places.iter().map(|range| CorruptRangeJson {
+            path: path_text(range.path.as_os_str()),
+            offset: range.offset.0,
+            position: range.position,
+            reason: range.reason.clone(),
+        });
+        Self {
+            batches: skipped.batches,
+            records: skipped.records,
+            bytes: skipped.bytes,
+            places: places.collect(),
+        }
+    }
+}

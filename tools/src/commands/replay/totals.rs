@@ -1,0 +1,64 @@
+//! Sums the figures of a load over its partitions, for both outputs of `redrive replay`.
+
+use redrive::replay::{Loaded, StateCounts};
+
+/// Sums over the loaded partitions.
+#[derive(Debug, Default)]
+pub(crate) struct ReplayTotals {
+    pub(crate) loaded: usize,
+    pub(crate) refused: usize,
+    pub(crate) bytes: u64,
+    pub(crate) batches: u64,
+    pub(crate) records: u64,
+    pub(crate) ids: u64,
+    pub(crate) tombstones: u64,
+    pub(crate) unknown_records: u64,
+    pub(crate) control_batches: u64,
+    pub(crate) odd_values: u64,
+    pub(crate) gaps: u64,
+    pub(crate) gap_offsets: u64,
+    /// The number of ids in each of the eight states, in the order of their codes.
+    pub(crate) by_state: Vec<(&'static str, u64)>,
+}
+
+impl ReplayTotals {
+    pub(crate) fn of(loaded: &Loaded) -> Self {
+        let mut totals = Self { by_state: named(&StateCounts::default()), ..Self::default() };
+        for outcome in &loaded.partitions {
+            let Ok((map, stats)) = &outcome.result else {
+                totals.refused += 1;
+                continue;
+            };
+            totals.loaded += 1;
+            totals.bytes += stats.bytes;
+            totals.batches += stats.batches;
+            totals.records += stats.records;
+            totals.ids += map.len() as u64;
+            totals.tombstones += stats.tombstones;
+            totals.unknown_records += stats.unknown_records;
+            totals.control_batches += stats.control_batches;
+            totals.odd_values += stats.odd_values;
+            totals.gaps += stats.gaps;
+            totals.gap_offsets += stats.gap_offsets;
+            for ((_, total), (_, ids)) in totals.by_state.iter_mut().zip(stats.by_state.iter()) {
+                *total += ids;
+            }
+        }
+        totals
+    }
+
+    /// Ids in a state.
+    pub(crate) fn count(&self, state: &str) -> u64 {
+        self.by_state.iter().find(|(name, _)| *name == state).map_or(0, |(_, ids)| *ids)
+    }
+
+    /// Ids in PrepareCommit or PrepareAbort.
+    pub(crate) fn pending_completion(&self) -> u64 {
+        self.count("PrepareCommit") + self.count("PrepareAbort")
+    }
+}
+
+/// The number of ids in each state, with the name of the state.
+pub(super) fn named(counts: &StateCounts) -> Vec<(&'static str, u64)> {
+    counts.iter().map(|(state, ids)| (state.name(), ids)).collect()
+}
