@@ -1,6 +1,6 @@
 //! The interface between the scanners of `dump` and its output formats.
 //!
-//! A scanner reads one file, and reports each thing that it finds as an [`DumpEvent`] to a [`Sink`]. There is one sink for
+//! A scanner reads one file, and reports each thing that it finds as a [`DumpEvent`] to a [`Sink`]. There is one sink for
 //! the format of `kafka-dump-log`, and one for redrive's own formats (text, JSON and NDJSON).
 
 use std::io;

@@ -8,7 +8,7 @@ use redrive::replay::{
 };
 use serde::Serialize;
 
-use super::totals::{ReplayTotals, named};
+use super::totals::{Totals, named};
 use crate::commands::markers::PartitionMarkers;
 use crate::input::coverage::Coverage;
 use crate::output::json::{ErrorJson, NoticeJson, path_text};
@@ -58,7 +58,7 @@ impl<'a> ReplayJson<'a> {
         coverage: &'a [Coverage],
         markers: Option<Vec<PartitionMarkers<'a>>>,
     ) -> Self {
-        let totals = ReplayTotals::of(loaded);
+        let totals = Totals::of(loaded);
         Self {
             topic: &loaded.topic,
             threads: loaded.threads,

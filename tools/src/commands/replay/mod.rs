@@ -17,6 +17,8 @@ mod json;
 mod text;
 mod totals;
 
+pub(crate) use totals::Totals;
+
 /// Options of `redrive replay`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReplayArgs {

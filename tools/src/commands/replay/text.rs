@@ -13,7 +13,7 @@ use redrive::internals::ColdSort;
 use redrive::replay::{PartitionMap, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
-use super::totals::ReplayTotals;
+use super::totals::Totals;
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
 use crate::input::clock::Clock;
 use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
@@ -37,15 +37,14 @@ pub(crate) fn write(
     clock: Clock,
     paint: Paint,
 ) -> io::Result<()> {
-    SummaryText { load, markers, totals: ReplayTotals::of(&load.loaded), directories, paint, clock }
-        .write(out)
+    SummaryText { load, markers, totals: Totals::of(&load.loaded), directories, paint, clock }.write(out)
 }
 
 struct SummaryText<'a> {
     load: &'a Load,
     /// Marker counts by data partition, with `--markers`.
     markers: Option<&'a [PartitionMarkers<'a>]>,
-    totals: ReplayTotals,
+    totals: Totals,
     directories: &'a [PathBuf],
     paint: Paint,
     clock: Clock,

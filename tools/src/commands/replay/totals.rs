@@ -4,7 +4,7 @@ use redrive::replay::{Loaded, StateCounts};
 
 /// Sums over the loaded partitions.
 #[derive(Debug, Default)]
-pub(crate) struct ReplayTotals {
+pub(crate) struct Totals {
     pub(crate) loaded: usize,
     pub(crate) refused: usize,
     pub(crate) bytes: u64,
@@ -21,7 +21,7 @@ pub(crate) struct ReplayTotals {
     pub(crate) by_state: Vec<(&'static str, u64)>,
 }
 
-impl ReplayTotals {
+impl Totals {
     pub(crate) fn of(loaded: &Loaded) -> Self {
         let mut totals = Self { by_state: named(&StateCounts::default()), ..Self::default() };
         for outcome in &loaded.partitions {
