@@ -30,12 +30,13 @@ use super::backup::back_up;
 use super::error::GenerateError;
 use super::offsets::{OffsetsPlan, OffsetsSpec};
 use super::out::{end_offsets, finish_partition};
+use super::plan::LogLayout;
 use super::run::{Observer, WrittenPartition, assign, summarize, write_all};
 use super::sample;
 use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
-use super::workload::{LogLayout, Workload};
+use super::workload::Workload;
 use crate::input::preflight::preflight;
 
 /// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.

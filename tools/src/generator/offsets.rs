@@ -17,12 +17,12 @@ use redrive::types::{Offset, ProducerId};
 
 use super::error::GenerateError;
 use super::meter::Meter;
-use super::plan::{Assignment, assign_names};
+use super::plan::{Assignment, LogLayout, assign_names};
 use super::random::{Chance, Random, mix};
 use super::segments::LogWriter;
 use super::spec::{DAY_MS, EndShares, Scenario, Spec, Volume, non_zero};
 use super::summary::PartitionSummary;
-use super::workload::{LogLayout, Workload};
+use super::workload::Workload;
 
 const BATCH_RECORDS_MAX: u32 = 10_000;
 const METADATA_BYTES_MAX: u16 = 4096;

@@ -16,13 +16,14 @@ use redrive::types::{Offset, TopicPartition};
 
 use super::error::GenerateError;
 use super::offsets::{OffsetsPlan, OffsetsSpec};
+use super::plan::LogLayout;
 use super::random::Random;
 use super::run::{Observer, WrittenPartition, assign, summarize, write_all};
 use super::sample;
 use super::segments::{Destination, write_file, write_snapshots};
 use super::spec::Spec;
 use super::summary::Summary;
-use super::workload::{LogLayout, Workload};
+use super::workload::Workload;
 use crate::output::staging::Target;
 
 /// The number of the random stream from which the topic id is drawn.

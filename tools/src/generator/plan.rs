@@ -6,7 +6,7 @@
 use std::num::NonZero;
 use std::ops::ControlFlow;
 
-use redrive::transaction_log::partition_for;
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 
 use super::error::GenerateError;
 use super::ids::Ids;
@@ -14,7 +14,6 @@ use super::life::End;
 use super::random::{Chance, mix};
 use super::spec::{DAY_MS, Scenario, Spec, ValueVersions, Volume};
 use super::topics::TopicSets;
-use super::workload::{LogLayout, Workload};
 
 /// The partition that has most ids in [`Scenario::HotPartition`].
 const HOT_PARTITION: u32 = 0;
@@ -26,6 +25,18 @@ const STREAMS_IDS: u64 = 256;
 const CANCEL_CHECK_INTERVAL: u64 = 1 << 20;
 /// One id in this many belongs to a client from before KIP-890.
 const OLDER_CLIENTS: u64 = 8;
+
+/// The settings that every kind of log has.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogLayout {
+    pub(super) topic: &'static str,
+    pub(super) seed: u64,
+    pub(super) partitions: NonZero<u32>,
+    pub(super) segment_bytes: u32,
+    pub(super) threads: NonZero<usize>,
+    /// The estimated size of all log files.
+    pub(super) bytes: u64,
+}
 
 /// Everything that the partitions have in common.
 #[derive(Clone, Debug)]
@@ -134,6 +145,11 @@ impl Plan {
         }
     }
 
+    pub(super) fn log_layout(&self) -> LogLayout {
+        let Self { seed, partitions, segment_bytes, threads, bytes, .. } = *self;
+        LogLayout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
+    }
+
     /// How the id of this number ends.
     pub(super) fn end_of(&self, number: u32) -> End {
         let random = mix(mix(u64::from(number)) ^ self.seed ^ 0xe2d);
@@ -153,7 +169,7 @@ impl Plan {
         check_cancelled: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Assignment, GenerateError> {
         assign_names(
-            &self.layout(),
+            &self.log_layout(),
             self.scenario,
             self.ids,
             |number, id| self.names.write(number, id),

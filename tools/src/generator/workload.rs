@@ -1,30 +1,16 @@
 //! [`Workload`], through which the same code writes the files of both coordinators' logs, and its implementation for
 //! `__transaction_state`.
 
-use std::num::NonZero;
 use std::ops::ControlFlow;
 
 use redrive::producer_state::ProducerEntry;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 
 use super::error::GenerateError;
 use super::meter::Meter;
-use super::plan::{Assignment, Plan};
+use super::plan::{Assignment, LogLayout, Plan};
 use super::schedule::write_partition;
 use super::segments::LogWriter;
 use super::summary::PartitionSummary;
-
-/// The settings that every kind of log has.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LogLayout {
-    pub(super) topic: &'static str,
-    pub(super) seed: u64,
-    pub(super) partitions: NonZero<u32>,
-    pub(super) segment_bytes: u32,
-    pub(super) threads: NonZero<usize>,
-    /// The estimated size of all log files.
-    pub(super) bytes: u64,
-}
 
 /// The source of a generated log's records.
 pub(super) trait Workload: Sync {
@@ -49,8 +35,7 @@ pub(super) trait Workload: Sync {
 
 impl Workload for Plan {
     fn layout(&self) -> LogLayout {
-        let Self { seed, partitions, segment_bytes, threads, bytes, .. } = *self;
-        LogLayout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
+        self.log_layout()
     }
 
     fn assignment(
