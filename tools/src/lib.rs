@@ -22,6 +22,7 @@ pub mod cli;
 mod cluster;
 mod commands;
 mod decoders;
+mod exit;
 pub mod failure;
 mod generator;
 mod input;
@@ -31,10 +32,10 @@ mod parallel;
 mod process;
 mod progress;
 
-pub use cli::run;
+pub use cli::{manual, run};
 pub use commands::{
-    abort, compact, describe, describe_producers, dump, find_hanging, generate, list, manual, markers,
-    profile, read, recover, replay, verify,
+    abort, compact, describe, describe_producers, dump, find_hanging, generate, list, markers, profile, read,
+    recover, replay, verify,
 };
 pub use input::{load, partition};
 #[doc(hidden)]

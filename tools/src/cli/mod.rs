@@ -7,6 +7,7 @@ pub(crate) mod definition;
 mod flags;
 mod help;
 mod logging;
+pub mod manual;
 mod resolve;
 
 use std::ffi::OsString;
@@ -22,8 +23,8 @@ pub use self::definition::{Cli, Command};
 use self::flags::{GlobalFlags, parsed};
 use crate::commands::dump::DumpStatus;
 use crate::commands::{
-    abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, manual,
-    mirror, offsets, probe, profile, read, recover, replay, verify,
+    abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, mirror,
+    offsets, probe, profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;

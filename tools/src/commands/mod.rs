@@ -14,7 +14,6 @@ mod facts;
 pub mod find_hanging;
 pub mod generate;
 pub mod list;
-pub mod manual;
 pub mod markers;
 pub(crate) mod mirror;
 pub(crate) mod offsets;

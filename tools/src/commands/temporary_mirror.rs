@@ -12,10 +12,10 @@ use tempfile::TempDir;
 
 use super::mirror::{self, Scope};
 use crate::cluster::{Client, ClusterFlags};
+use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
 use crate::input::load::{LoadArgs, Loader, QueryFlags};
 use crate::output::console::Console;
-use crate::process::exit::DeleteOnExit;
 
 /// A fresh copy of the coordinators' topics, which is deleted when this is dropped.
 pub(crate) struct TemporaryMirror {

@@ -3,12 +3,14 @@
 //! - For people: `console` has the streams, `text` formats values, `wrap` breaks lines, `shell` quotes commands, and
 //!   `html` builds reports.
 //! - For programs: `json`, `row` (the state of one id), `metrics` and `hlog` (histograms).
+//! - `markers` shows the markers of a prepared transaction in both forms.
 //! - `staging` creates the directory of an `--out` option.
 
 pub mod console;
 pub(crate) mod hlog;
 pub mod html;
 pub mod json;
+pub(crate) mod markers;
 pub(crate) mod metrics;
 pub mod row;
 pub(crate) mod shell;

@@ -11,8 +11,8 @@ use redrive::transaction_log::{TaggedFields, TransactionView, ValueError, decode
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
-use crate::commands::markers::{Marker, MarkerJson};
 use crate::output::json::{base64, base64_unless_text};
+use crate::output::markers::{Marker, MarkerJson};
 
 /// The tag of `LastProducerEpoch`, which Kafka writes after version 4.4.
 pub(crate) const TAG_LAST_PRODUCER_EPOCH: u32 = 4;

@@ -7,8 +7,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
-use crate::process::exit::DeleteOnExit;
 
 /// Created by `mkfs.ext4`, and readable only by root.
 const LOST_AND_FOUND: &str = "lost+found";

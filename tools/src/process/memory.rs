@@ -14,7 +14,7 @@ use redrive::internals::{
     bound_memory, free_container_memory, memory_headroom, memory_limit, refuse_if_bounded,
 };
 
-use super::exit::exit_now;
+use crate::exit::exit_now;
 use crate::failure::{Failure, Status};
 use crate::input::values::parse_size;
 use crate::output::text::size;

@@ -14,7 +14,7 @@ use redrive::replay::Cancel;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
-use super::exit::exit_now;
+use crate::exit::exit_now;
 use crate::failure::Failure;
 
 /// The time that a cancelled command gets to end by itself. Docker sends SIGKILL after 10 s.

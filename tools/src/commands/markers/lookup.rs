@@ -10,11 +10,11 @@ use redrive::inspect::{Inspector, MarkerState};
 use redrive::internals::ColdCollect;
 use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
-use redrive::types::TopicPartition;
 
 use crate::failure::Failure;
 use crate::input::load::{Load, end_on_lost_pages};
 use crate::output::console::{Console, Style};
+use crate::output::markers::{Marker, PartitionMarkers, count_by_partition};
 use crate::progress::Bar;
 
 /// The `--markers` option.
@@ -36,15 +36,6 @@ type Record = (i32, i64);
 pub struct Markers {
     /// The markers of each id, by the id's newest record.
     of: HashMap<Record, Vec<Marker>>,
-}
-
-/// A transaction's marker in one partition.
-#[derive(Clone, Debug)]
-pub struct Marker {
-    pub(super) partition: TopicPartition,
-    pub(super) found: MarkerState,
-    /// The coordinator's decision.
-    pub(super) is_commit: bool,
 }
 
 impl Markers {
@@ -109,8 +100,13 @@ impl Markers {
         self.of.get(&(partition, offset)).map(|markers| &markers[..])
     }
 
+    /// Marker counts for each partition of a prepared transaction, sorted by partition.
+    pub fn by_partition(&self) -> Vec<PartitionMarkers<'_>> {
+        count_by_partition(self.all())
+    }
+
     /// All markers, of all transactions.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Marker> {
+    fn all(&self) -> impl Iterator<Item = &Marker> {
         self.of.values().flatten()
     }
 

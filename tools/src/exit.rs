@@ -36,7 +36,7 @@ impl Drop for DeleteOnExit {
 }
 
 /// Deletes the unfinished directories, prints `message` as it is, and exits without running destructors.
-pub(super) fn exit_now(status: u8, message: &str) -> ! {
+pub(crate) fn exit_now(status: u8, message: &str) -> ! {
     // Hold the lock until the exit, so that no directory is published half deleted.
     let unfinished = UNFINISHED.try_lock_for(LOCK_TIMEOUT);
     for directory in unfinished.iter().flat_map(|directories| directories.iter()) {

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use clap_mangen::Man;
 
-use crate::cli::definition::definition;
-pub use crate::cli::definition::{CompletionsArgs, ManArgs};
+use super::definition::definition;
+pub use super::definition::{CompletionsArgs, ManArgs};
 use crate::failure::{Failure, Status};
 use crate::output::console::Console;
 

@@ -9,11 +9,19 @@ use redrive::log_dir::{Completion, WrittenMarker};
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
-use super::lookup::{Marker, Markers};
 use crate::output::text::{count, cut, sanitize};
 
 /// Longest list of partitions in a summary, in characters.
 const PARTITIONS_CHARS_MAX: usize = 80;
+
+/// A transaction's marker in one partition.
+#[derive(Clone, Debug)]
+pub struct Marker {
+    pub(crate) partition: TopicPartition,
+    pub(crate) found: MarkerState,
+    /// The coordinator's decision.
+    pub(crate) is_commit: bool,
+}
 
 /// Whether a marker has been written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -182,21 +190,19 @@ impl fmt::Display for MarkerCounts {
     }
 }
 
-impl Markers {
-    /// Marker counts for each partition of a prepared transaction, sorted by partition.
-    pub fn by_partition(&self) -> Vec<PartitionMarkers<'_>> {
-        let mut all: BTreeMap<&TopicPartition, MarkerCounts> = BTreeMap::new();
-        for marker in self.all() {
-            let counts = all.entry(&marker.partition).or_default();
-            *match marker.status() {
-                MarkerStatus::Written => &mut counts.written,
-                MarkerStatus::Missing => &mut counts.missing,
-                MarkerStatus::Unknown => &mut counts.unknown,
-                MarkerStatus::Absent => &mut counts.absent,
-            } += 1;
-        }
-        all.into_iter()
-            .map(|(name, counts)| PartitionMarkers { topic: &name.topic, partition: name.partition, counts })
-            .collect()
+/// Counts markers by their partition. The result is sorted by partition.
+pub(crate) fn count_by_partition<'a>(markers: impl Iterator<Item = &'a Marker>) -> Vec<PartitionMarkers<'a>> {
+    let mut all: BTreeMap<&TopicPartition, MarkerCounts> = BTreeMap::new();
+    for marker in markers {
+        let counts = all.entry(&marker.partition).or_default();
+        *match marker.status() {
+            MarkerStatus::Written => &mut counts.written,
+            MarkerStatus::Missing => &mut counts.missing,
+            MarkerStatus::Unknown => &mut counts.unknown,
+            MarkerStatus::Absent => &mut counts.absent,
+        } += 1;
     }
+    all.into_iter()
+        .map(|(name, counts)| PartitionMarkers { topic: &name.topic, partition: name.partition, counts })
+        .collect()
 }
