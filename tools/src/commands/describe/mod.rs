@@ -19,6 +19,7 @@ use redrive::Error;
 use redrive::batch::Limits;
 use redrive::inspect::IdHistory;
 use redrive::log_dir::PinnedLog;
+use redrive::replay::Loaded;
 use redrive::transaction_log::{TransactionState, decode_utf8, partition_for};
 
 use self::history::{Expiry, ExpirySearch, HistoryEnd, HistoryRow, Rows};
@@ -171,24 +172,37 @@ pub(crate) fn run_with(
     let count = count.or_else(|| missing.first().and_then(|_| locate::partition_count(&load.loaded)));
     for id in missing {
         let expiry = expired.iter().find(|expiry| expiry.is_of(&id));
-        let but = match (expiry, count.and_then(|count| locate::absent_partition(&load.loaded, &id, count))) {
-            (Some(expiry), _) => format!(
-                ": it {} (transactional.id.expiration.ms); its producer gets InvalidPidMappingException, and must be created again",
-                expiry.describe()
-            ),
-            (None, Some(advice)) => format!(" in the input: {advice}"),
-            _ if is_complete => {
-                ": it never existed, or it is old enough for compaction to have erased every trace".to_owned()
-            }
-            _ if load.loaded.refused().next().is_none() => " in the part that could be read".to_owned(),
-            _ => ", but partitions were refused that may hold it".to_owned(),
-        };
-        console.say(Style::Bad, format!("there is no transactional id {}{but}", cut(&id, ID_CHARS_MAX)));
+        let why = why_missing(&load.loaded, &id, expiry, count, is_complete);
+        console.say(Style::Bad, format!("there is no transactional id {}{why}", cut(&id, ID_CHARS_MAX)));
     }
     for sentence in broken {
         console.say(Style::Bad, sentence);
     }
     ended
+}
+
+/// Ends the sentence "there is no transactional id …" with the reason.
+///
+/// `count` is the topic's number of partitions, if known. `is_complete` says whether the input has every id that exists.
+fn why_missing(
+    loaded: &Loaded,
+    id: &str,
+    expiry: Option<&Expiry>,
+    count: Option<NonZero<u32>>,
+    is_complete: bool,
+) -> String {
+    match (expiry, count.and_then(|count| locate::absent_partition(loaded, id, count))) {
+        (Some(expiry), _) => format!(
+            ": it {} (transactional.id.expiration.ms); its producer gets InvalidPidMappingException, and must be created again",
+            expiry.describe()
+        ),
+        (None, Some(advice)) => format!(" in the input: {advice}"),
+        _ if is_complete => {
+            ": it never existed, or it is old enough for compaction to have erased every trace".to_owned()
+        }
+        _ if loaded.refused().next().is_none() => " in the part that could be read".to_owned(),
+        _ => ", but partitions were refused that may hold it".to_owned(),
+    }
 }
 
 /// Decodes the ids as Kafka does, and removes duplicates.
