@@ -42,7 +42,7 @@ impl Wait {
     /// Adds the time since `started`, up to `max`, and returns it.
     fn add_silence(&mut self, started: Instant, max: Duration) -> Duration {
         let time = started.elapsed().min(max);
-        self.silence = self.silence + time;
+        self.silence += time;
         self.silent_at = Some(started + time);
         time
     }

@@ -57,7 +57,7 @@ fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
                 bytes = usize::MAX;
                 return Ok(ControlFlow::Break(()));
             };
-            bytes = bytes + batch.size();
+            bytes += batch.size();
             end = batch.last_offset().next();
             tail.push((batch.base_offset(), batch.bytes().to_vec()));
             Ok(if bytes > TAIL_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })

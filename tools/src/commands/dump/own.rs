@@ -65,7 +65,7 @@ impl<'w> OwnSink<'w> {
 
     pub(super) fn begin_file(&mut self, path: &str, kind: &str) -> io::Result<()> {
         self.path = path.to_owned();
-        self.files = self.files + 1;
+        self.files += 1;
         self.items = 0;
         if self.args.format != DumpFormat::Json {
             return self.write("file", object! { path: path, file_kind: self.word(kind) });

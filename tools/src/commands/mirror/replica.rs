@@ -289,7 +289,7 @@ impl PartitionCopy {
         self.state = self.saved_state();
         self.invalid = None;
         self.target = None;
-        self.restarts = self.restarts + 1;
+        self.restarts += 1;
         Ok(())
     }
 

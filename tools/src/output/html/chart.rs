@@ -75,7 +75,7 @@ impl Legend {
         for (name, color) in self.0.iter().filter(|(name, _)| !name.is_empty()) {
             if x > 2 && x + 16 + text_width(name) > width as i32 {
                 x = 2;
-                y = y + LEGEND_LINE;
+                y += LEGEND_LINE;
             }
             entries.push((name, color, x, y));
             x += 28 + text_width(name);
