@@ -1,7 +1,7 @@
 //! Sorting and collecting for code outside the hot paths, at a small cost in build time.
 //!
 //! The standard library's sort is compiled again for each element type and closure, and so is the one inside `collect`
-//! into a `BTreeMap` or `BTreeSet`. Each copy has about 10 kB of code to optimise. These methods share one.
+//! into a `BTreeMap` or `BTreeSet`. Each copy has about 10 kB of code to optimise. The methods here share a single copy.
 
 use std::cmp::Ordering;
 

@@ -2,17 +2,19 @@
 //!
 //! Clients choose the ids, so every hasher has random keys, which follow from its [`Seed`].
 //!
-//! Where the ids themselves are compared, a collision only costs time, and in statistics it merges two counts.
-//! The hash is then [`Cpu::nh32`] over the id's 64-byte blocks and its length, followed by a fixed mixing step.
+//! There are two hashes. The *quick hash* is used where a collision is harmless: a map that also compares the ids only loses
+//! time, and statistics merge two counts. It is [`Cpu::nh32`] over the id's 64-byte blocks and its length, followed by a fixed
+//! mixing step.
 //!
-//! Where a hash replaces the id in a map, it is a *digest*, which is stronger and has keys of its own:
+//! A *digest* replaces the id in a map, so it is stronger and has keys of its own:
 //!
 //! 1. [`Cpu::nh`] reduces the length and the blocks to 128 bits. Two different ids give the same bits with probability
 //!    at most 2⁻⁶³. The bits depend on the CPU path.
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
 //!
-//! A hasher with digests also ends the quick hash with step 2, so that a position in a table adds to their bound.
+//! A hasher with digests also ends its quick hash with step 2. Two ids are then confused only if both their digests and their
+//! positions in a table collide, and the two probabilities multiply.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -31,7 +33,7 @@ impl Seed {
         Self([source.hash_one(0), source.hash_one(1)])
     }
 
-    /// One key of a block: the SipHash-2-4 of their numbers.
+    /// Derives one of a block's eight keys: the SipHash-2-4 of the block's number and the word's number.
     fn key(self, block: usize, word: usize) -> u64 {
         #[expect(deprecated, reason = "unlike DefaultHasher, it has a fixed algorithm and takes a key")]
         let mut hasher = std::hash::SipHasher::new_with_keys(self.0[0], self.0[1]);
@@ -44,7 +46,9 @@ impl Seed {
 /// The keys of one hash function.
 #[derive(Debug)]
 struct Keys {
+    /// The keys of an id's first blocks.
     blocks: Box<[[u64; 8]; STORED_BLOCKS]>,
+    /// k₀, k₁ and k₂ of the final, strongly universal step.
     last: [u128; 3],
     source: Seed,
 }
@@ -56,7 +60,7 @@ impl Keys {
         Self { blocks, last: std::array::from_fn(|at| words[2 * at] << 64 | words[2 * at + 1]), source }
     }
 
-    /// Calls `add` with each block of the first `len` bytes, the length from that block on, and the block's keys.
+    /// Calls `add` for each block of the first `len` bytes, with the block, the id's remaining length and the block's keys.
     /// Returns whether all calls returned true.
     #[inline(always)]
     fn all_blocks(
@@ -84,6 +88,7 @@ impl Keys {
         all
     }
 
+    /// The quick hash before its last step, and whether the id is ASCII.
     #[inline(always)]
     fn quick_sum(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
         let mut sum = len as u64;
@@ -116,6 +121,7 @@ impl Keys {
         self.universal(sum)
     }
 
+    /// Step 2 of the module's description.
     #[inline(always)]
     fn universal(&self, sum: u128) -> u64 {
         let [constant, low, high] = self.last;
@@ -124,6 +130,7 @@ impl Keys {
     }
 }
 
+/// Spreads the bits of a number: multiplies by 2⁶⁴ / φ, and folds the halves of the product.
 #[inline(always)]
 pub(crate) fn mix(sum: u64) -> u64 {
     let product = u128::from(sum) * 0x9e37_79b9_7f4a_7c15;
@@ -153,6 +160,7 @@ fn derive(source: Seed, block: usize) -> [u64; 8] {
 /// Hashes ids with its own random keys.
 #[derive(Debug)]
 pub(crate) struct IdHasher {
+    /// The keys of the quick hash, which selects an id's position in a table.
     position: Keys,
     digest: Option<Keys>,
     cpu: CpuKind,
@@ -182,8 +190,8 @@ impl IdHasher {
         self.cpu
     }
 
-    /// The hash of the first `len` bytes, and whether they are ASCII. More bytes after them save a copy. `cpu` must be
-    /// the hasher's own path.
+    /// The quick hash of the first `len` bytes, and whether they are ASCII. If `bytes` extends to the end of the id's last block,
+    /// that block need not be copied. `cpu` must be the hasher's own [path](Self::cpu).
     #[inline(always)]
     pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
         let (sum, is_ascii) = self.position.quick_sum(cpu, bytes, len);
@@ -216,14 +224,14 @@ impl IdHasher {
         self.cpu.run(TwoDigests(self, bytes, id.len()))
     }
 
-    /// The hash of the first `len` bytes, for callers outside a [`Work`]. More bytes after them save a copy.
+    /// [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`].
     pub(crate) fn hash_start(&self, bytes: &[u8], len: usize) -> u64 {
         self.cpu.run(HashPrefix(self, bytes, len)).0
     }
 
     /// The hash of an id, for callers outside a [`Work`].
     pub(crate) fn hash(&self, id: &[u8]) -> u64 {
-        // Padding once keeps a short id off the multi-block path.
+        // A padded short id takes the fast path for a single block.
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
         self.hash_start(bytes, id.len())
     }

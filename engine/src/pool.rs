@@ -22,7 +22,7 @@ const WAITING_STACK_BYTES: usize = 128 << 10;
 /// The start of the name of each thread in a pool of [`run_on_pool`].
 const POOL_THREAD_PREFIX: &str = "redrive-load-";
 
-/// Starts a thread pool for a program.
+/// Starts a rayon pool for one of the command-line programs.
 pub fn pool(threads: NonZero<usize>) -> Result<ThreadPool, Error> {
     let threads = threads.get();
     let builder = ThreadPoolBuilder::new().num_threads(threads).thread_name(|n| format!("redrive-work-{n}"));
@@ -59,7 +59,7 @@ pub(crate) fn is_pool_thread() -> bool {
 
 /// Maps `items` on this thread and on up to `threads - 1` others, starting them in order.
 ///
-/// It neither waits for the other threads to start nor needs them, so it also suits work of less than a millisecond.
+/// The calling thread starts on the items at once, and can finish them alone. So this also suits work of less than a millisecond.
 pub(crate) fn map_on_threads<T: Sync, U: Send>(
     items: &[T],
     threads: usize,
@@ -70,7 +70,7 @@ pub(crate) fn map_on_threads<T: Sync, U: Send>(
     results.into_vec()
 }
 
-/// Calls `task` with each number below `count`, on the threads of [`map_on_threads`].
+/// Calls `task` with each number below `count`, on this thread and on up to `threads - 1` others.
 pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(usize) + Sync)) {
     let take_turns = numbers_below(count, task);
     thread::scope(|scope| {
@@ -111,6 +111,7 @@ fn run_with_progress(
         finished.fetch_add(1, Ordering::Relaxed);
     };
     let take_turns = &numbers_below(count, &counted_task);
+
     thread::scope(|scope| {
         // Nothing is sent. The channel closes when the last worker has dropped its sender.
         let (running, all_ended) = unbounded::<()>();
@@ -128,6 +129,7 @@ fn run_with_progress(
             }
         }
         drop(running);
+
         if workers.is_empty() {
             take_turns();
         }
@@ -145,7 +147,7 @@ fn worker(number: usize) -> thread::Builder {
     thread::Builder::new().name(format!("redrive-work-{number}"))
 }
 
-/// A loop for any number of threads, which together call `task` once with each number below `count`.
+/// Returns a loop that any number of threads may run. Together they call `task` once with each number below `count`.
 fn numbers_below(count: usize, task: &(dyn Fn(usize) + Sync)) -> impl Fn() + Sync {
     let next = AtomicUsize::new(0);
     move || {

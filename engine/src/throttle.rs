@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use crate::error::Error;
 use crate::machine::sync::Mutex;
 
-/// Called with the bytes processed since the last call. It may sleep, or break to cancel the work.
+/// A callback that background work calls with the bytes processed since its last call. It may sleep, or return `Break` to
+/// cancel the work.
 pub(crate) type Pacer<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
 
 pub(crate) const UNPACED: Pacer<'static> = &|_| ControlFlow::Continue(());
@@ -20,11 +21,11 @@ pub(crate) fn pace_or_cancel(pace: Pacer<'_>, bytes: usize) -> Result<(), Error>
 #[derive(Debug)]
 pub(crate) struct Throttle {
     bytes_per_second: f64,
-    /// The time at which the I/O so far is within the rate.
+    /// When the I/O so far would end if it ran at exactly the allowed rate. Callers sleep until then.
     paid_at: Mutex<Option<Instant>>,
 }
 
-/// The burst allowance.
+/// Up to this much idle time is credited, which allows a short burst.
 const WINDOW: Duration = Duration::from_millis(300);
 /// Maximum delay that one call adds.
 const WAIT_SECONDS_MAX: f64 = 3600.0;

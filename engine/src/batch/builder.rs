@@ -1,10 +1,12 @@
-//! Batch encoding (Kafka's MemoryRecordsBuilder and DefaultRecord).
+//! Encodes a record batch of any shape, one record at a time (Kafka's MemoryRecordsBuilder and DefaultRecord).
+//!
+//! The hot paths have specialised encoders with the same output: `coordinator.rs` and `marker.rs`.
 
 use super::varint::{write_varint, write_varlong};
 use super::{CRC_START, Compression, CompressionError, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD};
 use crate::types::{Offset, ProducerId};
 
-/// A record to be written; borrowed.
+/// A record to be written. It borrows its key, value and headers.
 #[derive(Clone, Debug, Default)]
 pub struct NewRecord<'a> {
     /// Unix time in ms, or −1 for none.
@@ -76,12 +78,14 @@ pub struct BatchBuilder {
     max_timestamp: Option<i64>,
     last_offset: Option<i64>,
     base_timestamp: i64,
-    /// The base of the timestamp deltas written so far.
+    /// The timestamp that the deltas written so far are relative to. `build` checks that the header gets this timestamp.
     reference: Option<i64>,
     records_count: i32,
     /// The next record's offset.
     next_offset: i64,
+    /// The encoded records, before compression.
     records: Vec<u8>,
+    /// Scratch space for one record, whose length must be known before the record is appended.
     body: Vec<u8>,
 }
 
@@ -142,7 +146,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Marks the batch as one of control records.
+    /// Marks the batch as a control batch.
     pub fn control(&mut self) -> &mut Self {
         self.attributes |= 0x20;
         self
@@ -161,7 +165,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets the max timestamp, for example to preserve that of an emptied batch.
+    /// Sets the max timestamp, for example to preserve the timestamp of a batch that compaction has emptied.
     pub fn max_timestamp(&mut self, time_ms: i64) -> &mut Self {
         self.max_timestamp = Some(time_ms);
         self
@@ -196,6 +200,7 @@ impl BatchBuilder {
                 previous: Offset(self.next_offset.saturating_sub(1)),
                 base: Offset(self.base_offset),
             })?;
+
         if self.records_count == 0 {
             self.base_timestamp = record.timestamp;
         }
@@ -203,6 +208,7 @@ impl BatchBuilder {
 
         let body = &mut self.body;
         body.clear();
+        // The record's attributes are unused.
         body.push(0);
         write_varlong(record.timestamp.wrapping_sub(reference), body);
         write_varint(delta, body);
@@ -213,6 +219,7 @@ impl BatchBuilder {
             write_bytes(Some(name), body)?;
             write_bytes(value, body)?;
         }
+
         let body_len = length(body.len())?;
         // Check before writing, so that a failure changes nothing. A length takes at most ten bytes.
         length(HEADER_LEN + self.records.len() + 10 + body.len())?;
@@ -252,6 +259,7 @@ impl BatchBuilder {
         if self.reference.is_some_and(|first| first != reference) {
             return Err(BuildError::LateDeleteHorizon);
         }
+
         let mut attributes = self.attributes | i16::from(self.compression.id());
         if self.append_time.is_some() {
             attributes |= 0x08;
@@ -259,6 +267,7 @@ impl BatchBuilder {
         if self.delete_horizon.is_some() {
             attributes |= 0x40;
         }
+
         let last_offset =
             self.last_offset.unwrap_or(self.next_offset.saturating_sub(1)).max(self.base_offset);
         let last_offset_delta =
@@ -283,6 +292,7 @@ impl BatchBuilder {
         out.extend_from_slice(&self.base_sequence.to_be_bytes());
         out.extend_from_slice(&self.records_count.to_be_bytes());
         debug_assert_eq!(out.len(), HEADER_LEN);
+
         if self.records_count > 0 {
             self.compression.compress_at(self.level, &self.records, &mut out)?;
         }
@@ -295,6 +305,7 @@ impl BatchBuilder {
     }
 }
 
+/// Converts a size to the signed 32 bits of a length field.
 fn length(bytes: usize) -> Result<i32, BuildError> {
     i32::try_from(bytes).map_err(|_| BuildError::TooLarge(bytes))
 }

@@ -1,8 +1,7 @@
-//! Control records: transaction markers, and other contents of control batches
-//! (ControlRecordType, EndTransactionMarker).
+//! Decodes control records, above all transaction markers (Kafka's ControlRecordType and EndTransactionMarker).
 //!
-//! Key: version i16, type i16. Value of a marker: version i16, coordinator epoch i32. Longer keys and values
-//! of later versions are read as version 0.
+//! The key has a version (i16) and a type (i16). A marker's value has a version (i16) and the coordinator epoch (i32).
+//! Later versions may be longer, and are read as version 0.
 
 use super::Record;
 
@@ -86,7 +85,7 @@ pub struct EndTransactionMarker {
 pub struct ControlRecord<'a> {
     /// The record's type.
     pub kind: ControlRecordType,
-    /// Its value as stored, for the kinds that are not decoded here.
+    /// The value as stored, for the types that are not decoded here.
     pub value: Option<&'a [u8]>,
     /// Set for COMMIT and ABORT.
     pub marker: Option<EndTransactionMarker>,
@@ -104,6 +103,7 @@ impl<'a> ControlRecord<'a> {
         if version < 0 {
             return Err(ControlError::KeyVersion(version));
         }
+
         let kind = ControlRecordType::from_code(i16::from_be_bytes([t0, t1]));
         let marker = match kind {
             ControlRecordType::Abort | ControlRecordType::Commit => {

@@ -1,4 +1,4 @@
-//! Encodes many single-record batches into one buffer.
+//! Encodes many single-record batches into one buffer. This is the fast path for the records that a coordinator appends.
 
 use std::ops::Range;
 
@@ -57,7 +57,7 @@ const TEMPLATE: [u8; HEADER_LEN] = {
 const FIXED: usize = 4;
 
 impl CoordinatorBatches {
-    /// An empty buffer whose first batch gets `base_offset`, all of them `leader_epoch` (−1 = none).
+    /// Creates an empty buffer. The first batch gets `base_offset`, and every batch gets `leader_epoch` (−1 = none).
     pub fn new(base_offset: Offset, leader_epoch: i32) -> Self {
         Self { bytes: Vec::new(), filled: 0, crc: Crc::detect(), next_offset: base_offset, leader_epoch }
     }
@@ -86,6 +86,7 @@ impl CoordinatorBatches {
             let previous = Offset(offset.0.saturating_sub(1));
             return Err(BuildError::Offset { offset, previous, base: offset });
         }
+
         let given = key.len().saturating_add(value.map_or(0, <[u8]>::len));
         let too_large = |_| BuildError::TooLarge(given);
         let key_len = i32::try_from(key.len()).map_err(too_large)?;
@@ -103,12 +104,15 @@ impl CoordinatorBatches {
         let Some((header, mut rest)) = out.split_first_chunk_mut() else {
             return Err(BuildError::TooLarge(given));
         };
+
         *header = TEMPLATE;
         set(header, 0, offset.0.to_be_bytes());
         set(header, 8, length.to_be_bytes());
         set(header, 12, self.leader_epoch.to_be_bytes());
         set(header, 27, timestamp_ms.to_be_bytes());
         set(header, 35, timestamp_ms.to_be_bytes());
+
+        // The attributes, both deltas and the header count of the record are 0.
         put_varint(body_len, &mut rest);
         put(&[0; FIXED - 1], &mut rest);
         put_varint(key_len, &mut rest);
@@ -117,6 +121,7 @@ impl CoordinatorBatches {
         put(value.unwrap_or_default(), &mut rest);
         put(&[0], &mut rest);
         debug_assert!(rest.is_empty());
+
         let crc = self.crc.of(&out[CRC_START..]);
         out[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
         self.filled = range.end;
@@ -143,7 +148,7 @@ fn set<const LEN: usize>(header: &mut [u8; HEADER_LEN], at: usize, field: [u8; L
     }
 }
 
-/// Writes to the front of `rest`, which is long enough, and moves it on.
+/// Copies `bytes` to the front of `rest`, which must be long enough, and advances `rest` past them.
 #[inline(always)]
 fn put(bytes: &[u8], rest: &mut &mut [u8]) {
     let (front, after) = std::mem::take(rest).split_at_mut(bytes.len());

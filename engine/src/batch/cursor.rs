@@ -53,7 +53,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// Offset of the first record; for a compressed message of magic 0 or 1 that of the last, which is all it says.
+    /// Offset of the first record. A compressed message of magic 0 or 1 stores only its last offset, and returns that.
     #[inline]
     pub(crate) fn base_offset(&self) -> Offset {
         match self {

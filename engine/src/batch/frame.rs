@@ -1,10 +1,12 @@
-//! Batch framing, header validation and CRC checks.
+//! Finds where a batch ends, validates its header and checks its CRC, without copying it.
+//!
+//! These are the first three stages of decoding: [`FramePrefix`], [`BatchFrame`] and [`Batch`].
 
 use super::Compression;
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::types::{Offset, ProducerId};
 
-/// Bytes of base offset and length field, which every message format shares; `length` counts what follows.
+/// Bytes of the base offset and the length field, which every message format starts with. The length counts the bytes after them.
 pub const LOG_OVERHEAD: usize = 12;
 /// Bytes needed to read the size and the magic of a batch.
 pub const PREFIX_LEN: usize = 17;
@@ -196,7 +198,8 @@ impl<'a> BatchFrame<'a> {
         Ok(Self { bytes: &bytes[..prefix.size as usize] })
     }
 
-    /// The fast path of [`new`](Self::new), for an uncompressed batch with a leader epoch and timestamps. `None` decides nothing.
+    /// The fast path of [`new`](Self::new), for an uncompressed batch with a leader epoch and timestamps. After `None`, the
+    /// batch may still be valid, and `new` must decide.
     #[inline(always)]
     pub(crate) fn plain(bytes: &'a [u8], cpu: impl Cpu) -> Option<Self> {
         let head: &[u8; BLOCK] = bytes.first_chunk()?;
@@ -219,7 +222,7 @@ impl<'a> BatchFrame<'a> {
     /// Checks all field ranges with one branch. The slow path identifies the bad field.
     #[inline(always)]
     fn check_fields(&self) -> Result<(), FrameError> {
-        // A negative number shows in its sign bit; the fields that may be −1 are moved up by one.
+        // The OR of the fields is negative if any field is. Adding 1 makes −1 valid for the fields that allow it.
         let signs = self.base_offset().0
             | i64::from(self.last_offset_delta())
             | i64::from(self.records_count())
@@ -321,7 +324,7 @@ impl<'a> BatchFrame<'a> {
         Offset(self.base_offset().0.wrapping_add(i64::from(self.last_offset_delta())))
     }
 
-    /// Whether none of its records was compacted away.
+    /// Whether the batch has a record for each of its offsets, which means that compaction has removed none.
     pub(crate) fn is_full(&self) -> bool {
         i64::from(self.records_count()) == i64::from(self.last_offset_delta()) + 1
     }
@@ -337,7 +340,7 @@ impl<'a> BatchFrame<'a> {
     /// Codec of the records.
     ///
     /// # Errors
-    /// The codec id, where it names no codec (5, 6, 7).
+    /// Returns the codec id if it is undefined (5, 6 or 7).
     #[inline]
     pub fn compression(&self) -> Result<Compression, u8> {
         Compression::from_id((self.attributes() & 0x07) as u8)

@@ -118,7 +118,7 @@ impl<'a> LegacyMessage<'a> {
         self.bytes[at..at + 8].iter().fold(0, |value, &byte| value << 8 | i64::from(byte))
     }
 
-    /// The offset field: of the record, or of the last one inside.
+    /// The offset of the record. For a wrapper, it is the offset of the last inner record.
     pub fn offset(&self) -> Offset {
         Offset(self.i64_at(0))
     }
@@ -128,7 +128,7 @@ impl<'a> LegacyMessage<'a> {
         self.bytes.len()
     }
 
-    /// 0 or 1.
+    /// The message format: 0 or 1.
     pub fn magic(&self) -> i8 {
         self.bytes[16] as i8
     }
@@ -141,7 +141,7 @@ impl<'a> LegacyMessage<'a> {
     /// Codec of the inner messages.
     ///
     /// # Errors
-    /// The codec id, where it names none.
+    /// Returns the codec id if it is undefined.
     pub fn compression(&self) -> Result<Compression, u8> {
         Compression::from_id(self.bytes[17] & 0x07)
     }
@@ -185,7 +185,8 @@ impl<'a> LegacyMessage<'a> {
         })
     }
 
-    /// The record, or the records inside, in log order. Memory: the decompressed bytes and a view per record.
+    /// Returns the message's own record, or a wrapper's inner records in log order. It allocates the decompressed bytes and
+    /// a view per record.
     ///
     /// # Errors
     /// [`LegacyError`].
@@ -205,6 +206,7 @@ impl<'a> LegacyMessage<'a> {
             Compression::Zstd => return Err(LegacyError::Codec { id: compression.id(), magic }),
             _ => {}
         }
+
         let wrapped = self.key_and_value()?.1.unwrap_or_default();
         // Writers of magic 0 computed the header checksum of LZ4 frames over the wrong bytes.
         let mut rest = if magic == 0 && compression == Compression::Lz4 {
@@ -212,6 +214,7 @@ impl<'a> LegacyMessage<'a> {
         } else {
             decompressor.decompress(compression, wrapped, limits)?
         };
+
         let mut inner = Vec::new();
         while !rest.is_empty() {
             let (message, after) = LegacyMessage::parse(rest)?;
@@ -221,6 +224,8 @@ impl<'a> LegacyMessage<'a> {
             inner.push(message);
             rest = after;
         }
+
+        // In magic 1, the inner offsets are relative, and the wrapper has the absolute offset of the last inner message.
         let last = inner.last().ok_or(LegacyError::Nesting(magic))?.offset().0;
         let outer = self.offset().0;
         let shift = if magic == 0 || outer == 0 { 0 } else { outer.wrapping_sub(last) };
@@ -247,6 +252,7 @@ impl<'a> LegacyMessage<'a> {
     }
 }
 
+/// Takes a length-prefixed field off the front of `rest`. Returns `None` if it is malformed, and `Some(None)` if it is null.
 fn read_nullable<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     let (length, body) = rest.split_first_chunk()?;
     match i32::from_be_bytes(*length) {

@@ -1,4 +1,5 @@
-//! Transaction markers: control batches of 78 bytes that end a transaction on a partition (EndTransactionMarker).
+//! Encodes transaction markers: control batches of 78 bytes that end a transaction on a partition (Kafka's
+//! EndTransactionMarker). All markers have the same layout, so each is a template with a few fields filled in.
 
 use super::{CRC_START, EndTransactionMarker};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
@@ -7,7 +8,7 @@ use crate::types::{Offset, ProducerId};
 /// The marker that ends a transaction on a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionMarker {
-    /// Its producer.
+    /// The producer of the transaction.
     pub producer_id: ProducerId,
     /// The producer's epoch: that of the transaction, or the next one with transaction version 2.
     pub producer_epoch: i16,
@@ -41,7 +42,7 @@ const TEMPLATE: [u8; MARKER_LEN] = {
 
 /// Encodes consecutive markers, with the same output as [`BatchBuilder`](super::BatchBuilder).
 ///
-/// Each costs a template copy, five stores and the CRC. The buffer is reused.
+/// A marker costs a template copy, five stores and the CRC. The buffer is reused.
 #[derive(Clone, Debug)]
 pub struct MarkerBatches {
     markers: Vec<[u8; MARKER_LEN]>,
@@ -51,7 +52,7 @@ pub struct MarkerBatches {
 }
 
 impl MarkerBatches {
-    /// An empty buffer whose first marker gets `base_offset`, all of them `leader_epoch` (−1 = none).
+    /// Creates an empty buffer. The first marker gets `base_offset`, and every marker gets `leader_epoch` (−1 = none).
     pub fn new(base_offset: Offset, leader_epoch: i32) -> Self {
         Self { markers: Vec::new(), cpu: CpuKind::detect(), next_offset: base_offset, leader_epoch }
     }
@@ -76,7 +77,7 @@ impl MarkerBatches {
         offset
     }
 
-    /// Like [`push`](Self::push) for each.
+    /// Appends several markers with the same timestamp.
     pub(crate) fn extend<'m>(
         &mut self,
         markers: impl ExactSizeIterator<Item = &'m TransactionMarker>,
@@ -88,6 +89,7 @@ impl MarkerBatches {
         template[27..35].copy_from_slice(&timestamp_ms.to_be_bytes());
         template[35..43].copy_from_slice(&timestamp_ms.to_be_bytes());
         self.markers.resize(first + markers.len(), template);
+
         let mut offset = self.next_offset;
         for (bytes, marker) in self.markers[first..].iter_mut().zip(markers) {
             bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
@@ -98,7 +100,8 @@ impl MarkerBatches {
             offset = offset.next();
         }
         self.next_offset = offset;
-        // Reading the fields back right after storing them would stall the CPU's store forwarding.
+
+        // The CRCs get a loop of their own: reading a marker right after storing its fields would stall store forwarding.
         self.cpu.run(SetCrcs(&mut self.markers[first..]));
     }
 
@@ -123,7 +126,7 @@ impl MarkerBatches {
     }
 }
 
-/// The length is a constant, so the CRC needs no loop.
+/// Computes and stores the CRC of each marker. The length is a constant, so one CRC needs no loop.
 struct SetCrcs<'a>(&'a mut [[u8; MARKER_LEN]]);
 
 impl Work for SetCrcs<'_> {
@@ -165,6 +168,7 @@ mod tests {
                     coordinator_epoch: (next() >> 33) as i32,
                 },
             });
+
             let mut expected = Vec::new();
             for (number, marker) in markers.iter().enumerate() {
                 let offset = Offset(base + number as i64);
@@ -174,6 +178,7 @@ mod tests {
                 builder.push_marker(time, marker.end).expect("a marker").leader_epoch(epoch);
                 expected.extend(builder.build().expect("a batch"));
             }
+
             assert_eq!(batches.bytes(), expected);
             let (first, _) = BatchFrame::parse(batches.bytes()).expect("a batch");
             first.verify().expect("a good checksum");

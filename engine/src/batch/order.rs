@@ -1,8 +1,8 @@
 //! The rule for the offsets of a segment's batches.
 //!
-//! No CRC covers a base offset, so only its neighbours can confirm it. A batch that starts where the previous one has ended is in
-//! its place. After a gap, it must also end before the next batch starts, or within the segment's range if it is the last. In a log
-//! without gaps, every change of one base offset therefore breaks the rule at that very batch.
+//! No CRC covers a base offset, so only the neighbouring batches can confirm it. A batch that starts exactly where the previous
+//! batch ended is accepted. A batch that starts after a gap must also end before the next batch starts. Every batch must end within
+//! the segment's range. So in a log without gaps, a corrupt base offset is detected at the batch that has it.
 
 use crate::types::Offset;
 
@@ -10,7 +10,7 @@ use crate::types::Offset;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OffsetError {
-    /// It is not above the previous offset.
+    /// The offset is not above the previous offset.
     #[error("offset out of order: found {found}, expected at least {expected}")]
     GoesBack {
         /// The minimum valid offset.
@@ -18,7 +18,7 @@ pub enum OffsetError {
         /// The offset found.
         found: Offset,
     },
-    /// It is outside its segment, or reaches into the next batch.
+    /// The offset is outside its segment, or reaches into the next batch.
     #[error("offset {found} is above {last}, the maximum for its batch or segment")]
     TooLarge {
         /// The offset found.
@@ -38,7 +38,7 @@ pub(crate) struct OffsetOrder {
 }
 
 impl OffsetOrder {
-    /// Checks the offsets of the next batch. `after` is the rest of the segment.
+    /// Checks the base and last offset of the next batch. `after` is the bytes of the segment that follow this batch.
     #[inline(always)]
     pub(crate) fn check(&self, base: Offset, last: Offset, after: &[u8]) -> Result<(), OffsetError> {
         if base < self.next {
@@ -51,7 +51,7 @@ impl OffsetOrder {
     }
 }
 
-/// Checks that a batch ends before the one at the start of `after`, if there is one.
+/// Checks that the last offset of a batch is below the base offset of the batch at the start of `after`, if there is one.
 #[inline(always)]
 pub(crate) fn check_before_next_batch(last: Offset, after: &[u8]) -> Result<(), OffsetError> {
     match after.first_chunk().map(|field| i64::from_be_bytes(*field)) {

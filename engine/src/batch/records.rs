@@ -1,4 +1,6 @@
-//! Records inside a batch, one borrowed view at a time.
+//! Iterates over the records of a batch, and checks each one. A record is a view that borrows the batch's bytes.
+//!
+//! This parser handles every form of record and reports errors. The fast paths in `single.rs` and `spans.rs` fall back to it.
 
 use super::frame::{Batch, BatchFrame, HEADER_LEN};
 use super::varint::{read_varint, read_varlong};
@@ -138,7 +140,7 @@ struct Progress {
     base_offset: i64,
     base_sequence: i32,
     base_timestamp: i64,
-    /// Overrides every record's time in a batch with append time.
+    /// In a batch with LogAppendTime, the timestamp of every record.
     append_time: Option<i64>,
 }
 
@@ -188,8 +190,8 @@ impl<'a> Records<'a> {
         Self::new(frame, &frame.bytes()[HEADER_LEN..])
     }
 
-    /// The record at the start of `bytes`, which may go on with other records. Without its batch, its offset and timestamp
-    /// are the deltas.
+    /// Parses the record at the start of `bytes`, and ignores what follows it. If `frame` is `None`, the record's offset and
+    /// timestamp are the stored deltas.
     #[inline]
     pub(crate) fn first_of(
         frame: Option<&BatchFrame<'_>>,
@@ -204,7 +206,7 @@ impl<'a> Records<'a> {
             append_time: None,
         };
         let at = frame.map_or(deltas, |frame| Self::new(frame, bytes).at);
-        // The record is never the last, after which no bytes may follow.
+        // With this count the record is never the batch's last, so `read` accepts bytes after it.
         Self { bytes, at: Progress { count: i32::MAX, ..at } }.read()
     }
 
@@ -221,7 +223,7 @@ impl<'a> Records<'a> {
         records
     }
 
-    /// The offset of the next record; `None` at the end, and where it cannot be read.
+    /// The offset of the next record, or `None` if there is no next record or its start is malformed.
     #[inline(always)]
     pub(crate) fn peek_offset(&self) -> Option<Offset> {
         if self.at.index >= self.at.count {
@@ -255,6 +257,7 @@ impl<'a> Records<'a> {
             return Err(RecordErrorKind::Length { length, left });
         }
         let (mut body, rest) = self.bytes.split_at(length as usize);
+
         // The attribute byte of a record is unused; any value is accepted.
         body = body.get(1..).ok_or(RecordErrorKind::PastEnd("attributes"))?;
         let timestamp_delta =
@@ -263,6 +266,7 @@ impl<'a> Records<'a> {
         let key = read_nullable(&mut body, "key")?;
         let value = read_nullable(&mut body, "value")?;
         let header_count = read_varint(&mut body).ok_or(RecordErrorKind::Varint("the header count"))?;
+
         let headers = Headers { bytes: body, left: header_count };
         if header_count != 0 {
             // A header takes at least two bytes, so a count beyond the bytes left is refused unread.
@@ -273,6 +277,7 @@ impl<'a> Records<'a> {
                 read_header(&mut body)?;
             }
         }
+
         if !body.is_empty() {
             return Err(RecordErrorKind::LeftOver(body.len()));
         }
@@ -281,6 +286,7 @@ impl<'a> Records<'a> {
         if self.at.index == self.at.count && !rest.is_empty() {
             return Err(RecordErrorKind::Trailing(rest.len()));
         }
+
         Ok(Record {
             offset: self.at.offset(offset_delta),
             timestamp: self
@@ -306,7 +312,7 @@ impl<'a> Iterator for Records<'a> {
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at.count < 0 {
-            // A negative count is caught by the frame; a tool that skipped that check gets it here.
+            // `BatchFrame::new` rejects a negative count. This branch is for tools that skip that check.
             let fault = RecordError {
                 index: 0,
                 count: self.at.count,

@@ -3,7 +3,7 @@
 /// The sequence number `increment` after `sequence` (Kafka's DefaultRecordBatch.incrementSequence). Always
 /// 0 … 2^31 − 1.
 pub const fn increment_sequence(sequence: i32, increment: i32) -> i32 {
-    // Without its sign bit a number is its own remainder by 2^31.
+    // Clearing the sign bit gives the remainder modulo 2^31.
     sequence.wrapping_add(increment) & i32::MAX
 }
 

@@ -18,7 +18,7 @@ pub(crate) struct SingleRecord {
     pub(crate) offset: i64,
     /// Position in the batch and length of the key.
     pub(crate) key: (usize, usize),
-    /// The same for the value.
+    /// Position in the batch and length of the value, or `None` for a tombstone.
     pub(crate) value: Option<(usize, usize)>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn single_record(bytes: &[u8], cpu: impl Cpu) -> Option<SingleRecord>
     has_valid_crc(batch, cpu).then_some(SingleRecord { size, offset, key, value })
 }
 
-/// [`single_header`] on a CPU path.
+/// Like [`single_header`], but compares the header with the vector instructions of `cpu`.
 #[inline(always)]
 pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i64)> {
     if cpu.is_like(bytes.first_chunk()?, &SINGLE_HEADER.0, &SINGLE_HEADER.1) {
@@ -87,7 +87,7 @@ pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i6
 #[inline(always)]
 pub(crate) fn single_timestamp(batch: &[u8]) -> Option<i64> {
     let head = batch.first_chunk::<HEADER_LEN>()?;
-    // Its delta is 0, so it is the base timestamp, or with log append time the maximum timestamp.
+    // The record's timestamp delta is 0, so the header has the timestamp: in the base field, or in the max field with LogAppendTime.
     let is_log_append_time = head[22] & 0x08 != 0;
     let at = if is_log_append_time { 35 } else { 27 };
     Some(i64::from_be_bytes(*head[at..].first_chunk()?))
@@ -103,11 +103,11 @@ pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {
 /// A position in a batch, and a length.
 type Span = (usize, usize);
 
-/// The key and value of a whole batch whose header [`single_header`] accepted.
+/// Locates the key and value of a whole batch whose header [`single_header`] accepted. After `None`, the slow path must decide.
 #[inline(always)]
 pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
-    // Lengths stay zigzag-encoded: 2n for n bytes, 1 for null. The record fills the batch, so its length is known and is
-    // compared together with the attributes and both deltas, which are 0.
+    // Lengths stay zigzag-encoded: 2n for n bytes, and 1 for null. The record fills the batch, so the expected bytes of its
+    // length follow from the batch's size. One comparison checks them, together with the attributes and both deltas.
     let head = batch.first_chunk::<{ HEADER_LEN + 7 }>()?;
     let size = batch.len();
     let lead = u64::from_be_bytes(*head.last_chunk()?) as usize;
@@ -123,12 +123,14 @@ pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
         }
         short_varint(head, HEADER_LEN + 4)?
     };
+
     // The key and value are shorter than the record, so their lengths have no third byte.
     let (value_len, value_at) = short_varint(batch, key_at + key_len / 2)?;
     // The header count is 0 and ends the batch.
     if key_len & 1 != 0 || value_at + value_len / 2 + 1 != size || batch[size - 1] != 0 {
         return None;
     }
+
     match value_len {
         _ if value_len & 1 == 0 => Some(((key_at, key_len / 2), Some((value_at, value_len / 2)))),
         1 => Some(((key_at, key_len / 2), None)),
@@ -152,7 +154,8 @@ pub(crate) fn first_key_position(batch: &[u8]) -> Option<usize> {
     (continued == 0).then_some(HEADER_LEN + 5 + (long_record + long_key) as usize)
 }
 
-/// An unsigned varint of one or two bytes, and the position after it. A wider one gives at least 2¹⁴.
+/// Reads an unsigned varint of one or two bytes, and returns it with the position after it. For a wider varint, the
+/// result is at least 2¹⁴.
 #[inline(always)]
 pub(crate) fn short_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let &[first, second] = bytes.get(at..at + 2)? else { return None };

@@ -1,8 +1,9 @@
-//! The fast path for the records of a many-record batch: where each one's key is, with every check of its framing.
+//! The fast path for a batch with many records. It checks the framing of each record, and finds its *span*: the positions of
+//! the record, its key and its value.
 //!
 //! # The simple loop
 //!
-//! It accepts exactly the batches that this loop accepts:
+//! The fast path accepts exactly the batches that this loop accepts:
 //!
 //! ```text
 //! for each record of `Records`:
@@ -11,11 +12,12 @@
 //!
 //! # Why the code differs
 //!
-//! A scan needs no timestamp, sequence or value, and no reason for a failure. So a record without headers is read from two
-//! views of fixed size, one at its start and one after its key, whose bounds checks replace those of the fields. Its lengths
-//! stay zigzag-encoded, 2n for n bytes and 1 for null, and one comparison shows that the fields fill the record. The widths
-//! of the varints rarely change within a batch, so their branches are predicted, and the next record's position does not
-//! wait for them. Any other record goes to [`Records`], alone.
+//! A scan needs no timestamps, sequence numbers or error messages. So a record without headers is read through two arrays of
+//! fixed size, one at its start and one after its key. Two bounds checks then replace a check for each field. Lengths stay
+//! zigzag-encoded (2n for n bytes, and 1 for null), and one comparison shows that the fields fill the record.
+//!
+//! The widths of the varints rarely change within a batch. The CPU therefore predicts their branches, and can start on the next
+//! record early. A record of any other form is parsed by [`Records`], and the loop then continues.
 
 use super::frame::BatchFrame;
 use super::records::Records;
@@ -38,7 +40,7 @@ pub(crate) struct RecordSpan {
     /// Without a key, the position is arbitrary and the length is 0.
     pub(crate) key_at: usize,
     pub(crate) key_len: usize,
-    /// The same for the value.
+    /// False for a tombstone. The value's position is then arbitrary, and its length is 0.
     pub(crate) has_value: bool,
     pub(crate) value_at: usize,
     pub(crate) value_len: usize,
@@ -60,8 +62,9 @@ impl RecordSpan {
     }
 }
 
-/// Calls `visit` with each record of a batch, and returns whether all are well-formed, in order, and fill `records`: the
-/// batch's bytes after its header, decompressed. If not, `visit` may have seen some of them.
+/// Calls `visit` with each record of a batch. `records` is the batch's bytes after its header, decompressed.
+///
+/// Returns whether all records are well-formed, in order, and fill `records` exactly. If not, `visit` may have seen some of them.
 #[inline(always)]
 pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl FnMut(&RecordSpan)) -> bool {
     let mut at = 0;
@@ -69,7 +72,7 @@ pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl 
     // The count is not trusted, but each record moves the position forward.
     for _ in 0..frame.records_count() {
         let delta;
-        // A span that could come from either branch would go through memory, which doubles the time of the loop.
+        // The branches are not merged: the compiler would pass a shared `span` through memory, which doubles the loop's time.
         if let Some(span) = common_span(records, at) {
             visit(&span);
             delta = span.offset_delta;
@@ -95,7 +98,7 @@ pub(crate) fn record_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     common_span(bytes, start).or_else(|| any_span(bytes, start))
 }
 
-/// The span of a record that has a key, no headers and short varints. `None` decides nothing.
+/// The span of a record that has a key, no headers and short varints. After `None`, the record may still be valid.
 #[inline(always)]
 pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     let head: &[u8; HEAD_LEN] = bytes.get(start..)?.first_chunk()?;
@@ -109,7 +112,7 @@ pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     let value_end = key_end + value_at + value_length / 2;
     let end = start + attributes_at + length / 2;
 
-    // An odd number is negative. The only one that is accepted here is a null value.
+    // In zigzag encoding, an odd number is negative. The only negative length accepted here is that of a null value.
     let negative = length | delta | key_length | if value_length == NULL { 0 } else { value_length };
     let has_no_headers = value_end + 1 == end && bytes.get(value_end) == Some(&0);
     (negative & 1 == 0 && has_no_headers).then_some(RecordSpan {
@@ -125,8 +128,8 @@ pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     })
 }
 
-/// The position and length of the key of a record that was found well-formed before. It reads only the record's start. `None`
-/// decides nothing.
+/// The position and length of the key of a record that was validated earlier. It reads only the record's start. After `None`,
+/// the caller must use the full parser.
 #[inline(always)]
 pub(crate) fn known_key(record: &[u8]) -> Option<(usize, usize)> {
     let head: &[u8; HEAD_LEN] = record.first_chunk()?;
@@ -137,8 +140,9 @@ pub(crate) fn known_key(record: &[u8]) -> Option<(usize, usize)> {
     (key_length & 1 == 0).then_some((key_at, key_length / 2))
 }
 
-/// An unsigned varint of at most three bytes, and the position after it. The remainders lose nothing, since a view holds the
-/// longest fields. They show the compiler that no index is out of bounds.
+/// Reads an unsigned varint of at most three bytes, and returns it with the position after it.
+///
+/// `% N` never changes an index, because `view` has space for the longest fields. It lets the compiler drop the bounds checks.
 #[inline(always)]
 fn varint<const N: usize>(view: &[u8; N], at: usize) -> Option<(usize, usize)> {
     let first = usize::from(view[at % N]);
@@ -153,12 +157,13 @@ fn varint<const N: usize>(view: &[u8; N], at: usize) -> Option<(usize, usize)> {
     (third < 0x80).then_some((first & 0x7f | (second & 0x7f) << 7 | third << 14, at + 3))
 }
 
-/// The position after a timestamp delta of at most five bytes: 198 days.
+/// The position after a timestamp delta of at most five bytes, which covers 198 days.
 #[inline(always)]
 fn skip_timestamp(head: &[u8; HEAD_LEN], at: usize) -> Option<usize> {
     (at..at + 5).find(|at| head[at % HEAD_LEN] < 0x80).map(|last| last + 1)
 }
 
+/// The slow path: the span of a record of any form, from the full parser.
 #[inline(never)]
 fn any_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     let record = Records::first_of(None, bytes.get(start..)?).ok()?;

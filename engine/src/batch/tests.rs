@@ -1,5 +1,5 @@
-//! Unit tests that need nothing but this module, so that Miri can run them too. The vectors of Kafka's own classes are
-//! in the test crate.
+//! Unit tests that need nothing but this module, so that Miri can run them too. The comparisons with bytes that Kafka wrote
+//! are in the integration tests.
 
 use super::legacy::LegacyMessage;
 use super::*;
@@ -125,7 +125,7 @@ fn a_marker_has_78_bytes_and_round_trips() {
     }
 }
 
-/// Miri is some thousand times slower, so it sees a part of the cases.
+/// Miri is thousands of times slower, so it runs only every seventh case.
 const STEP: usize = if cfg!(miri) { 7 } else { 1 };
 
 #[test]

@@ -53,8 +53,8 @@ pub(crate) fn write_varint(value: i32, out: &mut Vec<u8>) {
     write_unsigned(u64::from(((value << 1) ^ (value >> 31)) as u32), out);
 }
 
-/// Writes the shortest zigzag encoding of a 32-bit integer to the front of `rest`, which has [`varint_len`] bytes for
-/// it, and moves it on.
+/// Writes the shortest zigzag encoding of a 32-bit integer to the front of `rest`, and advances `rest` past it. `rest` must
+/// have at least [`varint_len`] bytes.
 #[inline]
 pub(crate) fn put_varint(value: i32, rest: &mut &mut [u8]) {
     let mut zigzag = ((value << 1) ^ (value >> 31)) as u32;

@@ -13,7 +13,7 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
         let mut member = GzDecoder::new(rest);
         read_bounded(Compression::Gzip, &mut member, out, limits)?;
         rest = member.into_inner();
-        // The next member is known by its magic number.
+        // Another member follows only if the rest starts with gzip's magic number.
         if !rest.starts_with(&[0x1f, 0x8b]) {
             return Ok(());
         }

@@ -11,13 +11,13 @@
 //! | 4 | end mark 0 |
 //! | 0 or 4 | content checksum, which Kafka does not check |
 //!
-//! Bytes after the end mark are ignored. Kafka refuses linked blocks, and so do we. LZ4's own integers are the
-//! one little-endian thing in a log; they are put together by shifts.
+//! Bytes after the end mark are ignored. Like Kafka, this decoder refuses linked blocks. LZ4's integers are the only
+//! little-endian values in a log. They are assembled with shifts, because a lint rejects little-endian conversions.
 
 use super::{Compression, CompressionError, Limits};
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// Version 1, independent blocks, nothing else: what Kafka writes.
+/// The flags that Kafka writes: version 1 and independent blocks.
 const FLG: u8 = 0x60;
 /// Blocks of 64 KiB.
 const BD: u8 = 0x40;
@@ -47,7 +47,8 @@ fn header_checksum(descriptor: &[u8]) -> u8 {
     (twox_hash::XxHash32::oneshot(0, descriptor) >> 8) as u8
 }
 
-/// Overwrites the start of `out`, which only grows, and returns the length of the result.
+/// Decompresses a frame into the start of `out`, and returns the decompressed length. `out` never shrinks, so stale bytes
+/// may follow the result.
 pub(super) fn decompress(
     stored: &[u8],
     out: &mut Vec<u8>,
@@ -58,6 +59,7 @@ pub(super) fn decompress(
     if take(&mut rest, 4, "the magic number")? != MAGIC {
         return Err(damaged("no frame magic number"));
     }
+
     let descriptor = rest;
     let &[flg, bd] = take(&mut rest, 2, "the frame descriptor")? else {
         return Err(damaged("the frame descriptor is truncated"));
@@ -74,16 +76,19 @@ pub(super) fn decompress(
     if has_content_size {
         take(&mut rest, 8, "the content size")?;
     }
+
     let descriptor = &descriptor[..descriptor.len() - rest.len()];
     if take(&mut rest, 1, "the header checksum")?[0] != header_checksum(descriptor) && check_header {
         return Err(damaged("header checksum does not match"));
     }
+
     let mut len = 0;
     loop {
         let word = take_u32(&mut rest, "a block length")?;
         if word == 0 {
             return Ok(len);
         }
+
         let length = (word & 0x7fff_ffff) as usize;
         let plain = word >> 31 != 0;
         if length > block_bytes_max {
@@ -95,7 +100,8 @@ pub(super) fn decompress(
         {
             return Err(damaged("block checksum does not match"));
         }
-        // A sequence byte extends a match by at most 255 bytes, so small blocks need little memory.
+
+        // One input byte extends a match by at most 255 bytes, so a small block needs less space than the frame's block size.
         let most =
             if plain { block.len() } else { block_bytes_max.min(block.len().saturating_mul(255) + 64) };
         if out.len() < len + most {

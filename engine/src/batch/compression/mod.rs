@@ -8,8 +8,8 @@
 //! | 3 | lz4 | frame, independent blocks | `lz4` |
 //! | 4 | zstd | frames | `zstd` |
 //!
-//! A codec that was left out of the build gives [`CompressionError::Unsupported`]; nothing else changes.
-//! Compressed bytes differ between encoders: batches that are moved unchanged keep their bytes.
+//! A codec that was left out of the build gives [`CompressionError::Unsupported`].
+//! Two encoders may produce different bytes, so a batch that is moved unchanged is never recompressed.
 
 #[cfg(feature = "gzip")]
 mod gzip;
@@ -77,7 +77,7 @@ impl Compression {
         Self::ALL.get(usize::from(id)).copied().ok_or(id)
     }
 
-    /// Id in the attributes.
+    /// The codec's id in the attributes of a batch.
     pub fn id(self) -> u8 {
         self as u8
     }
@@ -185,7 +185,7 @@ impl CompressionError {
 #[derive(Debug, Default)]
 pub struct Decompressor {
     buffer: Vec<u8>,
-    /// The length of the last output. LZ4 leaves the buffer longer, so that it is zeroed only once.
+    /// The length of the last output. The LZ4 decoder never shrinks the buffer, so that each byte is zeroed only once.
     len: usize,
     #[cfg(feature = "zstd")]
     zstd: zstd::Context,
@@ -239,7 +239,7 @@ impl Decompressor {
         &self.buffer[..self.len]
     }
 
-    /// Decompresses LZ4 without checking the frame's header checksum.
+    /// Decompresses LZ4 without checking the frame's header checksum, which writers of magic 0 computed incorrectly.
     #[cfg_attr(not(feature = "lz4"), expect(unused_variables, reason = "refused before a look at the bytes"))]
     pub(super) fn decompress_lz4_of_magic_0(
         &mut self,

@@ -7,15 +7,15 @@ use zstd::zstd_safe::DCtx;
 use super::{Compression, CompressionError, Limits, read_bounded};
 use crate::machine::memory_bound::refuse_if_bounded;
 
-/// The level that Kafka's `compression.zstd.level` has by default.
+/// The default of Kafka's `compression.zstd.level`.
 const LEVEL: i32 = 3;
-/// The range of that setting.
+/// The range of `compression.zstd.level`.
 const LEVEL_MIN: i32 = -131_072;
 const LEVEL_MAX: i32 = 22;
-/// Largest window that is accepted, as a power of two: 8 MiB suffices for every level below 20; a batch that
-/// asks for more than 128 MiB is refused as the reference decoder does.
+/// The base-2 logarithm of the largest accepted window: 128 MiB, as in the reference decoder. Every level below 20 needs
+/// at most 8 MiB.
 const WINDOW_LOG_MAX: u32 = 27;
-/// The largest context that is kept for the next batch: one with the 2 MiB window of the default level.
+/// The largest context that is kept for the next batch. It has space for the 2 MiB window of the default level.
 const KEPT_BYTES_MAX: usize = 3 << 20;
 
 /// The start of the library's message for `ZSTD_error_memory_allocation`.
@@ -43,7 +43,7 @@ impl Context {
         limits: &Limits,
     ) -> Result<(), CompressionError> {
         let decoded = self.decode(stored, out, limits);
-        // The library allocates its window with `malloc`. One that exceeds the memory bound is not corruption.
+        // The library allocates its window with `malloc`, which fails under the process's memory bound. That is not corruption.
         if decoded.as_ref().is_err_and(|error| error.to_string().contains(ALLOCATION_ERROR)) {
             refuse_if_bounded();
         }
@@ -51,7 +51,7 @@ impl Context {
     }
 
     fn decode(&mut self, stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
-        // After an error it may be in the middle of a frame, so it is put back only on success.
+        // After an error the context may be in the middle of a frame, so it is put back only on success.
         let mut context = self.0.take().or_else(DCtx::try_create).ok_or_else(|| damaged(ALLOCATION_ERROR))?;
         let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
         decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
