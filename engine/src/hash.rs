@@ -45,7 +45,7 @@ impl Seed {
 
 /// The keys of one hash function.
 #[derive(Debug)]
-struct Keys {
+struct HashKeys {
     /// The keys of an id's first blocks.
     blocks: Box<[[u64; 8]; STORED_BLOCKS]>,
     /// k₀, k₁ and k₂ of the final, strongly universal step.
@@ -53,7 +53,7 @@ struct Keys {
     source: Seed,
 }
 
-impl Keys {
+impl HashKeys {
     fn new(source: Seed) -> Self {
         let blocks = Box::new(std::array::from_fn(|block| derive(source, block)));
         let words = derive(source, usize::MAX).map(u128::from);
@@ -161,20 +161,20 @@ fn derive(source: Seed, block: usize) -> [u64; 8] {
 #[derive(Debug)]
 pub(crate) struct IdHasher {
     /// The keys of the quick hash, which selects an id's position in a table.
-    position: Keys,
-    digest: Option<Keys>,
+    position: HashKeys,
+    digest: Option<HashKeys>,
     cpu: CpuKind,
 }
 
 impl IdHasher {
     pub(crate) fn new(has_digests: bool, cpu: CpuKind) -> Self {
-        let random = || Keys::new(Seed::random());
+        let random = || HashKeys::new(Seed::random());
         Self { position: random(), digest: has_digests.then(random), cpu }
     }
 
     /// A hasher without digests. Its hashes are the same for the same seed, on every CPU path.
     pub(crate) fn with_seed(seed: Seed, cpu: CpuKind) -> Self {
-        Self { position: Keys::new(seed), digest: None, cpu }
+        Self { position: HashKeys::new(seed), digest: None, cpu }
     }
 
     pub(crate) fn seed(&self) -> Seed {
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn the_portable_digest_follows_its_formula() {
         let hasher = IdHasher::new(true, CpuKind::select(CpuPath::Portable).unwrap());
-        let Keys { last, source, .. } = &hasher.position;
+        let HashKeys { last, source, .. } = &hasher.position;
         for len in LENS {
             let id = id_of(len);
             let byte = |at: usize| u64::from(id.get(at).copied().unwrap_or(0));

@@ -65,7 +65,7 @@ pub(crate) fn map_on_threads<T: Sync, U: Send>(
     threads: usize,
     map: impl Fn(&T) -> U + Sync,
 ) -> Vec<U> {
-    let results = Results::new(items.len());
+    let results = TaskResults::new(items.len());
     for_each_on_threads(items.len(), threads, &|number| results.set(number, map(&items[number])));
     results.into_vec()
 }
@@ -90,7 +90,7 @@ pub fn parallel_map<'a, I: Sync, T: Send>(
     mut progress: impl FnMut(usize),
     work: impl Fn(&'a I) -> T + Sync,
 ) -> Result<Vec<T>, Error> {
-    let results = Results::new(items.len());
+    let results = TaskResults::new(items.len());
     run_with_progress(items.len(), threads, &mut progress, &|number| {
         results.set(number, work(&items[number]))
     });
@@ -160,9 +160,9 @@ fn numbers_below(count: usize, task: &(dyn Fn(usize) + Sync)) -> impl Fn() + Syn
 }
 
 /// The results of numbered tasks, which finish in any order.
-struct Results<T>(Vec<Mutex<Option<T>>>);
+struct TaskResults<T>(Vec<Mutex<Option<T>>>);
 
-impl<T> Results<T> {
+impl<T> TaskResults<T> {
     fn new(count: usize) -> Self {
         Self((0..count).map(|_| Mutex::new(None)).collect())
     }

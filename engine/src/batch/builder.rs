@@ -2,6 +2,7 @@
 //!
 //! The hot paths have specialised encoders with the same output: `coordinator.rs` and `marker.rs`.
 
+use super::layout;
 use super::varint::{write_varint, write_varlong};
 use super::{CRC_START, Compression, CompressionError, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD};
 use crate::types::{Offset, ProducerId};
@@ -142,13 +143,13 @@ impl BatchBuilder {
 
     /// Marks the batch as part of a transaction.
     pub fn transactional(&mut self) -> &mut Self {
-        self.attributes |= 0x10;
+        self.attributes |= layout::TRANSACTIONAL;
         self
     }
 
     /// Marks the batch as a control batch.
     pub fn control(&mut self) -> &mut Self {
-        self.attributes |= 0x20;
+        self.attributes |= layout::CONTROL;
         self
     }
 
@@ -190,16 +191,11 @@ impl BatchBuilder {
     /// # Errors
     /// [`BuildError`] if the offset is out of order or range, or the batch would be too large.
     pub fn push_at(&mut self, offset: Offset, record: &NewRecord<'_>) -> Result<&mut Self, BuildError> {
-        let delta = offset
-            .0
-            .checked_sub(self.base_offset)
-            .and_then(|delta| i32::try_from(delta).ok())
-            .filter(|_| offset.0 >= self.next_offset && offset.0 < i64::MAX)
-            .ok_or(BuildError::Offset {
-                offset,
-                previous: Offset(self.next_offset.saturating_sub(1)),
-                base: Offset(self.base_offset),
-            })?;
+        let is_in_order = offset.0 >= self.next_offset && offset.0 < i64::MAX;
+        let delta = match offset.0.checked_sub(self.base_offset).map(i32::try_from) {
+            Some(Ok(delta)) if is_in_order => delta,
+            _ => return Err(self.offset_error(offset)),
+        };
 
         if self.records_count == 0 {
             self.base_timestamp = record.timestamp;
@@ -262,20 +258,16 @@ impl BatchBuilder {
 
         let mut attributes = self.attributes | i16::from(self.compression.id());
         if self.append_time.is_some() {
-            attributes |= 0x08;
+            attributes |= layout::LOG_APPEND_TIME;
         }
         if self.delete_horizon.is_some() {
-            attributes |= 0x40;
+            attributes |= layout::DELETE_HORIZON;
         }
 
         let last_offset =
             self.last_offset.unwrap_or(self.next_offset.saturating_sub(1)).max(self.base_offset);
-        let last_offset_delta =
-            i32::try_from(last_offset.saturating_sub(self.base_offset)).map_err(|_| BuildError::Offset {
-                offset: Offset(last_offset),
-                previous: Offset(self.next_offset.saturating_sub(1)),
-                base: Offset(self.base_offset),
-            })?;
+        let last_offset_delta = i32::try_from(last_offset.saturating_sub(self.base_offset))
+            .map_err(|_| self.offset_error(Offset(last_offset)))?;
 
         let mut out = Vec::with_capacity(HEADER_LEN + self.records.len());
         out.extend_from_slice(&self.base_offset.to_be_bytes());
@@ -298,10 +290,15 @@ impl BatchBuilder {
         }
 
         let length = length(out.len() - LOG_OVERHEAD)?;
-        out[8..12].copy_from_slice(&length.to_be_bytes());
+        out[layout::LENGTH].copy_from_slice(&length.to_be_bytes());
         let crc = crc32c::crc32c(&out[CRC_START..]);
-        out[17..21].copy_from_slice(&crc.to_be_bytes());
+        out[layout::CRC].copy_from_slice(&crc.to_be_bytes());
         Ok(out)
+    }
+
+    fn offset_error(&self, offset: Offset) -> BuildError {
+        let previous = Offset(self.next_offset.saturating_sub(1));
+        BuildError::Offset { offset, previous, base: Offset(self.base_offset) }
     }
 }
 

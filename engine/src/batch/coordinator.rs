@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::varint::{put_varint, varint_len};
-use super::{BuildError, CRC_START, HEADER_LEN, LOG_OVERHEAD};
+use super::{BuildError, CRC_START, HEADER_LEN, LOG_OVERHEAD, layout};
 use crate::machine::crc::Crc;
 use crate::types::Offset;
 
@@ -41,20 +41,14 @@ pub struct CoordinatorBatches {
 /// The constant header fields.
 const TEMPLATE: [u8; HEADER_LEN] = {
     let mut header = [0; HEADER_LEN];
-    header[16] = 2;
-    // Producer id, producer epoch and base sequence are −1.
-    let mut at = 43;
-    while at < 57 {
-        header[at] = 0xff;
-        at += 1;
-    }
-    // One record.
-    header[60] = 1;
+    header[layout::MAGIC_AT] = 2;
+    layout::fill(&mut header, layout::PRODUCER_FIELDS, 0xff);
+    header[layout::RECORDS_COUNT.end - 1] = 1;
     header
 };
 
 /// Size of a record's attributes, two deltas and header count.
-const FIXED: usize = 4;
+const FIXED_FIELDS_LEN: usize = 4;
 
 impl CoordinatorBatches {
     /// Creates an empty buffer. The first batch gets `base_offset`, and every batch gets `leader_epoch` (−1 = none).
@@ -91,7 +85,7 @@ impl CoordinatorBatches {
         let too_large = |_| BuildError::TooLarge(given);
         let key_len = i32::try_from(key.len()).map_err(too_large)?;
         let value_len = value.map_or(Ok(-1), |value| i32::try_from(value.len())).map_err(too_large)?;
-        let body = FIXED + varint_len(key_len) + varint_len(value_len) + given;
+        let body = FIXED_FIELDS_LEN + varint_len(key_len) + varint_len(value_len) + given;
         let body_len = i32::try_from(body).map_err(too_large)?;
         let size = HEADER_LEN + varint_len(body_len) + body;
         let length = i32::try_from(size - LOG_OVERHEAD).map_err(too_large)?;
@@ -106,15 +100,15 @@ impl CoordinatorBatches {
         };
 
         *header = TEMPLATE;
-        set(header, 0, offset.0.to_be_bytes());
-        set(header, 8, length.to_be_bytes());
-        set(header, 12, self.leader_epoch.to_be_bytes());
-        set(header, 27, timestamp_ms.to_be_bytes());
-        set(header, 35, timestamp_ms.to_be_bytes());
+        set(header, layout::BASE_OFFSET.start, offset.0.to_be_bytes());
+        set(header, layout::LENGTH.start, length.to_be_bytes());
+        set(header, layout::LEADER_EPOCH.start, self.leader_epoch.to_be_bytes());
+        set(header, layout::BASE_TIMESTAMP.start, timestamp_ms.to_be_bytes());
+        set(header, layout::MAX_TIMESTAMP.start, timestamp_ms.to_be_bytes());
 
         // The attributes, both deltas and the header count of the record are 0.
         put_varint(body_len, &mut rest);
-        put(&[0; FIXED - 1], &mut rest);
+        put(&[0; FIXED_FIELDS_LEN - 1], &mut rest);
         put_varint(key_len, &mut rest);
         put(key, &mut rest);
         put_varint(value_len, &mut rest);
@@ -123,7 +117,7 @@ impl CoordinatorBatches {
         debug_assert!(rest.is_empty());
 
         let crc = self.crc.of(&out[CRC_START..]);
-        out[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
+        out[layout::CRC].copy_from_slice(&crc.to_be_bytes());
         self.filled = range.end;
         self.next_offset = offset.next();
         Ok(range)

@@ -2,7 +2,7 @@
 //!
 //! These are the first three stages of decoding: [`FramePrefix`], [`BatchFrame`] and [`Batch`].
 
-use super::Compression;
+use super::{Compression, layout};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::types::{Offset, ProducerId};
 
@@ -14,30 +14,28 @@ pub const PREFIX_LEN: usize = 17;
 pub const HEADER_LEN: usize = 61;
 /// Where the bytes covered by the CRC begin.
 pub(crate) const CRC_START: usize = 21;
-/// Smallest legal length field of any message format.
+/// Smallest legal length field of any message format, which is that of magic 0.
 const LENGTH_MIN: i32 = 14;
+/// Smallest legal length field of magic 1, which adds a timestamp.
+const MAGIC_1_LENGTH_MIN: i32 = LENGTH_MIN + 8;
 
 /// The expected bits of a header for [`BatchFrame::plain`], and their mask.
 const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let mut expected = [0; BLOCK];
     let mut mask = [0; BLOCK];
-    let mut at = 0;
-    while at < BLOCK {
-        match at {
-            // The base offset is below 2^62, so the last offset does not overflow.
-            0 => mask[at] = 0xc0,
-            // The signs of the length, the leader epoch, the last offset delta, both timestamps and the record count.
-            8 | 12 | 23 | 27 | 35 | 57 => mask[at] = 0x80,
-            16 => {
-                expected[at] = 2;
-                mask[at] = 0xff;
-            }
-            // The codec.
-            22 => mask[at] = 0x07,
-            _ => {}
-        }
-        at += 1;
-    }
+
+    // The base offset is below 2^62, so the last offset does not overflow.
+    mask[layout::BASE_OFFSET.start] = 0xc0;
+    mask[layout::LENGTH.start] = layout::SIGN_BIT;
+    mask[layout::LEADER_EPOCH.start] = layout::SIGN_BIT;
+    mask[layout::LAST_OFFSET_DELTA.start] = layout::SIGN_BIT;
+    mask[layout::BASE_TIMESTAMP.start] = layout::SIGN_BIT;
+    mask[layout::MAX_TIMESTAMP.start] = layout::SIGN_BIT;
+    mask[layout::RECORDS_COUNT.start] = layout::SIGN_BIT;
+
+    mask[layout::MAGIC_AT] = 0xff;
+    expected[layout::MAGIC_AT] = 2;
+    mask[layout::FLAGS_AT] = layout::CODEC as u8;
     (expected, mask)
 };
 
@@ -119,15 +117,17 @@ impl FramePrefix {
         let Some(prefix) = bytes.first_chunk::<PREFIX_LEN>() else {
             return Err(FrameError::Incomplete { left, missing: (PREFIX_LEN as u64).saturating_sub(left) });
         };
-        let length = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
-        let magic = prefix[16] as i8;
+        let at = layout::LENGTH.start;
+        let length = i32::from_be_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]);
+        let magic = prefix[layout::MAGIC_AT] as i8;
+
         // Kafka looks at the length before the magic; a zero-filled tail must show as length 0.
         if length < LENGTH_MIN {
             return Err(FrameError::Length { length, magic, least: LENGTH_MIN });
         }
         let least = match magic {
             0 => LENGTH_MIN,
-            1 => 22,
+            1 => MAGIC_1_LENGTH_MIN,
             2 => (HEADER_LEN - LOG_OVERHEAD) as i32,
             _ => return Err(FrameError::Magic { magic }),
         };
@@ -150,13 +150,13 @@ pub struct BatchFrame<'a> {
 }
 
 macro_rules! header_field {
-    ($(#[$doc:meta])* $name:ident: $type:ty = $at:literal) => {
+    ($(#[$doc:meta])* $name:ident: $type:ty = $bytes:expr) => {
         $(#[$doc])*
         #[inline(always)]
         pub fn $name(&self) -> $type {
             const LEN: usize = size_of::<$type>();
             let mut field = [0; LEN];
-            field.copy_from_slice(&self.bytes[$at..$at + LEN]);
+            field.copy_from_slice(&self.bytes[$bytes]);
             <$type>::from_be_bytes(field)
         }
     };
@@ -204,7 +204,7 @@ impl<'a> BatchFrame<'a> {
     pub(crate) fn plain(bytes: &'a [u8], cpu: impl Cpu) -> Option<Self> {
         let head: &[u8; BLOCK] = bytes.first_chunk()?;
         let header = BatchFrame { bytes: head };
-        let size = LOG_OVERHEAD + u32::from_be_bytes(*head[8..].first_chunk()?) as usize;
+        let size = LOG_OVERHEAD + u32::from_be_bytes(*head[layout::LENGTH.start..].first_chunk()?) as usize;
         let is_plain = cpu.is_like(head, &PLAIN_HEADER.0, &PLAIN_HEADER.1)
             && size >= HEADER_LEN
             && header.producer_id().0 >= -1
@@ -269,52 +269,52 @@ impl<'a> BatchFrame<'a> {
     #[inline]
     pub fn base_offset(&self) -> Offset {
         let mut field = [0; 8];
-        field.copy_from_slice(&self.bytes[..8]);
+        field.copy_from_slice(&self.bytes[layout::BASE_OFFSET]);
         Offset(i64::from_be_bytes(field))
     }
 
     header_field! {
         /// Leader epoch of the broker that appended the batch, −1 = none; outside the CRC.
-        partition_leader_epoch: i32 = 12
+        partition_leader_epoch: i32 = layout::LEADER_EPOCH
     }
     header_field! {
         /// CRC-32C of byte 21 to the end, as stored.
-        crc: u32 = 17
+        crc: u32 = layout::CRC
     }
     header_field! {
         /// The attribute bits as stored.
-        attributes: i16 = 21
+        attributes: i16 = layout::ATTRIBUTES
     }
     header_field! {
         /// Last offset − base offset.
-        last_offset_delta: i32 = 23
+        last_offset_delta: i32 = layout::LAST_OFFSET_DELTA
     }
     header_field! {
         /// The base of record timestamps as Unix time in ms, or the delete horizon.
-        base_timestamp: i64 = 27
+        base_timestamp: i64 = layout::BASE_TIMESTAMP
     }
     header_field! {
         /// Largest record timestamp in ms, or the append time.
-        max_timestamp: i64 = 35
+        max_timestamp: i64 = layout::MAX_TIMESTAMP
     }
     header_field! {
         /// The producer epoch, or −1 for none.
-        producer_epoch: i16 = 51
+        producer_epoch: i16 = layout::PRODUCER_EPOCH
     }
     header_field! {
         /// Sequence number of the first record, −1 = none.
-        base_sequence: i32 = 53
+        base_sequence: i32 = layout::BASE_SEQUENCE
     }
     header_field! {
         /// The number of records. After compaction it may be less than the offset range.
-        records_count: i32 = 57
+        records_count: i32 = layout::RECORDS_COUNT
     }
 
     /// Producer id, −1 = none.
     #[inline]
     pub fn producer_id(&self) -> ProducerId {
         let mut field = [0; 8];
-        field.copy_from_slice(&self.bytes[43..51]);
+        field.copy_from_slice(&self.bytes[layout::PRODUCER_ID]);
         ProducerId(i64::from_be_bytes(field))
     }
 
@@ -343,36 +343,36 @@ impl<'a> BatchFrame<'a> {
     /// Returns the codec id if it is undefined (5, 6 or 7).
     #[inline]
     pub fn compression(&self) -> Result<Compression, u8> {
-        Compression::from_id((self.attributes() & 0x07) as u8)
+        Compression::from_id((self.attributes() & layout::CODEC) as u8)
     }
 
     /// Whether record timestamps are the time of append (all equal to `max_timestamp`).
     #[inline]
     pub fn is_log_append_time(&self) -> bool {
-        self.attributes() & 0x08 != 0
+        self.attributes() & layout::LOG_APPEND_TIME != 0
     }
 
     /// Whether the batch belongs to a transaction.
     #[inline]
     pub fn is_transactional(&self) -> bool {
-        self.attributes() & 0x10 != 0
+        self.attributes() & layout::TRANSACTIONAL != 0
     }
 
     /// Whether the batch holds control records instead of data.
     #[inline]
     pub fn is_control(&self) -> bool {
-        self.attributes() & 0x20 != 0
+        self.attributes() & layout::CONTROL != 0
     }
 
     /// The Unix time in ms after which tombstones and markers may be deleted, if compaction has set it (KIP-534).
     pub fn delete_horizon_ms(&self) -> Option<i64> {
-        (self.attributes() & 0x40 != 0).then(|| self.base_timestamp())
+        (self.attributes() & layout::DELETE_HORIZON != 0).then(|| self.base_timestamp())
     }
 
     /// Whether the records need decompression. A header-only batch never does.
     #[inline]
     pub(crate) fn is_packed(&self) -> bool {
-        self.attributes() & 0x07 != 0 && self.records_count() != 0
+        self.attributes() & layout::CODEC != 0 && self.records_count() != 0
     }
 
     /// CRC-32C of byte 21 to the end of the batch.

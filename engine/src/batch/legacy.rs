@@ -20,12 +20,18 @@ mod compat;
 
 use super::{
     BatchBuilder, BuildError, Compression, CompressionError, CrcMismatch, Decompressor, FrameError,
-    FramePrefix, Limits, NewRecord,
+    FramePrefix, Limits, NewRecord, layout,
 };
 use crate::types::Offset;
 
 #[doc(hidden)]
 pub use compat::*;
+
+const CRC_AT: usize = 12;
+const ATTRIBUTES_AT: usize = 17;
+/// Magic 0 has no timestamp, so its key starts here.
+const TIMESTAMP_AT: usize = 18;
+const MAGIC_1_KEY_AT: usize = 26;
 
 /// An error from decoding a legacy message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,7 +78,7 @@ pub struct LegacyMessage<'a> {
     bytes: &'a [u8],
 }
 
-type KeyAndValue<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
+type LegacyKeyAndValue<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
 /// A record of a legacy message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,12 +136,12 @@ impl<'a> LegacyMessage<'a> {
 
     /// The message format: 0 or 1.
     pub fn magic(&self) -> i8 {
-        self.bytes[16] as i8
+        self.bytes[layout::MAGIC_AT] as i8
     }
 
     /// CRC-32 as stored.
     pub fn crc(&self) -> u32 {
-        self.u32_at(12)
+        self.u32_at(CRC_AT)
     }
 
     /// Codec of the inner messages.
@@ -143,17 +149,17 @@ impl<'a> LegacyMessage<'a> {
     /// # Errors
     /// Returns the codec id if it is undefined.
     pub fn compression(&self) -> Result<Compression, u8> {
-        Compression::from_id(self.bytes[17] & 0x07)
+        Compression::from_id(self.bytes[ATTRIBUTES_AT] & layout::CODEC as u8)
     }
 
     /// Timestamp in ms; −1 in magic 0.
     pub fn timestamp(&self) -> i64 {
-        if self.magic() == 0 { -1 } else { self.i64_at(18) }
+        if self.magic() == 0 { -1 } else { self.i64_at(TIMESTAMP_AT) }
     }
 
     /// Whether the timestamp is the time of append (magic 1 only).
     pub fn is_log_append_time(&self) -> bool {
-        self.magic() == 1 && self.bytes[17] & 0x08 != 0
+        self.magic() == 1 && self.bytes[ATTRIBUTES_AT] & layout::LOG_APPEND_TIME as u8 != 0
     }
 
     /// Checks the CRC-32.
@@ -162,12 +168,13 @@ impl<'a> LegacyMessage<'a> {
     /// [`CrcMismatch`] with both values.
     pub fn verify(&self) -> Result<(), CrcMismatch> {
         let stored = self.crc();
-        let computed = crc32fast::hash(&self.bytes[16..]);
+        let computed = crc32fast::hash(&self.bytes[layout::MAGIC_AT..]);
         if stored == computed { Ok(()) } else { Err(CrcMismatch { stored, computed }) }
     }
 
-    fn key_and_value(&self) -> Result<KeyAndValue<'a>, LegacyError> {
-        let mut rest = &self.bytes[if self.magic() == 0 { 18 } else { 26 }..];
+    fn key_and_value(&self) -> Result<LegacyKeyAndValue<'a>, LegacyError> {
+        let key_at = if self.magic() == 0 { TIMESTAMP_AT } else { MAGIC_1_KEY_AT };
+        let mut rest = &self.bytes[key_at..];
         let key = read_nullable(&mut rest).ok_or(LegacyError::Field("key"))?;
         let value = read_nullable(&mut rest).ok_or(LegacyError::Field("value"))?;
         if rest.is_empty() { Ok((key, value)) } else { Err(LegacyError::Field("end")) }

@@ -1,7 +1,9 @@
 //! Encodes transaction markers: control batches of 78 bytes that end a transaction on a partition (Kafka's
 //! EndTransactionMarker). All markers have the same layout, so each is a template with a few fields filled in.
 
-use super::{CRC_START, EndTransactionMarker};
+use std::ops::Range;
+
+use super::{CRC_START, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD, layout};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::types::{Offset, ProducerId};
 
@@ -19,24 +21,27 @@ pub struct TransactionMarker {
 /// Bytes of a marker.
 pub const MARKER_LEN: usize = 78;
 
+// The positions of the record's fields in a marker.
+const KEY_LENGTH_AT: usize = 65;
+/// The low byte of the control type: 0 for ABORT, and 1 for COMMIT.
+const TYPE_AT: usize = 69;
+const VALUE_LENGTH_AT: usize = 70;
+const COORDINATOR_EPOCH: Range<usize> = 73..77;
+
 /// The constant fields: magic 2, transactional and control bits, no sequence, and one record with a version 0 key and
 /// value.
 const TEMPLATE: [u8; MARKER_LEN] = {
     let mut marker = [0; MARKER_LEN];
-    // Bytes after the length field.
-    marker[11] = 66;
-    marker[16] = 2;
-    marker[22] = 0x30;
-    let mut at = 53;
-    while at < 57 {
-        marker[at] = 0xff;
-        at += 1;
-    }
-    // One record of 16 bytes; a key of 4, a value of 6, as varints.
-    marker[60] = 1;
-    marker[61] = 32;
-    marker[65] = 8;
-    marker[70] = 12;
+    marker[layout::LENGTH.end - 1] = (MARKER_LEN - LOG_OVERHEAD) as u8;
+    marker[layout::MAGIC_AT] = 2;
+    marker[layout::FLAGS_AT] = (layout::TRANSACTIONAL | layout::CONTROL) as u8;
+    layout::fill(&mut marker, layout::BASE_SEQUENCE, 0xff);
+    marker[layout::RECORDS_COUNT.end - 1] = 1;
+
+    // The record has 16 bytes, its key 4 and its value 6. Zigzag encoding doubles each length.
+    marker[HEADER_LEN] = 2 * 16;
+    marker[KEY_LENGTH_AT] = 2 * 4;
+    marker[VALUE_LENGTH_AT] = 2 * 6;
     marker
 };
 
@@ -85,18 +90,18 @@ impl MarkerBatches {
     ) {
         let mut template = TEMPLATE;
         let first = self.markers.len();
-        template[12..16].copy_from_slice(&self.leader_epoch.to_be_bytes());
-        template[27..35].copy_from_slice(&timestamp_ms.to_be_bytes());
-        template[35..43].copy_from_slice(&timestamp_ms.to_be_bytes());
+        template[layout::LEADER_EPOCH].copy_from_slice(&self.leader_epoch.to_be_bytes());
+        template[layout::BASE_TIMESTAMP].copy_from_slice(&timestamp_ms.to_be_bytes());
+        template[layout::MAX_TIMESTAMP].copy_from_slice(&timestamp_ms.to_be_bytes());
         self.markers.resize(first + markers.len(), template);
 
         let mut offset = self.next_offset;
         for (bytes, marker) in self.markers[first..].iter_mut().zip(markers) {
-            bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
-            bytes[43..51].copy_from_slice(&marker.producer_id.0.to_be_bytes());
-            bytes[51..53].copy_from_slice(&marker.producer_epoch.to_be_bytes());
-            bytes[69] = u8::from(marker.end.committed);
-            bytes[73..77].copy_from_slice(&marker.end.coordinator_epoch.to_be_bytes());
+            bytes[layout::BASE_OFFSET].copy_from_slice(&offset.0.to_be_bytes());
+            bytes[layout::PRODUCER_ID].copy_from_slice(&marker.producer_id.0.to_be_bytes());
+            bytes[layout::PRODUCER_EPOCH].copy_from_slice(&marker.producer_epoch.to_be_bytes());
+            bytes[TYPE_AT] = u8::from(marker.end.committed);
+            bytes[COORDINATOR_EPOCH].copy_from_slice(&marker.end.coordinator_epoch.to_be_bytes());
             offset = offset.next();
         }
         self.next_offset = offset;
@@ -137,7 +142,7 @@ impl Work for SetCrcs<'_> {
     fn run<C: Cpu>(self, cpu: C) {
         for bytes in self.0 {
             let crc = cpu.crc32c(&bytes[CRC_START..]);
-            bytes[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
+            bytes[layout::CRC].copy_from_slice(&crc.to_be_bytes());
         }
     }
 }

@@ -36,6 +36,7 @@ mod control;
 pub(crate) mod coordinator;
 pub(crate) mod cursor;
 mod frame;
+pub(crate) mod layout;
 pub mod legacy;
 pub(crate) mod marker;
 pub(crate) mod mutable;

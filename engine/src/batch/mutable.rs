@@ -1,9 +1,9 @@
 //! In-place header updates by a leader (Kafka's MutableRecordBatch).
 
 use super::frame::{BatchFrame, CRC_START, FrameError};
+use super::layout;
 use crate::types::Offset;
 
-const APPEND_TIME: i16 = 0x08;
 /// The defined attribute bits. Kafka clears the others when it rewrites the field.
 const DEFINED: i16 = 0x7f;
 
@@ -36,32 +36,34 @@ impl<'a> MutableBatch<'a> {
 
     /// Sets the base offset. The CRC does not cover it.
     pub fn set_base_offset(&mut self, offset: Offset) -> &mut Self {
-        self.bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
+        self.bytes[layout::BASE_OFFSET].copy_from_slice(&offset.0.to_be_bytes());
         self
     }
 
     /// Sets the partition leader epoch. The CRC does not cover it.
     pub fn set_partition_leader_epoch(&mut self, epoch: i32) -> &mut Self {
-        self.bytes[12..16].copy_from_slice(&epoch.to_be_bytes());
+        self.bytes[layout::LEADER_EPOCH].copy_from_slice(&epoch.to_be_bytes());
         self
     }
 
     /// Sets the timestamp type and max timestamp in ms, and returns whether either changed. A change clears undefined
     /// attribute bits and recomputes the CRC.
     pub fn set_max_timestamp(&mut self, timestamp_type: TimestampType, max_timestamp: i64) -> bool {
-        let attributes = i16::from_be_bytes([self.bytes[21], self.bytes[22]]);
+        let attributes =
+            i16::from_be_bytes([self.bytes[layout::ATTRIBUTES.start], self.bytes[layout::FLAGS_AT]]);
         let wanted = match timestamp_type {
-            TimestampType::CreateTime => attributes & !APPEND_TIME,
-            TimestampType::LogAppendTime => attributes | APPEND_TIME,
+            TimestampType::CreateTime => attributes & !layout::LOG_APPEND_TIME,
+            TimestampType::LogAppendTime => attributes | layout::LOG_APPEND_TIME,
         };
         let field = max_timestamp.to_be_bytes();
-        if wanted == attributes && self.bytes[35..43] == field {
+        if wanted == attributes && self.bytes[layout::MAX_TIMESTAMP] == field {
             return false;
         }
-        self.bytes[21..23].copy_from_slice(&(wanted & DEFINED).to_be_bytes());
-        self.bytes[35..43].copy_from_slice(&field);
+
+        self.bytes[layout::ATTRIBUTES].copy_from_slice(&(wanted & DEFINED).to_be_bytes());
+        self.bytes[layout::MAX_TIMESTAMP].copy_from_slice(&field);
         let crc = crate::machine::crc::crc32c(&self.bytes[CRC_START..]);
-        self.bytes[17..21].copy_from_slice(&crc.to_be_bytes());
+        self.bytes[layout::CRC].copy_from_slice(&crc.to_be_bytes());
         true
     }
 }

@@ -129,12 +129,12 @@ impl<'a> Iterator for Headers<'a> {
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     bytes: &'a [u8],
-    at: Progress,
+    at: RecordsPosition,
 }
 
 /// Iterator state without the borrowed bytes.
 #[derive(Clone, Copy, Debug)]
-struct Progress {
+struct RecordsPosition {
     index: i32,
     count: i32,
     base_offset: i64,
@@ -173,7 +173,7 @@ impl<'a> Batch<'a> {
 impl<'a> Records<'a> {
     #[inline]
     fn new(frame: &BatchFrame<'_>, bytes: &'a [u8]) -> Self {
-        let at = Progress {
+        let at = RecordsPosition {
             index: 0,
             count: frame.records_count(),
             base_offset: frame.base_offset().0,
@@ -197,7 +197,7 @@ impl<'a> Records<'a> {
         frame: Option<&BatchFrame<'_>>,
         bytes: &'a [u8],
     ) -> Result<Record<'a>, RecordErrorKind> {
-        let deltas = Progress {
+        let deltas = RecordsPosition {
             index: 0,
             count: 0,
             base_offset: 0,
@@ -207,7 +207,7 @@ impl<'a> Records<'a> {
         };
         let at = frame.map_or(deltas, |frame| Self::new(frame, bytes).at);
         // With this count the record is never the batch's last, so `read` accepts bytes after it.
-        Self { bytes, at: Progress { count: i32::MAX, ..at } }.read()
+        Self { bytes, at: RecordsPosition { count: i32::MAX, ..at } }.read()
     }
 
     /// The bytes of the records that were not read yet.
@@ -333,7 +333,7 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-impl Progress {
+impl RecordsPosition {
     fn offset(&self, delta: i32) -> Offset {
         Offset(self.base_offset.wrapping_add(i64::from(delta)))
     }

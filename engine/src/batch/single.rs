@@ -6,7 +6,7 @@
 
 use std::hint::select_unpredictable;
 
-use super::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
+use super::{CRC_START, HEADER_LEN, LOG_OVERHEAD, layout};
 use crate::machine::cpu::{BLOCK, Cpu, is_like};
 
 /// The layout of a single-record batch.
@@ -29,19 +29,22 @@ pub(crate) struct SingleRecord {
 pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let mut expected = [0; BLOCK];
     let mut mask = [0; BLOCK];
-    let mut at = 0;
-    while at < BLOCK {
-        match at {
-            0 | 12 | 27 | 35 => mask[at] = 0x80,
-            16 => (expected[at], mask[at]) = (2, 0xff),
-            21 | 23..=26 | 57..=59 => mask[at] = 0xff,
-            22 => mask[at] = !0x08,
-            43..=56 => (expected[at], mask[at]) = (0xff, 0xff),
-            60 => (expected[at], mask[at]) = (1, 0xff),
-            _ => {}
-        }
-        at += 1;
-    }
+
+    mask[layout::BASE_OFFSET.start] = layout::SIGN_BIT;
+    mask[layout::LEADER_EPOCH.start] = layout::SIGN_BIT;
+    mask[layout::BASE_TIMESTAMP.start] = layout::SIGN_BIT;
+    mask[layout::MAX_TIMESTAMP.start] = layout::SIGN_BIT;
+
+    mask[layout::MAGIC_AT] = 0xff;
+    expected[layout::MAGIC_AT] = 2;
+    mask[layout::ATTRIBUTES.start] = 0xff;
+    mask[layout::FLAGS_AT] = !(layout::LOG_APPEND_TIME as u8);
+    layout::fill(&mut mask, layout::LAST_OFFSET_DELTA, 0xff);
+
+    layout::fill(&mut mask, layout::PRODUCER_FIELDS, 0xff);
+    layout::fill(&mut expected, layout::PRODUCER_FIELDS, 0xff);
+    layout::fill(&mut mask, layout::RECORDS_COUNT, 0xff);
+    expected[layout::RECORDS_COUNT.end - 1] = 1;
     (expected, mask)
 };
 
@@ -58,7 +61,7 @@ pub(crate) fn single_header(bytes: &[u8]) -> Option<(usize, i64)> {
 #[inline(always)]
 fn size_and_offset(bytes: &[u8]) -> Option<(usize, i64)> {
     let head = bytes.first_chunk::<LOG_OVERHEAD>()?;
-    let size = LOG_OVERHEAD + be_u32(head, 8) as usize;
+    let size = LOG_OVERHEAD + be_u32(head, layout::LENGTH.start) as usize;
     let is_whole = (HEADER_LEN..=bytes.len()).contains(&size);
     let offset = i64::from_be_bytes(*head.first_chunk()?);
     is_whole.then_some((size, offset))
@@ -88,8 +91,8 @@ pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i6
 pub(crate) fn single_timestamp(batch: &[u8]) -> Option<i64> {
     let head = batch.first_chunk::<HEADER_LEN>()?;
     // The record's timestamp delta is 0, so the header has the timestamp: in the base field, or in the max field with LogAppendTime.
-    let is_log_append_time = head[22] & 0x08 != 0;
-    let at = if is_log_append_time { 35 } else { 27 };
+    let is_log_append_time = head[layout::FLAGS_AT] & layout::LOG_APPEND_TIME as u8 != 0;
+    let at = if is_log_append_time { layout::MAX_TIMESTAMP.start } else { layout::BASE_TIMESTAMP.start };
     Some(i64::from_be_bytes(*head[at..].first_chunk()?))
 }
 
@@ -97,28 +100,31 @@ pub(crate) fn single_timestamp(batch: &[u8]) -> Option<i64> {
 #[inline(always)]
 pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {
     let Some((head, covered)) = batch.split_first_chunk::<CRC_START>() else { return false };
-    cpu.crc32c(covered) == be_u32(head, CRC_START - 4)
+    cpu.crc32c(covered) == be_u32(head, layout::CRC.start)
 }
 
 /// A position in a batch, and a length.
-type Span = (usize, usize);
+type FieldSpan = (usize, usize);
 
 /// Locates the key and value of a whole batch whose header [`single_header`] accepted. After `None`, the slow path must decide.
 #[inline(always)]
-pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
+pub(crate) fn only_record(batch: &[u8]) -> Option<(FieldSpan, Option<FieldSpan>)> {
     // Lengths stay zigzag-encoded: 2n for n bytes, and 1 for null. The record fills the batch, so the expected bytes of its
     // length follow from the batch's size. One comparison checks them, together with the attributes and both deltas.
     let head = batch.first_chunk::<{ HEADER_LEN + 7 }>()?;
     let size = batch.len();
+    // The header's last byte, and the record's first seven.
     let lead = u64::from_be_bytes(*head.last_chunk()?) as usize;
     let (key_len, key_at) = if (HEADER_LEN + 66..=SINGLE_BYTES_MAX).contains(&size) {
         let length = 2 * (size - HEADER_LEN - 2);
-        if lead << 8 >> 24 != (length & 0x7f | 0x80) << 32 | length >> 7 << 24 {
+        if record_prefix(lead, 5) != expected_long_prefix(length) {
             return None;
         }
         short_varint(head, HEADER_LEN + 5)?
     } else {
-        if size > HEADER_LEN + 64 || lead << 8 >> 32 != (2 * (size - HEADER_LEN - 1)) << 24 {
+        if size > HEADER_LEN + 64
+            || record_prefix(lead, 4) != expected_short_prefix(2 * (size - HEADER_LEN - 1))
+        {
             return None;
         }
         short_varint(head, HEADER_LEN + 4)?
@@ -138,6 +144,36 @@ pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
     }
 }
 
+/// The record's first `count` bytes as a big-endian number. `lead` starts one byte before the record.
+#[inline(always)]
+fn record_prefix(lead: usize, count: usize) -> usize {
+    lead << 8 >> (64 - 8 * count)
+}
+
+/// The first four bytes of a record whose zigzag-encoded `length` takes one byte.
+///
+/// ```text
+/// length   attributes  timestamp delta  offset delta
+/// 0lllllll 00000000    00000000         00000000
+/// ```
+#[inline(always)]
+fn expected_short_prefix(length: usize) -> usize {
+    length << 24
+}
+
+/// The first five bytes of a record whose zigzag-encoded `length` takes two bytes.
+///
+/// ```text
+/// length: low 7 bits  high 7 bits  attributes  timestamp delta  offset delta
+/// 1lllllll            0hhhhhhh     00000000    00000000         00000000
+/// ```
+#[inline(always)]
+fn expected_long_prefix(length: usize) -> usize {
+    let low = length & 0x7f | 0x80;
+    let high = length >> 7;
+    low << 32 | high << 24
+}
+
 /// The largest batch whose record length fits in two bytes.
 const SINGLE_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
 
@@ -146,10 +182,13 @@ const SINGLE_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
 #[inline(always)]
 pub(crate) fn first_key_position(batch: &[u8]) -> Option<usize> {
     let lead = u64::from_be_bytes(*batch.get(HEADER_LEN..)?.first_chunk()?);
-    // Drop the first byte of a two-byte record length. The rest is: length, attributes, two deltas, key length.
+    // The top bit of a varint's byte says that another byte follows. If the record length has two bytes, drop the first.
+    // `lead` then starts with one byte each of: record length, attributes, timestamp delta, offset delta, key length.
     let long_record = lead >> 63;
     let lead = lead << (8 * long_record);
     let long_key = lead >> 31 & 1;
+
+    // The record length and both deltas must end with their byte, and a long key length with its second byte.
     let continued = lead & (0x8000_8080 << 32 | long_key << 23);
     (continued == 0).then_some(HEADER_LEN + 5 + (long_record + long_key) as usize)
 }
@@ -177,9 +216,9 @@ mod tests {
     use crate::machine::cpu::{CpuKind, Work, loops};
     use crate::types::Offset;
 
-    struct Read<'a>(&'a [u8]);
+    struct ParseSingle<'a>(&'a [u8]);
 
-    impl Work for Read<'_> {
+    impl Work for ParseSingle<'_> {
         type Output = Option<SingleRecord>;
         type Loop = loops::Test;
 
@@ -207,8 +246,8 @@ mod tests {
     /// Whether the fast path accepts a batch. If so, it must agree with the slow path.
     fn check(bytes: &[u8]) -> bool {
         let kinds = CpuKind::all();
-        let found = kinds[0].run(Read(bytes));
-        assert!(kinds.iter().all(|cpu| cpu.run(Read(bytes)) == found));
+        let found = kinds[0].run(ParseSingle(bytes));
+        assert!(kinds.iter().all(|cpu| cpu.run(ParseSingle(bytes)) == found));
         assert!(found.is_none() || found == slow_path(bytes), "{found:?}: {bytes:02x?}");
         if let Some(SingleRecord { size, offset, .. }) = found {
             assert_eq!(single_header(bytes), Some((size, offset)));

@@ -23,6 +23,14 @@ const FLG: u8 = 0x60;
 const BD: u8 = 0x40;
 const BLOCK_BYTES: usize = 64 << 10;
 
+const FLG_INDEPENDENT_BLOCKS: u8 = 0x20;
+const FLG_BLOCK_CHECKSUMS: u8 = 0x10;
+const FLG_CONTENT_SIZE: u8 = 0x08;
+const FLG_RESERVED: u8 = 0x03;
+const BD_RESERVED: u8 = 0x8f;
+/// Set in a block's length if the block is stored without compression.
+const PLAIN_BLOCK: u32 = 1 << 31;
+
 fn damaged(reason: impl ToString) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Lz4, reason: reason.to_string() }
 }
@@ -64,15 +72,17 @@ pub(super) fn decompress(
     let &[flg, bd] = take(&mut rest, 2, "the frame descriptor")? else {
         return Err(damaged("the frame descriptor is truncated"));
     };
-    if flg >> 6 != 1 || flg & 0x03 != 0 || bd & 0x8f != 0 || bd >> 4 < 4 {
+    let version = flg >> 6;
+    let size_class = bd >> 4;
+    if version != 1 || flg & FLG_RESERVED != 0 || bd & BD_RESERVED != 0 || size_class < 4 {
         return Err(damaged(format!("frame descriptor {flg:02x} {bd:02x}")));
     }
-    if flg & 0x20 == 0 {
+    if flg & FLG_INDEPENDENT_BLOCKS == 0 {
         return Err(damaged("linked blocks"));
     }
-    let block_checksums = flg & 0x10 != 0;
-    let has_content_size = flg & 0x08 != 0;
-    let block_bytes_max = 1usize << (8 + 2 * (bd >> 4));
+    let block_checksums = flg & FLG_BLOCK_CHECKSUMS != 0;
+    let has_content_size = flg & FLG_CONTENT_SIZE != 0;
+    let block_bytes_max = 1usize << (8 + 2 * size_class);
     if has_content_size {
         take(&mut rest, 8, "the content size")?;
     }
@@ -89,8 +99,8 @@ pub(super) fn decompress(
             return Ok(len);
         }
 
-        let length = (word & 0x7fff_ffff) as usize;
-        let plain = word >> 31 != 0;
+        let length = (word & !PLAIN_BLOCK) as usize;
+        let plain = word & PLAIN_BLOCK != 0;
         if length > block_bytes_max {
             return Err(damaged(format!("block of {length} bytes in a frame of {block_bytes_max}")));
         }
@@ -129,7 +139,7 @@ pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), Compress
             put_u32(compressed.len() as u32, out);
             out.extend_from_slice(&compressed);
         } else {
-            put_u32(block.len() as u32 | 1 << 31, out);
+            put_u32(block.len() as u32 | PLAIN_BLOCK, out);
             out.extend_from_slice(block);
         }
     }

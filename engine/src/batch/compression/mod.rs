@@ -188,7 +188,7 @@ pub struct Decompressor {
     /// The length of the last output. The LZ4 decoder never shrinks the buffer, so that each byte is zeroed only once.
     len: usize,
     #[cfg(feature = "zstd")]
-    zstd: zstd::Context,
+    zstd: zstd::ZstdContext,
 }
 
 impl Decompressor {

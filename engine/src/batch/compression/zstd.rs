@@ -27,15 +27,15 @@ fn damaged(reason: impl ToString) -> CompressionError {
 
 /// The decoder's state between batches. Setting it up costs as much as decoding a small batch.
 #[derive(Default)]
-pub(super) struct Context(Option<DCtx<'static>>);
+pub(super) struct ZstdContext(Option<DCtx<'static>>);
 
-impl fmt::Debug for Context {
+impl fmt::Debug for ZstdContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context").finish_non_exhaustive()
+        f.debug_struct("ZstdContext").finish_non_exhaustive()
     }
 }
 
-impl Context {
+impl ZstdContext {
     pub(super) fn decompress(
         &mut self,
         stored: &[u8],
@@ -57,7 +57,7 @@ impl Context {
         decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
         read_bounded(Compression::Zstd, &mut decoder, out, limits)?;
         drop(decoder);
-        self.0 = Some(context).filter(|context| context.sizeof() <= KEPT_BYTES_MAX);
+        self.0 = (context.sizeof() <= KEPT_BYTES_MAX).then_some(context);
         Ok(())
     }
 }
