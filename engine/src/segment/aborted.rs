@@ -1,4 +1,5 @@
-//! The aborted transactions whose markers are in a segment.
+//! The aborted transactions whose markers are in a segment: the content of its `.txnindex` file, which `read_committed`
+//! readers search.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::machine::sync::AtomicI64;
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
-/// Files up to this length are read: most are a few entries long, and a process has only so many mappings.
+/// Files up to this length are read instead of mapped. Most have only a few entries, and a process's mappings are limited.
 const COPIED_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0]);
 
 /// The active segment keeps its entries in memory, 32 bytes each. Sealed segments read them from the file.
@@ -35,7 +36,7 @@ impl AbortedTransactions {
         Self::Written(published)
     }
 
-    /// Those of a file; none if there is no file.
+    /// Loads the entries of a `.txnindex` file. A missing file has no entries.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Index`] for an entry of an unknown version.
@@ -45,6 +46,7 @@ impl AbortedTransactions {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Self::written([])),
             Err(e) => return Err(Error::io("open", path)(e)),
         };
+
         let len = file.size().map_err(Error::io("get the size of", path))?;
         let file = if len > COPIED_BYTES.get() {
             file.map().map_err(Error::io("map", path))?
@@ -54,6 +56,7 @@ impl AbortedTransactions {
             bytes.truncate(read);
             Region::from(bytes)
         };
+
         let fault = TransactionIndex::new(base_offset, &file).entries().find_map(Result::err);
         match fault {
             Some(fault) => Err(Error::Index { path: path.to_path_buf(), reason: fault.to_string() }),
@@ -83,7 +86,7 @@ impl AbortedTransactions {
         }
     }
 
-    /// The number of the first one whose marker is at or above an offset.
+    /// The number of the first entry whose marker is at or above `offset`.
     pub(super) fn first_from(&self, offset: Offset) -> usize {
         let mut from = 0;
         let mut to = self.len();
@@ -106,12 +109,13 @@ impl AbortedTransactions {
         }
     }
 
-    /// Those that are there now, from a number on, by ascending offset of the marker.
+    /// Iterates over the current entries from number `first` on, in the order of their markers.
     pub(super) fn iter_from(self: Arc<Self>, first: usize) -> impl Iterator<Item = AbortedTransaction> {
         (first..self.len()).map_while(move |number| self.get(number))
     }
 }
 
+/// The four fields of an [`AbortedTransaction`], as atomics.
 #[derive(Debug, Default)]
 pub(super) struct TransactionSlot([AtomicI64; 4]);
 

@@ -1,4 +1,5 @@
-//! An array that one thread appends to while any number of threads read, without a lock on either side.
+//! An array that one thread appends to while any number of threads read, without a lock on either side. A segment keeps its
+//! in-memory indexes in such arrays.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +21,7 @@ pub(super) trait Slot: Default {
 #[derive(Debug)]
 pub(super) struct AppendOnlyVec<S> {
     blocks: [OnceLock<Box<[Chunk<S>]>>; BLOCKS],
-    /// Raised after the value below it was stored.
+    /// The writer increments the length after it has stored a value, so readers see only complete values.
     len: AtomicUsize,
 }
 
@@ -49,7 +50,7 @@ impl<S: Slot> AppendOnlyVec<S> {
         Self { len: AtomicUsize::new(len), ..Self::default() }
     }
 
-    /// Appends a value. For one thread at a time.
+    /// Appends a value. Only one thread may do so at a time.
     pub(super) fn push(&self, value: S::Value) {
         let index = self.len.load(Ordering::Relaxed);
         self.set(index, value);
@@ -105,23 +106,24 @@ impl<S: Slot> AppendOnlyVec<S> {
         self.get(self.len().checked_sub(1)?)
     }
 
-    /// The values that are there now.
+    /// Iterates over the values that have been pushed so far.
     pub(super) fn iter(&self) -> impl Iterator<Item = S::Value> {
         (0..self.len()).map_while(|index| self.get(index))
     }
 
-    /// How many values at the front satisfy a condition that none after them does.
+    /// The number of leading values for which `is_before` is true, like [`slice::partition_point`].
     pub(super) fn partition_point(&self, is_before: impl Fn(S::Value) -> bool) -> usize {
         self.partition_point_from(0, is_before)
     }
 
-    /// Like [`partition_point`](Self::partition_point), where the values below `from` count as satisfying it, and are not read.
+    /// Like [`partition_point`](Self::partition_point), but assumes that `is_before` is true below index `from`, and does not read there.
     pub(super) fn partition_point_from(
         &self,
         mut from: usize,
         is_before: impl Fn(S::Value) -> bool,
     ) -> usize {
         let mut to = self.len();
+        // Bisect by whole chunks, and then search within the chunk that has the boundary.
         while from < to
             && let Some((chunk_start, chunk)) = self.chunk(from.midpoint(to))
         {
@@ -139,7 +141,7 @@ impl<S: Slot> AppendOnlyVec<S> {
     }
 }
 
-/// Block of an index, and the position in it.
+/// The block that holds an index, and the position in that block.
 fn locate(index: usize) -> (usize, usize) {
     let block = (index / FIRST_BLOCK + 1).ilog2() as usize;
     (block, index - FIRST_BLOCK * ((1 << block) - 1))

@@ -1,4 +1,4 @@
-//! Iteration over the batches of an open segment.
+//! Calls a visitor for each batch of an open segment, and prefetches the headers so that the loop does not wait for memory.
 
 use std::ops::ControlFlow;
 
@@ -17,12 +17,12 @@ const SMALL_BATCH_BYTES: u64 = 4096;
 /// Prefetch distance for small batches.
 const PREFETCH_BYTES: usize = 1536;
 
-/// The whole batches that a fast path has consumed.
+/// The whole batches that a visitor has parsed itself, with a fast path, and that the iteration therefore skips.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Consumed {
     pub(crate) bytes: usize,
-    /// The offset after them, if the fast path has seen that each starts after the previous batch. The walk then need not
-    /// read their headers again. If an earlier walk has checked them and the next batch, a lower bound is enough.
+    /// The offset after these batches, if the visitor has checked that their offsets increase. Their headers then need not be
+    /// read again. If an earlier walk has checked these batches and the next one, a lower bound is enough.
     pub(crate) end_offset: Option<Offset>,
 }
 
@@ -52,7 +52,7 @@ impl Segment {
     }
 
     /// Like [`visit_from`](Self::visit_from), for callers with a fast path. `see` also gets the bytes after its
-    /// batch, and returns those that it has consumed.
+    /// batch, and returns how many of those bytes it has consumed.
     pub(crate) fn visit_runs_from(
         &self,
         from: Offset,
@@ -62,6 +62,7 @@ impl Segment {
         let bytes = self.bytes()?;
         let mut walk = self.walk_from(&bytes, start)?;
         walk.skip_to(from)?;
+
         let mut prefetch = self.header_prefetcher(&bytes, walk.position())?;
         while let Some(found) = walk.next()? {
             prefetch(&found);
@@ -73,8 +74,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Like [`visit_from`](Self::visit_from), by the rules of Kafka's recovery: an incomplete batch is the end, and offsets may
-    /// be in any order.
+    /// Like [`visit_from`](Self::visit_from), but with the rules of Kafka's recovery: an incomplete batch ends the segment, and offsets
+    /// may be in any order.
     ///
     /// # Errors
     /// Same as [`visit_from`](Self::visit_from).
@@ -100,7 +101,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns a function to call with each batch from a byte position on.
+    /// Returns a function that prefetches later headers. Call it with each batch from `position` on.
     ///
     /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The offset
     /// index knows positions far ahead, and those headers are prefetched.
@@ -115,6 +116,7 @@ impl Segment {
                 prefetch(last);
             }
         };
+
         (0..PREFETCHED_HEADERS).for_each(|_| prefetch_header());
         Ok(move |found: &FrameAt<'_>| {
             if found.size > SMALL_BATCH_BYTES {
@@ -125,8 +127,8 @@ impl Segment {
         })
     }
 
-    /// An upper bound for the offsets in `size` bytes at `position`, if the offset index has one. The entry is
-    /// checked against its batch, because a wrong one could be too low.
+    /// An upper bound for the offsets in `size` bytes at `position`, if the offset index has one. The index entry is
+    /// checked against its batch, because a wrong entry could be too low.
     ///
     /// # Errors
     /// [`Error::Io`]

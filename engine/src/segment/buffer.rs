@@ -1,4 +1,5 @@
-//! Writes to the end of a `.log` file: coalescing until the next sync or read, and allocating disk space ahead.
+//! Writes to the end of a `.log` file. Small appends may be coalesced in memory until the next sync or read, and disk space
+//! is allocated ahead of the writes.
 
 use std::io;
 use std::sync::Arc;
@@ -11,14 +12,14 @@ use crate::machine::sync::{AtomicU64, Mutex, OnceLock};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Larger appends gain nothing from sharing a system call.
+/// The largest append that is buffered. Larger appends gain nothing from sharing a system call.
 const APPEND_BYTES_MAX: Threshold<usize> = Threshold::new(16 << 10, &[150]);
 const BUFFER_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[400]);
 /// Files of this size and more get their disk space ahead of the appends.
 const ALLOCATE_FROM: u64 = 1 << 20;
 const ALLOCATE_STEP_MAX: u64 = 8 << 20;
 
-/// The disk space for a file of this size: less than an eighth more, so that many small logs waste little.
+/// The disk space to allocate for a file of this size. The excess is below an eighth, so that many small logs waste little.
 fn allocated_for(size: u64) -> u64 {
     if size < ALLOCATE_FROM {
         return 0;
@@ -32,14 +33,14 @@ fn allocated_for(size: u64) -> u64 {
 pub(super) struct WriteBuffer {
     /// Bytes of whole batches in the file.
     written: AtomicU64,
-    /// The same, plus the buffered bytes.
+    /// `written` plus the buffered bytes.
     appended: AtomicU64,
     bytes: Mutex<Vec<u8>>,
-    /// Locked while the buffer is written out. A failure leaves a gap, so nothing is written after it.
+    /// The first error from writing the buffer out, and the lock for doing so. A failure leaves a gap, so nothing is written after it.
     failure: Mutex<Option<io::Error>>,
-    /// If set, the buffered bytes are in its queue instead.
+    /// The store's commit journal, if the segment uses one. The buffered bytes are then in the journal's queue, not in `bytes`.
     journal: OnceLock<Arc<Journal>>,
-    /// The writes and truncations of the file.
+    /// Counts the writes and truncations of the file, so that a sync of an unchanged file can be skipped.
     pub(super) changes: Changes,
 }
 
@@ -80,7 +81,7 @@ impl WriteBuffer {
         Ok(())
     }
 
-    /// Appends whole batches to the journal's queue. Its next flush passes them to `sink`, which [writes](Self::write) them.
+    /// Appends whole batches to the journal's queue. The journal's next flush passes them to `sink`, which [writes](Self::write) them.
     pub(super) fn queue(
         &self,
         log: &JournaledLog,
@@ -106,6 +107,7 @@ impl WriteBuffer {
                 _ => io::Error::other(error),
             });
         }
+
         let mut failure = self.failure.lock();
         let bytes = std::mem::take(&mut *self.bytes.lock());
         if failure.is_none() && !bytes.is_empty() {
@@ -131,7 +133,8 @@ impl WriteBuffer {
         if allocated_for(end) > allocated_for(position) {
             file.allocate(position..allocated_for(end));
         }
-        // A full disk may have taken some complete batches, which recovery would keep.
+
+        // On a full disk, the write may have stored some complete batches. They are truncated, or recovery would keep them.
         let written = file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position));
         self.changes.add();
         written?;

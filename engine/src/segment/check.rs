@@ -80,13 +80,14 @@ impl Segment {
         Ok(Ok(end))
     }
 
-    /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict that batch, but the
-    /// previous one and the recovery point can.
+    /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict the last batch, but the
+    /// previous batch and the recovery point can.
     pub(crate) fn check_last_batch(&self, recovery_point: Offset) -> Result<(), Error> {
         let before_last_entry = Offset(self.offset_index_end()?.last_offset().0 - 1);
         let start = self.index_entry(before_last_entry)?;
         let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start));
+
         let mut expected = self.base_offset();
         let last = loop {
             let Ok(Some(batch)) = cursor.next() else { return Ok(()) };
@@ -95,12 +96,15 @@ impl Segment {
             }
             expected = batch.frame.last_offset().next();
         };
+
         let found = last.frame.base_offset();
         let last_offset = last.frame.last_offset();
         if last_offset.next() < recovery_point {
-            // A raised length may have swallowed the batches that followed.
+            // A corrupt, larger length field may have made the following batches part of this batch.
             self.check_crc(&last)?;
         }
+
+        // The base offset is wrong if the batch would end exactly at the recovery point had it followed its predecessor without a gap.
         let last_without_gap = Offset(expected.0.saturating_add(last_offset.0 - found.0));
         if found == expected || last_without_gap.next() != recovery_point {
             return Ok(());
@@ -113,7 +117,8 @@ impl Segment {
         Err(self.corrupt(last.position, expected, reason))
     }
 
-    /// Loads only the entries that [`check_indexes`](Self::check_indexes) has accepted, of each index that has more.
+    /// Loads only the last entries of each long index, which [`check_indexes`](Self::check_indexes) has accepted. A short index is
+    /// loaded whole on first use.
     pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
         let base_offset = self.base_offset();
         let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
@@ -122,6 +127,7 @@ impl Segment {
             let index = LiveOffsetIndex::of_end(base_offset, skipped + end.len(), &end);
             self.files.lock().loaded(self.offset_index.get_or_init(|| index).len(), 0);
         }
+
         let (bytes, skipped) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
         let end = Vec::from_iter(TimeIndex::new(base_offset, &bytes).entries_used());
         if skipped > 0 && !end.is_empty() && end.len() * TimeIndexEntry::BYTES == bytes.len() {
@@ -131,7 +137,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The end of an index file from an entry boundary on, and the number of entries before it.
+    /// Reads the last [`TAIL_ENTRIES`] entries of an index file. Returns their bytes, and the number of entries before them.
     fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<(Vec<u8>, usize), Error> {
         let path = self.path(kind);
         let entry_bytes = entry_bytes as u64;

@@ -1,3 +1,5 @@
+//! The limits that decide when a segment rolls and how densely it is indexed.
+
 /// The topic settings that apply to a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentConfig {
@@ -5,7 +7,7 @@ pub struct SegmentConfig {
     pub segment_bytes_max: u32,
     /// `segment.ms`, 7 days by default, or `max.compaction.lag.ms` if that is less and the topic is compacted.
     pub segment_ms: i64,
-    /// This segment's random jitter in ms, up to `segment.jitter.ms`. It rolls that much earlier.
+    /// This segment's random jitter in ms, up to `segment.jitter.ms`. The segment rolls that much earlier.
     pub segment_jitter_ms: i64,
     /// `segment.index.bytes`, 10 MiB by default: bytes of the offset index, and of the time index.
     pub index_bytes_max: u32,

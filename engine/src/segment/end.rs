@@ -1,4 +1,4 @@
-//! The search for the end of a segment, in a mapping or by positioned reads.
+//! Finds the last readable batch of a segment, and so its end offset. The batches come from a mapping or from positioned reads.
 
 use super::reader::{Next, SegmentReader};
 use crate::batch::FrameError;
@@ -9,17 +9,18 @@ use crate::types::Offset;
 /// The end of a segment, found from batch headers without checking CRCs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SegmentEnd {
-    /// The offset after the highest one in a readable batch, or the base offset.
+    /// The offset after the highest offset of any readable batch, or the base offset if there is no batch.
     pub(crate) offset: Offset,
-    /// The offset after the last readable batch, from which Kafka continues. It is lower only if the offsets go back.
+    /// The offset after the last readable batch, from which Kafka continues. It is below `offset` only if the offsets go back.
     pub(super) next_offset: Offset,
-    /// The byte position after that batch.
+    /// The byte position after the last readable batch.
     pub(super) position: u64,
     pub(crate) last_batch: Option<BatchIdentity>,
     /// Why the bytes at `position` are not a batch, if there are any.
     pub(super) fault: Option<FrameError>,
 }
 
+/// The header fields that tell a batch from another batch that was later written at the same position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchIdentity {
     pub(crate) base_offset: Offset,
@@ -35,7 +36,7 @@ pub(crate) trait Batches {
 }
 
 impl SegmentEnd {
-    /// Reads on until the bytes end or are not a batch.
+    /// Reads batches until the bytes end or are not a batch.
     pub(crate) fn find(mut batches: impl Batches, base_offset: Offset) -> Result<Self, Error> {
         let mut end = Self { offset: base_offset, next_offset: base_offset, ..Self::default() };
         loop {

@@ -1,4 +1,7 @@
-//! Reading, writing and resizing a segment's index files.
+//! Reads, writes and resizes a segment's index files.
+//!
+//! Readers use the indexes in memory. The files get new entries in groups, and at each flush. As in Kafka, the offset and time
+//! index files of an active segment are preallocated with zeros, and are trimmed when the segment is sealed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -93,19 +96,19 @@ impl IndexFiles {
         }
     }
 
-    /// Hands the files over to the segment that replaces this one.
+    /// Hands the files over to the segment that replaces this segment after a truncation or recovery.
     pub(super) fn detach(&mut self) -> Self {
         let detached = Self { is_detached: true, ..Self::new() };
         Self { is_detached: false, ..std::mem::replace(self, detached) }
     }
 
-    /// Says how many entries the files have, from which the indexes in memory were loaded.
+    /// Records how many entries the indexes in memory have loaded from the files, so that those entries are not written again.
     pub(super) fn loaded(&mut self, offset_entries: usize, time_entries: usize) {
         self.offset.written = self.offset.written.max(offset_entries);
         self.time.written = self.time.written.max(time_entries);
     }
 
-    /// Writes the entries that are not in the files yet. Files that do not exist are made, at full length.
+    /// Writes the entries that are not in the files yet. A missing file is created at its full, preallocated length.
     pub(super) fn write(
         &mut self,
         storage: &dyn Storage,
@@ -118,22 +121,24 @@ impl IndexFiles {
             storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
             self.deferred = None;
         }
+
         self.buffer.clear();
         for entry in (self.time.written..time_index.len()).map_while(|number| time_index.get(number)) {
-            // Every entry of an index is within reach of its base.
+            // Encoding cannot fail: the index accepted the entry, so its relative offset fits.
             let _ = entry.encode(time_index.base_offset(), &mut self.buffer);
         }
         self.time.append(storage, location, &self.buffer, time_index.capacity())?;
+
         self.buffer.clear();
-        // Last, since without it a segment is not taken for sound.
+        // The offset index comes last, because a segment without that file is recovered at startup.
         for entry in (self.offset.written..offset_index.len()).map_while(|number| offset_index.get(number)) {
             let _ = entry.encode(offset_index.base_offset(), &mut self.buffer);
         }
         self.offset.append(storage, location, &self.buffer, offset_index.capacity())
     }
 
-    /// Prepares for a rebuild: removes the offset index and empties the time index in place, since it is never
-    /// mapped.
+    /// Prepares for a rebuild: removes the offset index and empties the time index. The time index is never mapped, so it can be
+    /// truncated in place.
     pub(super) fn reset(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
         self.offset.file = None;
@@ -149,7 +154,7 @@ impl IndexFiles {
         self.time.set_entries(storage, location, None)
     }
 
-    /// Makes both files as long as their capacity again.
+    /// Preallocates both files again, for the given numbers of entries.
     pub(super) fn grow(
         &mut self,
         storage: &dyn Storage,
@@ -161,7 +166,7 @@ impl IndexFiles {
         self.time.set_entries(storage, location, Some(time_capacity))
     }
 
-    /// Leaves only so many entries in the files.
+    /// Truncates the files to at most the given numbers of entries.
     pub(super) fn keep(
         &mut self,
         storage: &dyn Storage,
@@ -176,8 +181,8 @@ impl IndexFiles {
         Ok(())
     }
 
-    /// Writes entries to the transaction index, the first of which gets this number, from 0. Bytes after it are
-    /// truncated when the file is opened: they belong to no whole entry.
+    /// Writes entries to the transaction index, starting at entry `number` (from 0). When the file is opened, any bytes from
+    /// there on are truncated, because they belong to no whole entry.
     pub(super) fn append_transactions(
         &mut self,
         storage: &dyn Storage,
@@ -190,7 +195,7 @@ impl IndexFiles {
             return Ok(());
         }
         match self.write_transactions(storage, location, number, entries) {
-            // The markers are in the log. Recovery rebuilds their entries until a flush has written them.
+            // Deferring is safe: the markers are in the log, and recovery rebuilds their entries until a flush has written them.
             Err(error) if error.is_transient() => self.deferred = Some((number, entries.to_vec())),
             written => written?,
         }
@@ -216,6 +221,7 @@ impl IndexFiles {
                 self.transactions.insert(file)
             }
         };
+
         self.buffer.clear();
         entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
         let written = file.write_at(position, &self.buffer);
@@ -223,7 +229,7 @@ impl IndexFiles {
         written.map_err(|e| Error::io("write to", path())(e))
     }
 
-    /// Leaves only `kept`, a prefix of its entries, in the transaction index.
+    /// Truncates the transaction index to `kept`, a prefix of its entries.
     pub(super) fn keep_transactions(
         &mut self,
         storage: &dyn Storage,
@@ -232,7 +238,7 @@ impl IndexFiles {
     ) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::TransactionIndex);
         let len = (kept.len() * AbortedTransaction::BYTES) as u64;
-        // A file that lacks entries or is mapped by a reader is replaced.
+        // Truncate in place if possible. A file that lacks entries or is mapped by a reader is replaced instead.
         if let Some(file) = self.transactions.as_ref().filter(|file| (1..=file.written()).contains(&len))
             && self.deferred.is_none()
             && file.try_truncate(len).map_err(Error::io("truncate", path))?
@@ -296,7 +302,7 @@ impl IndexFiles {
         self.transactions = None;
     }
 
-    /// Forgets the open files; they are opened again when they are needed.
+    /// Closes the files. They are opened again when they are needed.
     pub(super) fn close(&mut self) {
         self.offset.file = None;
         self.time.file = None;
@@ -305,7 +311,7 @@ impl IndexFiles {
 }
 
 impl IndexFile {
-    /// Writes whole entries after those that are in the file.
+    /// Writes whole entries after the entries that are in the file. A new file is first extended to `capacity` entries.
     fn append(
         &mut self,
         storage: &dyn Storage,
@@ -327,6 +333,7 @@ impl IndexFile {
                 self.file.insert(file)
             }
         };
+
         if entries.is_empty() {
             return Ok(());
         }
@@ -338,7 +345,7 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Truncates the file after its entries, then makes it as long as so many.
+    /// Truncates the file after its entries, and then pads it with zeros to `capacity` entries, if that is given.
     fn set_entries(
         &mut self,
         storage: &dyn Storage,
@@ -356,11 +363,13 @@ impl IndexFile {
                 self.file.insert(file)
             }
         };
+
         let set_len = |operation, len| {
             let resized = file.set_len(len);
             self.changes.add();
             resized.map_err(Error::io(operation, path()))
         };
+
         let used = (self.written * self.entry_bytes) as u64;
         if file.size().map_err(Error::io("get the size of", path()))? != used {
             set_len("truncate", used)?;
@@ -372,6 +381,7 @@ impl IndexFile {
     }
 }
 
+/// Returns the file, and whether it was created.
 fn open_or_create(storage: &dyn Storage, path: &Path) -> Result<(Arc<dyn WritableFile>, bool), Error> {
     if let Some(file) = open_if_there(storage, path)? {
         return Ok((file, false));
@@ -387,7 +397,7 @@ fn open_if_there(storage: &dyn Storage, path: &Path) -> Result<Option<Arc<dyn Wr
     }
 }
 
-/// Bytes that an index file may have: its entries point at bytes of a segment, which has 2 GiB at most.
+/// The maximum size of an index file. Its entries point into a segment, which has at most 2 GiB.
 const INDEX_BYTES_MAX: usize = 1 << 30;
 
 /// Reads an index file, or at most its first `prefix` bytes.
@@ -406,12 +416,13 @@ fn read_index<const N: usize>(
     }
 }
 
-/// An open segment stays readable without its indexes after a running broker has replaced it.
+/// Whether an index file has been deleted or replaced. A running broker can do that to a segment that is open here, which must
+/// stay readable without its indexes.
 fn is_gone(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(error)
 }
 
-/// The offset index of a segment from its file, as far as its entries continue each other; none if there is no file.
+/// Loads a segment's offset index, up to the first entry that is out of order. A missing file gives an empty index.
 pub(super) fn load_offset_index(
     storage: &dyn Storage,
     location: &Location,
@@ -427,8 +438,8 @@ pub(super) fn load_offset_index(
     Ok(index)
 }
 
-/// Finds the entry from which a scan for `target` starts, by a binary search in the file. Like a loaded entry it is only a hint,
-/// which the caller checks against its batch.
+/// Finds the entry from which a scan for `target` starts, by a binary search in the file. Like any index entry, the result is
+/// only a hint, which the caller checks against its batch.
 pub(super) fn search_offset_index(
     storage: &dyn Storage,
     location: &Location,
@@ -452,7 +463,7 @@ pub(super) fn search_offset_index(
     }
 }
 
-/// The time index of a segment from its file, like [`load_offset_index`].
+/// Loads a segment's time index, like [`load_offset_index`].
 pub(super) fn load_time_index(
     storage: &dyn Storage,
     location: &Location,

@@ -1,6 +1,6 @@
 //! The index files of a segment with base offset B: `B.index` and `B.timeindex` (Kafka's OffsetIndex and TimeIndex),
-//! shown below, and the [`TransactionIndex`] `B.txnindex`. Integers are big-endian, and the first two store offsets
-//! relative to B.
+//! shown below, and the [`TransactionIndex`] `B.txnindex`. Integers are big-endian. The offset and time indexes store
+//! offsets relative to B.
 //!
 //! | `.index`, 8 bytes each | bytes | field |
 //! |---|---|---|
@@ -13,8 +13,8 @@
 //! | 8 | 4 | last offset of the batch that has it, relative, i32 |
 //!
 //! A running broker preallocates both files with zeros, which a crash leaves in place, so the file size does not give
-//! the number of entries. The end can be found as `kafka-dump-log` does, or by trusting only entries that continue
-//! the sequence. Entries are hints, and are checked against the log when used.
+//! the number of entries. There are two ways to find the end: `entries_as_kafka_tool` stops where `kafka-dump-log` does, and
+//! `entries_used` at the first entry that is out of order. Entries are hints, and are checked against the log when used.
 //!
 //! [`OffsetIndex`] and [`TimeIndex`] parse the files.
 
@@ -138,7 +138,7 @@ pub struct OffsetIndex<'a> {
 }
 
 impl<'a> OffsetIndex<'a> {
-    /// The content of `B.index`; `base_offset` is B. Bytes after the last whole entry are left to
+    /// Wraps the content of `B.index`, where B is `base_offset`. Bytes after the last whole entry are ignored, except by
     /// [`check`](Self::check).
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         Self { base_offset, file, entries: file.as_chunks().0 }
@@ -149,8 +149,8 @@ impl<'a> OffsetIndex<'a> {
         self.entries.iter().map(move |entry| OffsetIndexEntry::read(entry, base_offset))
     }
 
-    /// The entries that Kafka's dump tool shows: up to the first one, except entry 0, whose offset is the base
-    /// offset. A file of zeros gives one entry, (base offset, 0); nothing else is checked.
+    /// The entries that Kafka's dump tool shows. It stops at the first entry after entry 0 whose offset is the base offset,
+    /// and checks nothing else. So a file of zeros gives one entry, (base offset, 0).
     pub fn entries_as_kafka_tool(&self) -> impl Iterator<Item = OffsetIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         self.all()
@@ -192,7 +192,7 @@ impl<'a> OffsetIndex<'a> {
 pub struct TimeIndexEntry {
     /// Largest timestamp in the segment so far, Unix time in ms.
     pub timestamp: i64,
-    /// Last offset of the first batch that has it.
+    /// Last offset of the first batch that has this timestamp.
     pub offset: Offset,
 }
 
@@ -229,7 +229,7 @@ pub struct TimeIndex<'a> {
 }
 
 impl<'a> TimeIndex<'a> {
-    /// The content of `B.timeindex`; `base_offset` is B. Bytes after the last whole entry are left to
+    /// Wraps the content of `B.timeindex`, where B is `base_offset`. Bytes after the last whole entry are ignored, except by
     /// [`check`](Self::check).
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         Self { base_offset, file, entries: file.as_chunks().0 }
@@ -240,8 +240,8 @@ impl<'a> TimeIndex<'a> {
         self.entries.iter().map(move |entry| TimeIndexEntry::read(entry, base_offset))
     }
 
-    /// The entries that Kafka's dump tool shows: up to the first one, except entry 0, whose offset is the base
-    /// offset. A file of zeros gives one entry, (0, base offset); nothing else is checked.
+    /// The entries that Kafka's dump tool shows. It stops at the first entry after entry 0 whose offset is the base offset,
+    /// and checks nothing else. So a file of zeros gives one entry, (0, base offset).
     pub fn entries_as_kafka_tool(&self) -> impl Iterator<Item = TimeIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         self.all()
@@ -294,7 +294,7 @@ fn check_size(file: &[u8], entry_bytes: usize) -> Result<(), IndexError> {
     }
 }
 
-/// Kafka looks at the last entry by the file's size, which may be padding.
+/// Checks the offset of the file's last entry. As in Kafka, that entry may be padding.
 fn check_last(last: Option<Offset>, entries: usize, base_offset: Offset) -> Result<(), IndexError> {
     match last {
         Some(offset) if offset < base_offset => {

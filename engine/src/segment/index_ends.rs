@@ -1,8 +1,10 @@
 //! The accessors of a segment's indexes, which load them as far as the caller needs.
 //!
-//! An open leaves all but the end of the active segment's indexes in their files. Appends and searches near the log end use only
-//! the last entries, so it reads the same few pages whatever the size of the segment. The first few searches for an earlier
-//! entry, or in a large sealed segment, read single entries from the file. A later search loads the whole index.
+//! Appends and searches near the log end use only the last index entries. So opening a log loads only the end of the active
+//! segment's indexes, and reads a few pages whatever the segment's size.
+//!
+//! In a large segment, the first few searches for an entry that is not loaded read single entries from the file. The next such
+//! search loads the whole index.
 
 use std::sync::atomic::Ordering;
 
@@ -14,13 +16,13 @@ use crate::error::Error;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The index of a smaller segment has a few pages, and is loaded at once.
+/// Only segments of this size have their index searched in the file. A smaller segment's index has a few pages, and is loaded at once.
 const SEARCHED_SEGMENT_BYTES_MIN: Threshold<u64> = Threshold::new(8 << 20, &[0]);
-/// A search in the file reads several pages, one after the other, so a reader that keeps searching is better served by a load.
+/// The number of searches in the file before the index is loaded. Each reads several pages in turn, so many cost more than a load.
 const FILE_SEARCHES_MAX: u32 = 4;
 
 impl Segment {
-    /// Its offset index.
+    /// The segment's whole offset index.
     ///
     /// # Errors
     /// [`Error::Io`] if the index cannot be loaded.
@@ -36,7 +38,7 @@ impl Segment {
         Ok(index)
     }
 
-    /// Its time index.
+    /// The segment's whole time index.
     ///
     /// # Errors
     /// [`Error::Io`] if the index cannot be loaded.
@@ -64,7 +66,7 @@ impl Segment {
         Ok(self.offset_index()?.lookup(target))
     }
 
-    /// Its offset index, whose first entries may be [skipped](LiveOffsetIndex::skipped).
+    /// The segment's offset index, whose first entries may be [skipped](LiveOffsetIndex::skipped).
     pub(crate) fn offset_index_end(&self) -> Result<&LiveOffsetIndex, Error> {
         if let Some(index) = self.offset_index.get() {
             return Ok(index);
@@ -74,7 +76,7 @@ impl Segment {
         Ok(self.offset_index.get_or_init(|| index))
     }
 
-    /// Its time index, whose first entries may be [skipped](LiveTimeIndex::skipped).
+    /// The segment's time index, whose first entries may be [skipped](LiveTimeIndex::skipped).
     pub(crate) fn time_index_end(&self) -> Result<&LiveTimeIndex, Error> {
         if let Some(index) = self.time_index.get() {
             return Ok(index);

@@ -32,14 +32,17 @@ struct ListedLog {
 }
 
 impl Listing {
-    /// Identifies the segments among `entries`, a listing of `directory`. That is not atomic, so it lists again and fails with
-    /// [`FileChanged`] if anything but an append has happened.
+    /// Records the identity of each segment in `entries`, a listing of `directory`.
+    ///
+    /// Listing and identifying are not atomic. So this lists the directory again, and fails with [`FileChanged`] if anything but
+    /// an append has happened.
     pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path, entries: &[Entry]) -> io::Result<Self> {
         let listed = || {
             entries
                 .iter()
                 .filter_map(|entry| Some((entry, parse(entry).filter(|name| name.is_part_of_log())?)))
         };
+
         let active = listed().map(|(_, name)| name.offset).max();
         let mut logs = BTreeMap::new();
         for (entry, name) in listed() {
@@ -53,12 +56,15 @@ impl Listing {
             let is_active = Some(name.offset) == active;
             logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
         }
-        // The listed length of a sealed segment must be that of the identified file. Most identities show that by themselves.
+
+        // A sealed segment's listed length must belong to the file that was identified. Most file ids include the length, and so
+        // confirm it. For the other sealed segments, the second listing must have the same length.
         let needs_len = |name: &OsStr| {
             logs.get(name).is_some_and(|log| {
                 !log.is_active && log.id.as_ref().and_then(FileId::len_then) != Some(log.len)
             })
         };
+        // An outline is the part of an entry that must be the same in both listings.
         let outline = |entry: &Entry| {
             let name = parse(entry).filter(|name| name.state != SegmentFileState::Deleted)?;
             let kind = (name.is_part_of_log() && needs_len(&entry.name)).then_some(entry.kind);
@@ -66,15 +72,17 @@ impl Listing {
         };
         let outlines =
             |entries: &[Entry]| entries.iter().filter_map(outline).cold_collect::<BTreeMap<_, _>>();
+
         let again = storage.list_some_lengths(directory, &needs_len)?;
         let is_same = |(one, other): (&Entry, &Entry)| {
             one.name == other.name && (one.kind == other.kind || !needs_len(&one.name))
         };
-        // An unchanged directory is usually listed in the same order.
+        // An unchanged directory is usually listed in the same order, which saves building the outlines.
         let is_unchanged = entries.len() == again.len() && entries.iter().zip(&again).all(is_same);
         if !is_unchanged && outlines(entries) != outlines(&again) {
             return Err(FileChanged::error());
         }
+
         let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).cold_collect();
         Ok(Self { storage, directory: directory.to_path_buf(), entries, logs })
     }
@@ -116,6 +124,7 @@ impl Listing {
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 file => file?,
             };
+            // A later file may get the same id, unless the id is unique. A sealed segment must then also have its listed length.
             let is_unique = log.id.as_ref().is_some_and(FileId::is_unique);
             if file.id() == log.id && (is_unique || log.is_active || file.size()? == log.len) {
                 return Ok((path, file));
@@ -151,6 +160,7 @@ impl Storage for Listing {
         if let Some(log) = path.file_name().and_then(|name| self.logs.get(name)) {
             return Ok(Box::new(Prefix { file: self.find(log)?.1, len: log.len }));
         }
+
         let kind = self.kind(path)?;
         let file = match self.storage.open(path) {
             Err(e) if e.kind() == ErrorKind::NotFound && kind != EntryKind::Link => {
@@ -158,7 +168,8 @@ impl Storage for Listing {
             }
             file => file?,
         };
-        // An index is replaced only after its `.log` file has been renamed.
+
+        // A broker renames the `.log` file before it replaces the indexes. If that file still has its name, this index belongs to it.
         if name.kind != SegmentFileKind::Snapshot
             && let Some(log) = self.log(SegmentFileName { kind: SegmentFileKind::Log, ..name })
             && self.name(&self.find(log)?.0) != Some(log.name)
@@ -178,7 +189,7 @@ impl Storage for Listing {
         };
         let path = self.find(log)?.0;
         let direct = self.storage.open_direct(&path);
-        // A segment never returns to an earlier name.
+        // A segment never returns to an earlier name. If it has this name before and after the open, the right file was opened.
         if self.find(log)?.0 == path { direct } else { Err(FileChanged::error()) }
     }
 }

@@ -1,8 +1,12 @@
+//! Parses and formats the names of a partition's files: a 20-digit offset, a suffix for the kind of file, and possibly a second
+//! suffix for its state, as in `00000000000000000042.log.swap`.
+
 use std::fmt;
 
 use crate::types::Offset;
 
-/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. Other programs delete it too.
+/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. Its `.deleted` suffix makes any other program
+/// that opens the partition delete it, as under its usual name.
 pub(crate) const OPENING_WITNESS: &str = "09223372036854775806.index.deleted";
 
 /// The type of a file in a partition directory.
@@ -38,9 +42,9 @@ pub enum SegmentFileState {
 pub struct SegmentFileName {
     /// The number in the name: base offset of the segment, or the offset of a snapshot.
     pub offset: Offset,
-    /// The first suffix.
+    /// The kind of file, from the first suffix.
     pub kind: SegmentFileKind,
-    /// The second suffix.
+    /// The file's state, from the second suffix.
     pub state: SegmentFileState,
 }
 
@@ -92,10 +96,12 @@ impl SegmentFileName {
             SegmentFileKind::TransactionIndex,
             SegmentFileKind::Snapshot,
         ];
+
         let (digits, rest) = name.split_at_checked(20)?;
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
+
         let (kind, rest) =
             KINDS.into_iter().find_map(|kind| Some((kind, rest.strip_prefix(kind.suffix())?)))?;
         let state = match rest {

@@ -1,4 +1,5 @@
-//! Sequential reading of a `.log` file, by memory mapping or positioned reads.
+//! Sequential reading of a `.log` file, by memory mapping or positioned reads. It needs no index and no open log, so tools
+//! use it on files that a broker owns.
 
 use std::path::{Path, PathBuf};
 
@@ -40,6 +41,7 @@ pub struct SegmentReader {
     window: Window,
 }
 
+/// The open file, with what an error needs to name it.
 #[derive(Debug)]
 struct Source {
     path: PathBuf,
@@ -57,9 +59,9 @@ enum Window {
 
 #[derive(Debug, Default)]
 struct Buffer {
-    /// Byte position of the first byte.
+    /// The file position of the buffer's first byte.
     start: u64,
-    /// Filled up to `filled`; keeps its size so that it is zeroed once.
+    /// Only the first `filled` bytes are valid. The vector never shrinks, so that each byte is zeroed only once.
     bytes: Vec<u8>,
     filled: usize,
     /// Bytes to read at once.
@@ -83,10 +85,12 @@ impl SegmentReader {
         if len > i32::MAX as u64 {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
-        // Opening a file usually tells its length. If it has shrunk since, a read finds that.
+
+        // The file's id usually includes its length at the time of opening, which saves a system call. A read detects later shrinking.
         if source.file.id().and_then(|id| id.len_then()).is_none_or(|found| found < len) {
             source.check_not_shrunk(0)?;
         }
+
         let window = match access {
             // An empty file cannot be mapped.
             Access::Mapped if len > 0 => {
@@ -146,7 +150,7 @@ impl SegmentReader {
         }
     }
 
-    /// An error about this segment as a file.
+    /// The error for a segment that has shrunk to `found` bytes.
     pub(crate) fn shrunk(&self, found: u64) -> Error {
         self.source.corrupt(self.position, Reason::Shrunk { expected: self.source.len, found })
     }
@@ -226,7 +230,7 @@ pub(crate) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reas
 }
 
 impl Window {
-    /// `count` bytes of the file from `position` on, both inside its length.
+    /// Returns `count` bytes of the file from `position` on. The range must be within the file's length.
     #[inline]
     fn bytes(&mut self, source: &Source, position: u64, count: u64) -> Result<&[u8], Error> {
         match self {
@@ -245,7 +249,7 @@ impl Window {
 impl Buffer {
     /// Makes the buffer begin at `position` and hold at least `count` bytes from there.
     fn refill(&mut self, source: &Source, position: u64, count: u64) -> Result<(), Error> {
-        // Buffered bytes move to the front.
+        // Keep the bytes that are already buffered, by moving them to the front.
         let kept = match position.checked_sub(self.start) {
             Some(skip) if skip < self.filled as u64 => {
                 self.bytes.copy_within(skip as usize..self.filled, 0);
@@ -255,6 +259,7 @@ impl Buffer {
         };
         self.start = position;
         self.filled = kept;
+
         let want = (self.read_bytes as u64).max(count).min(source.len - position) as usize;
         if self.bytes.len() < want {
             self.bytes.resize(want, 0);

@@ -16,9 +16,9 @@ use crate::error::Error;
 use crate::io::WritableFile;
 use crate::types::Offset;
 
-/// Bytes whose pages are mapped at once before they are walked over.
+/// A scan maps this many bytes ahead in one system call, instead of taking a fault for each page.
 const POPULATE_BYTES: u64 = 4 << 20;
-/// Where a range of pages may begin.
+/// The alignment of such a range: the largest page size of any supported system.
 const PAGE_BYTES: u64 = 64 << 10;
 
 /// The reason why a segment was truncated.
@@ -28,15 +28,15 @@ pub enum TruncationReason {
     /// The batch is incomplete or has an invalid header.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// Its checksum is wrong.
+    /// The batch's checksum is wrong.
     #[error(transparent)]
     Crc(#[from] CrcMismatch),
-    /// It begins at or below the end of the batch before it.
+    /// The batch begins at or below the last offset of the previous batch.
     #[error("offset {found} follows a batch that ends at {last}")]
     OffsetGoesBack {
-        /// Last offset of the batch before.
+        /// Last offset of the previous batch.
         last: Offset,
-        /// Its base offset.
+        /// Base offset of this batch.
         found: Offset,
     },
     /// The batch reaches into the next segment, which has this base offset.
@@ -87,14 +87,15 @@ pub enum RecoveryError {
     Other(#[from] Error),
 }
 
-/// The result of a recovery scan.
+/// The state of a recovery scan: the indexes and totals of the valid batches so far.
 pub(crate) struct Rebuilt {
     pub(super) offset_index: LiveOffsetIndex,
     pub(super) time_index: LiveTimeIndex,
     pub(super) transactions: Vec<AbortedTransaction>,
     pub(super) max: TimestampOffset,
-    /// Bytes of good batches.
+    /// The size of the valid batches, which is the position where the scan continues or the segment is truncated.
     pub(super) kept: u64,
+    /// Why the bytes at `kept` are invalid, if the scan stopped before the end.
     pub(super) reason: Option<TruncationReason>,
     pub(super) batches: u64,
     pub(super) next_offset: Offset,
@@ -137,8 +138,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes an invalid tail in place, unless a reader holds the file. This spares [`rebuild`](Self::rebuild) the copy,
-    /// for which a full disk has no space.
+    /// Removes an invalid tail in place, unless a reader holds the file. [`rebuild`](Self::rebuild) then need not copy the file,
+    /// which would fail on a full disk.
     pub(crate) fn truncate_tail(&self, rebuilt: &Rebuilt) -> Result<(), Error> {
         if rebuilt.is_truncated() { self.truncate_in_place(rebuilt.kept).map(drop) } else { Ok(()) }
     }
@@ -152,16 +153,18 @@ impl Segment {
         let log = truncate_log_file(&self, rebuilt.kept, files)?;
         let transactions = std::mem::take(&mut rebuilt.transactions);
         let recovered = self.replace_with(log, rebuilt);
+
         let segment = &recovered.segment;
         let location = self.location();
         append_closing_entry(segment)?;
         {
-            // Should this end half-way, the transaction index is right at any moment, and the offset index is missing until
-            // the time index is whole.
+            // A crash here is safe. The transaction index is replaced atomically. The offset index is missing until the time index
+            // is complete, so the next startup recovers the segment again.
             let mut files = segment.files.lock();
             files.replace_transactions(&*segment.storage, &location, &transactions)?;
             files.reset(&*segment.storage, &location)?;
         }
+
         segment.set_transactions(transactions);
         segment.write_indexes()?;
         segment.files.lock().trim(&*segment.storage, &location)?;
@@ -174,7 +177,7 @@ impl Segment {
         let Rebuilt { kept, batches, next_offset, not_indexed, .. } = rebuilt;
         // The new segment reopens the index files.
         self.files.lock().detach();
-        // After a power loss, the file may have the blocks of all the appends that it lost.
+        // After a power loss, the file may still own the disk blocks of the appends that were lost.
         log.free_unused();
         let segment = Arc::new(Self::new(Arc::clone(&self.storage), self.location(), log, kept));
         segment.set_indexes(rebuilt.offset_index, rebuilt.time_index);
@@ -201,8 +204,8 @@ impl Segment {
         }
     }
 
-    /// The read-only first half of [`recover`](Self::recover), which continues the scan `rebuilt`. A batch that reaches
-    /// `next_base` is invalid.
+    /// The read-only first half of [`recover`](Self::recover). It continues the scan whose state is `rebuilt`. A batch that reaches
+    /// `next_base`, the base offset of the next segment, is invalid.
     pub(crate) fn scan_for_recovery(
         &self,
         mut rebuilt: Rebuilt,
@@ -216,18 +219,20 @@ impl Segment {
         let mut last_indexed =
             u64::try_from(rebuilt.offset_index.lookup(rebuilt.next_offset).position).unwrap_or(0);
         let mut populated = 0;
+
         loop {
             if cursor.position() >= populated {
                 let from = cursor.position() - cursor.position() % PAGE_BYTES;
                 populated = cursor.position() + POPULATE_BYTES;
                 self.log.populate(from..populated);
             }
+
             let found = match cursor.next() {
                 Ok(Some(found)) => found,
                 Ok(None) => break,
                 Err(fault) => {
                     let position = cursor.position();
-                    // An intact batch below the base offset, which truncation cannot repair.
+                    // An intact batch below the base offset is not a torn write, so it is reported instead of truncated.
                     if let Ok(frame) = BatchFrame::unchecked_fields(&bytes[position as usize..])
                         && frame.last_offset() < base_offset
                         && frame.verify().is_ok()
@@ -239,6 +244,7 @@ impl Segment {
                     break;
                 }
             };
+
             if let Err(mismatch) = found.frame.verify() {
                 rebuilt.reason = Some(mismatch.into());
                 break;
@@ -246,7 +252,7 @@ impl Segment {
             let last_offset = found.frame.last_offset();
             let first_offset = found.frame.base_offset();
             if rebuilt.kept > 0 && first_offset < rebuilt.next_offset {
-                // Both orders would be served otherwise, or the whole segment emptied as by Kafka.
+                // Keeping this batch would let readers see offsets out of order. Kafka empties the whole segment instead.
                 let last = Offset(rebuilt.next_offset.0 - 1);
                 rebuilt.reason = Some(TruncationReason::OffsetGoesBack { last, found: first_offset });
                 break;
@@ -257,17 +263,19 @@ impl Segment {
             }
             super::index::check_relative_offset(last_offset, base_offset)
                 .map_err(|fault| RecoveryError::OffsetOverflow { position: found.position, fault })?;
+
             if found.frame.max_timestamp() > rebuilt.max.timestamp {
                 rebuilt.max = TimestampOffset { timestamp: found.frame.max_timestamp(), offset: last_offset };
             }
             if found.position - last_indexed > config.index_interval_bytes.into() {
-                // Offsets that go back were truncated above.
+                // The index cannot refuse the offset: a batch whose offsets go back has ended the scan above.
                 rebuilt.index(&found).map_err(|refusal| Error::Index {
                     path: self.path(SegmentFileKind::OffsetIndex),
                     reason: refusal.to_string(),
                 })?;
                 last_indexed = found.position;
             }
+
             if let Frame::Batch(frame) = &found.frame {
                 rebuilt.transactions.extend(observe(frame, found.position)?);
             }
@@ -280,23 +288,23 @@ impl Segment {
 }
 
 impl Rebuilt {
-    /// Whether something is going to be truncated.
+    /// Whether the scan has found an invalid tail to truncate.
     pub(crate) fn is_truncated(&self) -> bool {
         self.reason.is_some()
     }
 
-    /// The position and cause of that truncation.
+    /// The position and cause of the truncation, if the scan has found an invalid tail.
     pub(crate) fn truncation(&self) -> Option<(u64, &TruncationReason)> {
         self.reason.as_ref().map(|reason| (self.kept, reason))
     }
 
-    /// Gives a batch its entries.
+    /// Adds entries for a batch to the offset and time indexes, unless either is full.
     fn index(&mut self, found: &FrameAt<'_>) -> Result<(), IndexRefusal> {
         if self.offset_index.is_full() || self.time_index.is_full() {
             self.not_indexed += 1;
             return Ok(());
         }
-        // No segment is opened that has 2^31 bytes.
+        // The position fits, because `Segment::open` refuses a file of 2^31 bytes.
         let entry = OffsetIndexEntry { offset: found.frame.last_offset(), position: found.position as i32 };
         self.offset_index.append(entry).and_then(|()| {
             let TimestampOffset { timestamp, offset } = self.max;

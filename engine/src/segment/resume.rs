@@ -1,4 +1,7 @@
-//! Points in a segment from which recovery can resume.
+//! Lets recovery start in the middle of a segment, instead of scanning it from its first byte.
+//!
+//! A [`ResumePoint`] is recorded while the log is open. After a crash, it is used only if the batches just before it are
+//! unchanged, and the index files still have the entries that it counts.
 
 use std::sync::Arc;
 
@@ -24,14 +27,14 @@ pub(crate) struct ResumePoint {
     pub(crate) position: u32,
     /// The position in the last offset index entry, or 0.
     pub(crate) last_indexed: u32,
-    /// CRC-32C of the bytes from `last_indexed` to `position`, which include offsets and leader epochs.
+    /// CRC-32C of the bytes from `last_indexed` to `position`. Unlike a batch's own CRC, it covers base offsets and leader epochs.
     pub(crate) tail_crc: u32,
     /// Entries in the offset, time and transaction indexes.
     pub(crate) entries: [u32; 3],
 }
 
 impl Segment {
-    /// The current end. The caller must exclude appends.
+    /// The point at the segment's current end. The caller must exclude appends.
     pub(crate) fn resume_point(&self) -> Result<ResumePoint, Error> {
         let index = self.offset_index_end()?;
         let bytes = self.bytes()?;
@@ -71,10 +74,12 @@ impl Segment {
             load_offset_index(storage, &location, kept, Some(offsets * OffsetIndexEntry::BYTES))?;
         let time_index = load_time_index(storage, &location, Some(times * TimeIndexEntry::BYTES))?;
         let transactions: Vec<_> = self.aborted_transactions()?.take(aborts).collect();
+
+        // The loaded entries must be complete, in order, and before the point.
         let last = offset_index.lookup(offset_index.last_offset());
         let last_time = time_index.last_entry();
         let bytes = self.bytes()?;
-        // Older brokers index the last offset of an append at its first batch, so the entry may be above that batch, but never below.
+        // Older brokers index the last offset of an append at its first batch. So the entry's offset may be above the batch's, but never below.
         let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
         let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
             && last.position.cast_unsigned() == point.last_indexed
@@ -87,6 +92,7 @@ impl Segment {
                 .map(|entry| entry.last_offset)
                 .chain([point.next_offset])
                 .is_sorted_by(|a, b| a < b);
+
         offset_index.resize(config.index_bytes_max as usize);
         time_index.resize(config.index_bytes_max as usize);
         let max = point.max;
@@ -114,11 +120,13 @@ impl Segment {
         if rebuilt.is_truncated() && !self.truncate_in_place(rebuilt.kept)? {
             return self.rebuild(rebuilt, RebuildFiles::AsNeeded);
         }
+
         let transactions = std::mem::take(&mut rebuilt.transactions);
         let has_same_aborts = self.aborted_transactions()?.eq(transactions.iter().copied());
         let recovered = self.replace_with(Arc::clone(&self.log), rebuilt);
         let segment = &recovered.segment;
         let location = self.location();
+
         let [offsets, times, _] = point.entries.map(|count| count as usize);
         let mut files = segment.files.lock();
         files.loaded(offsets, times);
@@ -127,6 +135,7 @@ impl Segment {
         }
         drop(files);
         segment.set_transactions(transactions);
+
         if is_active {
             segment.sync()?;
         } else {

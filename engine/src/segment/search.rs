@@ -1,4 +1,6 @@
-//! Searches by offset in an open segment, and the reads that start with one.
+//! Finds the batch that holds an offset in an open segment, and reads from there.
+//!
+//! Each search looks up the nearest entry of the offset index, and then [walks](super::walk) over the batch headers from that entry.
 
 use std::sync::atomic::Ordering;
 
@@ -37,8 +39,8 @@ impl Segment {
         }))
     }
 
-    /// Like [`find`](Self::find), for a reader that goes on to check each batch itself. Returns the bytes of the segment, the position
-    /// of the batch or of their end, and the offsets that may follow.
+    /// Like [`find`](Self::find), for a reader that checks each further batch itself. Returns the segment's bytes, the position of
+    /// the batch (or the end, if there is none), and the offsets that are valid from there on.
     pub(crate) fn seek(&self, target: Offset) -> Result<(Region, usize, OffsetOrder), Error> {
         let start = self.index_entry(target)?;
         let bytes = self.visible_bytes(start)?;
@@ -57,11 +59,12 @@ impl Segment {
         if cached >> 32 == relative {
             return Ok(cached & u64::from(u32::MAX));
         }
+
         let start = self.index_entry(limit)?;
         let bytes = self.visible_bytes(start)?;
         let mut walk = self.walk_from(&bytes, start)?;
         if let Some(divided) = walk.skip_to(limit)?.filter(|found| found.frame.base_offset() < limit) {
-            // A limit is rarely inside a batch. A wrong last offset would hide the batches from here on.
+            // A limit is rarely inside a batch, so suspect the batch's last offset: a corrupt one would hide the batches from here on.
             self.check_crc(&divided)?;
         }
         let position = walk.position();
@@ -71,8 +74,8 @@ impl Segment {
         Ok(position)
     }
 
-    /// The position after the batches that end below `offset`. It reads no batch that starts there, so that a follower can truncate a
-    /// corrupt one.
+    /// The position after the batches that end below `offset`. If a batch starts exactly at `offset`, it is not read, so a follower can
+    /// truncate a corrupt batch.
     pub(super) fn position_of_truncation(&self, offset: Offset) -> Result<u64, Error> {
         if offset <= self.base_offset() {
             return Ok(0);
@@ -83,16 +86,19 @@ impl Segment {
         let mut walk = self.walk_from(&bytes, start)?;
         let Some(found) = walk.skip_to(last_kept)? else { return Ok(walk.position()) };
         if found.frame.base_offset() <= last_kept {
-            // Its length and last offset decide what is removed.
+            // The batch's length and last offset decide what is removed, so they must be intact.
             self.check_crc(&found)?;
         }
         Ok(if found.frame.last_offset() == last_kept { found.position + found.size } else { found.position })
     }
 
-    /// Reads from the first batch that ends at or after `start`, or returns `None` if there is none. Returns at most
-    /// `bytes_max` bytes, or the whole first batch if it is larger and `at_least_one` is set. Stops at
-    /// `position_max`, and returns no bytes if that is `None`. It copies nothing, and makes system calls only on the
-    /// first read. It checks every header, and stops before a corrupt one, which the next read reports.
+    /// Reads from the first batch that ends at or after `start`, or returns `None` if there is no such batch.
+    ///
+    /// The result has at most `bytes_max` bytes, or the whole first batch if that is larger and `at_least_one` is set. It ends at
+    /// `position_max` at the latest, and is empty if `position_max` is `None`. It also ends before a corrupt header, which the next
+    /// read reports.
+    ///
+    /// Cost: a check of every header. Nothing is copied, and only the segment's first read makes system calls.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
@@ -107,6 +113,7 @@ impl Segment {
         let bytes = self.visible_bytes(entry)?;
         let mut walk = self.walk_from(&bytes, entry)?;
         let Some(at) = walk.skip_to(start)? else { return Ok(None) };
+
         let mut most = u64::from(bytes_max);
         if at_least_one {
             most = most.max(at.size);
@@ -118,6 +125,7 @@ impl Segment {
             is_first_batch_incomplete: false,
         };
         let Some(limit) = position_max.filter(|_| most > 0) else { return Ok(Some(nothing)) };
+
         let mut end = limit.min(bytes.len() as u64).min(at.position + most);
         while walk.position() < end {
             let position = walk.position();
@@ -126,6 +134,7 @@ impl Segment {
                 end = position;
             }
         }
+
         let range = at.position as usize..end.max(at.position) as usize;
         Ok(Some(SegmentRead {
             bytes: bytes.slice(range),
@@ -153,12 +162,12 @@ impl Segment {
         Ok((end.next_offset, end.position))
     }
 
-    /// The offset after the highest one that a scan from the first byte meets, without any index.
+    /// The offset after the segment's highest offset, found by a scan from the first byte that uses no index.
     pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
         Ok(self.end_before_torn_tail(&self.bytes()?, 0)?.offset)
     }
 
-    /// Tolerates an incomplete last batch, and no other unreadable one.
+    /// Finds the end by a scan from `position`. An incomplete last batch is tolerated, and any other unreadable batch is an error.
     fn end_before_torn_tail(&self, bytes: &[u8], position: u64) -> Result<SegmentEnd, Error> {
         let end = SegmentEnd::find(BatchCursor::new(bytes, position), self.base_offset())?;
         match end.fault {

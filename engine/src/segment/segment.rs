@@ -1,4 +1,6 @@
-//! The read side of a segment, shared between threads while one of them appends.
+//! The state of a segment that threads share while one of them appends: the `.log` file, the indexes and the largest timestamp.
+//!
+//! Other files of this directory add methods to [`Segment`] for searching, iterating, recovering and truncating.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,22 +38,22 @@ pub struct Segment {
     /// The largest timestamp so far, and the last offset of the batch that has it.
     max_timestamp: AtomicI64,
     max_timestamp_offset: AtomicI64,
-    /// The last read limit, as its relative offset in the upper half and its byte position in the lower.
+    /// The last result of `position_of_limit`: the relative offset in the upper 32 bits, and its byte position in the lower 32.
     pub(super) read_limit: AtomicU64,
     /// The number of searches that have needed entries of the offset index that were not loaded.
     pub(super) file_searches: AtomicU32,
-    /// The highest offset that its batches may have: the last one appended, or the one before the next segment.
+    /// The highest offset that a batch may have: the last offset appended, or the offset before the next segment.
     pub(super) offset_max: AtomicI64,
     pub(super) offset_index: OnceLock<LiveOffsetIndex>,
     pub(super) time_index: OnceLock<LiveTimeIndex>,
-    /// The offset index as it should be, made when an entry of the other was found to be wrong.
+    /// An offset index rebuilt from the batches, after an entry of `offset_index` was found to be wrong.
     pub(super) rebuilt_index: OnceLock<LiveOffsetIndex>,
     pub(super) transactions: ArcSwapOption<AbortedTransactions>,
-    /// Not locked by readers.
+    /// The index files. Searches do not take this lock once the indexes are loaded.
     pub(super) files: Mutex<IndexFiles>,
 }
 
-/// Not known yet: to be taken from the time index.
+/// The value of `max_timestamp` while the largest timestamp must be taken from the time index.
 const UNKNOWN: i64 = i64::MIN;
 
 /// The batch that a search in a segment found.
@@ -129,6 +131,7 @@ impl Segment {
             log.set_len(config.segment_bytes_max.into()).map_err(Error::io("extend", &path))?;
         }
         log.reserve(config.segment_bytes_max.into());
+
         let segment = Self::new(storage, location, log, 0);
         let bytes = config.index_bytes_max as usize;
         segment.set_indexes(LiveOffsetIndex::new(base_offset, bytes), LiveTimeIndex::new(base_offset, bytes));
@@ -183,7 +186,7 @@ impl Segment {
         }
     }
 
-    /// Smallest offset that it may hold.
+    /// The smallest offset that the segment may hold.
     pub fn base_offset(&self) -> Offset {
         self.base_offset
     }
@@ -193,24 +196,24 @@ impl Segment {
         self.offset_max.store(offset.0, Ordering::Release);
     }
 
-    /// The current size of its batches in bytes. Coalesced appends are written first, so that all of it can be read.
+    /// The current size of the batches in bytes. Coalesced appends are written first, so that all these bytes can be read.
     pub fn size(&self) -> u64 {
         // The next sync reports a failure.
         let _ = self.buffer.write_out(&*self.log);
         self.buffer.written()
     }
 
-    /// Like [`size`](Self::size), but some of it may still wait in a buffer or journal. It does no I/O.
+    /// Like [`size`](Self::size), but does no I/O. It includes the appends that wait in a buffer or journal.
     pub(crate) fn appended_size(&self) -> u64 {
         self.buffer.appended()
     }
 
-    /// Like [`size`](Self::size), without the appends that wait in a buffer or journal. It does no I/O.
+    /// Like [`size`](Self::size), but does no I/O. It excludes the appends that wait in a buffer or journal.
     pub(crate) fn written_size(&self) -> u64 {
         self.buffer.written()
     }
 
-    /// Writes the coalesced appends. Once this has failed, it always does.
+    /// Writes the coalesced appends. After one failure, every later call fails too.
     pub(crate) fn write_buffered(&self) -> Result<(), Error> {
         self.buffer.write_out(&*self.log).map_err(|e| self.io("write to", e))
     }
@@ -266,7 +269,7 @@ impl Segment {
         }
     }
 
-    /// Its `.log` file, which stays the same whatever name it has, and after it has none.
+    /// The open `.log` file. It stays readable after the file has been renamed or deleted.
     pub(crate) fn file(&self) -> Arc<dyn StorageFile> {
         Arc::clone(&self.log) as Arc<dyn StorageFile>
     }
@@ -290,7 +293,7 @@ impl Segment {
         let _ = self.time_index.set(time_index);
     }
 
-    /// Gives readers other aborted transactions than its file has.
+    /// Replaces the aborted transactions that readers see. The `.txnindex` file is not changed.
     pub(crate) fn set_transactions(&self, entries: impl IntoIterator<Item = AbortedTransaction>) {
         self.transactions.store(Some(Arc::new(AbortedTransactions::written(entries))));
     }
@@ -310,7 +313,7 @@ impl Segment {
         Ok(stored)
     }
 
-    /// Takes the entries into memory, to append to them.
+    /// Loads the aborted transactions into memory, so that more can be appended.
     pub(super) fn begin_transactions(&self) -> Result<(), Error> {
         let entries = self.transactions()?;
         if !matches!(*entries, AbortedTransactions::Written(_)) {
@@ -319,13 +322,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Leaves the entries in their file, now that no more are appended.
+    /// Frees the aborted transactions in memory once the segment is sealed. Readers then use the file.
     pub(super) fn end_transactions(&self) -> Result<(), Error> {
         let entries = self.transactions()?;
         if entries.len() > 0 {
             let path = self.path(SegmentFileKind::TransactionIndex);
             let stored = AbortedTransactions::stored(&*self.storage, &path, self.base_offset)?;
-            // If the file was changed from outside, the entries in memory win.
+            // If another program has changed the file, keep the entries in memory.
             if (0..=entries.len()).all(|number| stored.get(number) == entries.get(number)) {
                 self.transactions.store(Some(Arc::new(stored)));
             }
@@ -333,7 +336,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The aborted transactions whose marker is in it, by ascending offset of the marker.
+    /// The aborted transactions whose markers are in this segment, in the order of their markers.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Index`] for an entry of an unknown version.
@@ -401,7 +404,7 @@ impl Segment {
         Ok((found < aborted).then_some(NeedsRecovery::AbortsMissing { found, expected: aborted }))
     }
 
-    /// Bytes of what is in its offset index and its time index.
+    /// The sizes in bytes of the offset index and the time index, without padding.
     pub(crate) fn index_sizes(&self) -> Result<[u64; 2], Error> {
         let offsets = self.offset_index_end()?.len();
         let times = self.time_index_end()?.len();
@@ -411,13 +414,13 @@ impl Segment {
     // ---- timestamps ----
 
     pub(super) fn set_max_timestamp(&self, max: TimestampOffset) {
-        // A reader takes the offset first: what it then finds beside it is of the same batch or a later one.
+        // A reader loads the offset first, so the timestamp that it then loads belongs to the same batch or a later batch.
         self.max_timestamp.store(max.timestamp, Ordering::Release);
         self.max_timestamp_offset.store(max.offset.0, Ordering::Release);
     }
 
-    /// The largest timestamp so far, −1 if there is none, and the last offset of the first batch that has it. From the
-    /// time index for a segment that was not written to since it was opened.
+    /// The largest timestamp so far (−1 for none), and the last offset of the first batch that has it. If nothing was appended
+    /// since the segment was opened, both come from the time index.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -457,7 +460,7 @@ impl Segment {
 
     // ---- changes that readers do not see ----
 
-    /// Writes the index entries that are only in memory yet.
+    /// Writes the index entries that are not in the files yet.
     pub(super) fn write_indexes(&self) -> Result<(), Error> {
         self.write_buffered()?;
         let offset_index = self.offset_index_end()?;
@@ -495,7 +498,8 @@ impl Segment {
         }
     }
 
-    /// Syncs the batches, then the indexes, except for files that have not changed since their last sync. Concurrent appends are allowed, but may not be included.
+    /// Syncs the batches and then the indexes, except for files that have not changed since their last sync. Concurrent appends are
+    /// allowed, but may not be included.
     ///
     /// # Errors
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
@@ -519,7 +523,7 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]; some of the files may have their new names then.
     pub fn rename(&self, state: SegmentFileState) -> Result<(), Error> {
-        // Locked: entries that are written concurrently would make files of the old names again.
+        // Hold the lock, or a concurrent write of index entries would create files with the old names again.
         let files = self.files.lock();
         if files.is_detached {
             return Ok(());
@@ -559,7 +563,7 @@ impl Segment {
     }
 }
 
-/// The files of a segment, the one first without which the others mean nothing.
+/// The files of a segment. The `.log` file is first, because the indexes mean nothing without it.
 pub(super) const FILES: [SegmentFileKind; 4] = [
     SegmentFileKind::Log,
     SegmentFileKind::OffsetIndex,

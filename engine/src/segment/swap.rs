@@ -13,16 +13,20 @@ pub(crate) fn resolve_swaps(
     files: &[SegmentFileName],
     mut end_of: impl FnMut(SegmentFileName) -> Result<Offset, Error>,
 ) -> Result<(Vec<SegmentFileName>, Vec<SegmentFileName>), Error> {
+    // Rule 1.
     let cleaned =
         files.iter().filter(|name| name.state == SegmentFileState::Cleaned).map(|name| name.offset).min();
     let is_valid = |name: &SegmentFileName| {
         name.state == SegmentFileState::Swap && cleaned.is_none_or(|from| name.offset < from)
     };
+
+    // Rule 2.
     let mut covered = Offset(i64::MAX)..Offset(0);
     for swap in files.iter().filter(|name| is_valid(name) && name.kind == SegmentFileKind::Log) {
         // An empty swap file still replaces the segment with its name.
         covered = covered.start.min(swap.offset)..covered.end.max(end_of(*swap)?).max(swap.offset.next());
     }
+
     Ok(files.iter().partition(|name| {
         is_valid(name) || name.state == SegmentFileState::Live && !covered.contains(&name.offset)
     }))

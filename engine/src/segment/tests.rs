@@ -1,5 +1,5 @@
-//! A segment's life on the storage in memory, small enough for Miri. The comparisons with Kafka's files are in the test
-//! crate.
+//! Appends, reads, truncation and recovery of a segment in memory, small enough for Miri. The comparisons with Kafka's files are
+//! in the integration tests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -68,18 +68,21 @@ fn appended_batches_can_be_read_and_truncated() {
     let storage = MemoryStorage::new();
     let mut writer = segment(&storage, 12);
     check(writer.segment(), 12);
+
     let pinned = writer.segment().bytes().unwrap();
     let reader = Arc::clone(writer.segment());
     writer.truncate_to(Offset(19), 0).unwrap();
     check(writer.segment(), 5);
     check(&reader, 12);
-    // The segment as it was has nothing to say any more about the files.
+
+    // The replaced segment must no longer touch the files.
     let files = || FILES.map(|kind| storage.content(writer.segment().path(kind)));
     let before = files();
     reader.flush().unwrap();
     reader.rename(SegmentFileState::Deleted).unwrap();
     reader.delete().unwrap();
     assert_eq!(files(), before);
+
     append(&mut writer, &batch(20, 200));
     check(writer.segment(), 6);
     drop(writer.close().unwrap());

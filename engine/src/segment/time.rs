@@ -1,4 +1,4 @@
-//! Timestamp searches.
+//! Finds a segment's records by timestamp. The time index gives the place to start, and the batches from there on are scanned.
 
 use super::segment::Segment;
 use crate::batch::cursor::{Frame, FrameAt};
@@ -9,9 +9,9 @@ use crate::types::Offset;
 /// The result of a timestamp search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimestampedRecord {
-    /// Its timestamp, Unix time in ms.
+    /// The record's timestamp, Unix time in ms.
     pub timestamp: i64,
-    /// Its offset.
+    /// The record's offset.
     pub offset: Offset,
     /// Leader epoch of its batch, if it has one.
     pub leader_epoch: Option<i32>,
@@ -51,7 +51,7 @@ impl Segment {
         self.first_record(from, |batch| batch == max, limits, |record, _| record == max)
     }
 
-    /// The first record that is wanted, in batches whose largest timestamp is wanted.
+    /// The first record from `from` on that `wants_record` accepts. A batch is decoded only if `wants_batch` accepts its max timestamp.
     fn first_record(
         &self,
         from: Offset,
@@ -64,7 +64,7 @@ impl Segment {
         let bytes = self.bytes()?;
         let mut walk = self.walk_from(&bytes, start)?;
         while let Some(found) = walk.next()? {
-            // Also for a batch that is skipped, because its timestamp decides that.
+            // A skipped batch is checked too, because a corrupt max timestamp could be the reason for skipping it.
             self.check_crc(&found)?;
             if wants_batch(found.frame.max_timestamp())
                 && let Some(record) = self.record_of(&found, &mut decompressor, limits, &wants_record)?
@@ -75,13 +75,14 @@ impl Segment {
         Ok(None)
     }
 
-    /// The offset from which a search by time begins: no record from `start` up to it has a timestamp of `timestamp` or above.
+    /// The offset at which a search for `timestamp` begins. All records between `start` and that offset have earlier timestamps.
     fn time_search_start(&self, timestamp: i64, start: Offset) -> Result<Offset, Error> {
         let hint = self.time_index()?.lookup(timestamp);
         if hint.timestamp < 0 {
             return Ok(hint.offset.max(start));
         }
-        // An entry is right if the batch it points at has that timestamp. If not, the search begins at the front.
+
+        // The entry is trusted only if its batch has its timestamp. Otherwise the search begins at `start`.
         let entry = self.index_entry(hint.offset)?;
         let bytes = self.bytes()?;
         let is_right = self.walk_from(&bytes, entry)?.skip_to(hint.offset)?.is_some_and(|found| {
@@ -90,7 +91,7 @@ impl Segment {
         Ok(if is_right { hint.offset.max(start) } else { start })
     }
 
-    /// The first wanted record of a batch whose CRC is right.
+    /// The first record of a batch that `wants` accepts. The caller has checked the batch's CRC.
     fn record_of(
         &self,
         found: &FrameAt<'_>,

@@ -1,4 +1,4 @@
-//! The search that decides whether a torn tail can be tolerated: does any intact batch follow it?
+//! Searches for a *survivor*: an intact batch after a corrupt range. Only a range without one can be tolerated as a torn tail.
 //!
 //! Every byte position is a candidate, because a corrupt length hides the start of the next batch. Most candidates
 //! fail on the magic byte. The CRCs of the rest are computed within a budget per segment, so that crafted input
@@ -13,9 +13,9 @@ use crate::io::storage::read_full_at;
 /// The result of searching after a corrupt range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Survivor {
-    /// No batch with a sane header and a right CRC.
+    /// No batch has a plausible header and a matching CRC.
     None,
-    /// One begins at this byte position.
+    /// An intact batch begins at this byte position.
     At(u64),
     /// Too many bytes look like headers to try them all, or the search was stopped.
     Undecided,
@@ -25,14 +25,14 @@ pub(crate) enum Survivor {
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 const WINDOW_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of CRCs that all searches in a segment of this length may compute together.
+/// The number of bytes that all searches in a segment of `len` bytes may checksum together.
 pub(crate) fn search_budget(len: u64) -> u64 {
     len.saturating_mul(16).saturating_add(64 << 20)
 }
 
 /// Looks for a whole batch that begins at `from` or after, and ends by `len`.
 ///
-/// Cost: one scan of the bytes up to the answer, and CRCs that are taken off `budget`.
+/// Cost: one scan up to the first such batch, and the CRCs of the candidates, whose sizes are subtracted from `budget`.
 ///
 /// # Errors
 /// Any read error.
@@ -52,6 +52,7 @@ pub(crate) fn find_survivor(
         let read = read_full_at(file, start, &mut window)?;
         let bytes = &window[..read];
         let Some(candidates) = (read + 1).checked_sub(HEADER_LEN) else { break };
+
         for at in 0..candidates {
             // The magic byte first: it alone rules out nearly every position.
             if bytes[at + 16] != 2 {
@@ -59,6 +60,7 @@ pub(crate) fn find_survivor(
             }
             let position = start + at as u64;
             let Some(size) = sane_size(&bytes[at..at + HEADER_LEN], len - position) else { continue };
+
             if size > *budget || is_stopped() {
                 return Ok(Survivor::Undecided);
             }
@@ -68,6 +70,7 @@ pub(crate) fn find_survivor(
                 return Ok(Survivor::At(position));
             }
         }
+
         if is_stopped() {
             return Ok(Survivor::Undecided);
         }
@@ -76,14 +79,15 @@ pub(crate) fn find_survivor(
     Ok(Survivor::None)
 }
 
-/// Size in bytes of the batch if the 61 bytes are a header that a writer could have made.
+/// The size of the batch, if `header` is a valid header and the batch fits in the `left` bytes that remain.
 fn sane_size(header: &[u8], left: u64) -> Option<u64> {
     let length = i32::from_be_bytes([header[8], header[9], header[10], header[11]]);
     let size = LOG_OVERHEAD as u64 + u64::try_from(length).ok()?;
     if size < HEADER_LEN as u64 || size > left {
         return None;
     }
-    // The header rules have one implementation: give it a header-only batch with the same fields.
+
+    // Let `BatchFrame` check the fields, in a copy of the header whose length says that there are no records.
     let mut lone = [0u8; HEADER_LEN];
     lone.copy_from_slice(header);
     lone[8..12].copy_from_slice(&((HEADER_LEN - LOG_OVERHEAD) as i32).to_be_bytes());
@@ -118,12 +122,13 @@ pub(crate) fn nonzero_end(file: &dyn StorageFile, len: u64) -> io::Result<u64> {
         window.resize((window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX).min(end as usize), 0);
         let start = end - window.len() as u64;
         let read = read_full_at(file, start, &mut window)?;
-        // Unlike the search, the fold is vectorized.
+        // The fold is vectorized and `rposition` is not, so the fold skips windows of zeros.
         if window[..read].iter().fold(0, |any, byte| any | byte) != 0
             && let Some(last) = window[..read].iter().rposition(|byte| *byte != 0)
         {
             return Ok(start + last as u64 + 1);
         }
+        // After the first window, jump over the hole at the end of a sparse file.
         end = if end == len { file.data_end().unwrap_or(start).min(start) } else { start };
     }
     Ok(0)

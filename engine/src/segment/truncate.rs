@@ -1,4 +1,7 @@
-//! Truncation of the active segment.
+//! Truncates the active segment while readers may still use it.
+//!
+//! A reader that has mapped the file would crash if the file shrank. So the file is truncated in place only if no reader holds
+//! it. Otherwise the retained bytes are copied to a new file, and the readers keep the old one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,18 +17,18 @@ use crate::io::WritableFile;
 use crate::io::storage::remove_if_there;
 use crate::types::Offset;
 
-/// Before it copies a pinned segment, a truncation waits for its readers for 1 ms per this many bytes, a small fraction of
-/// the time that the copy takes.
+/// Before a truncation copies a segment that readers hold, it waits for them: 1 ms for each 16 MiB. That is a small fraction of
+/// the time that the copy would take.
 const BYTES_PER_WAIT: u64 = 16 << 20;
 
-/// The temporary name of a truncated copy. Recovery removes `.cleaned` files, as Kafka does. It cannot have its segment's
-/// offset, because a compaction pass may be writing a file of that name.
+/// The temporary name of a truncated copy. Recovery removes `.cleaned` files, as Kafka does. The name cannot have the segment's
+/// base offset, because a compaction pass may be writing a file of that name.
 const COPY: &str = "09223372036854775807.log.cleaned";
 
 /// Which files a recovery writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RebuildFiles {
-    /// The indexes, and the batches where some of them are truncated.
+    /// The indexes, and the `.log` file only if it is truncated.
     AsNeeded,
     /// All files, because after a failed sync even a successful one does not make the cached batches durable.
     All,
@@ -64,7 +67,7 @@ impl SegmentWriter {
         let offset_index = prefix.offset_index()?;
         let time_index = prefix.time_index()?;
 
-        // The indexes first: shorter than they could be, they are still right if this ends half-way.
+        // Truncate the indexes before the log file. After a crash in between, they lack some entries, but have no wrong ones.
         let mut files = segment.files.lock();
         files.keep(storage, &location, offset_index.len(), time_index.len())?;
         files.write(storage, &location, offset_index, time_index)?;
@@ -73,6 +76,7 @@ impl SegmentWriter {
         files.unsynced(storage, &location)?.iter().try_for_each(UnsyncedFile::sync)?;
         *prefix.files.lock() = files.detach();
         drop(files);
+
         self.segment = Arc::new(prefix);
         self.bytes_since_entry = 0;
         self.pending_entries = 0;
@@ -83,8 +87,8 @@ impl SegmentWriter {
         Ok(size - kept)
     }
 
-    /// The second half: removes the bytes after the segment's batches. Release the old segment first, or this has to copy
-    /// the file and replace the segment again.
+    /// The second half of [`truncate_to`](Self::truncate_to): removes the bytes after the segment's batches. Drop all references to
+    /// the old segment first, or this has to copy the file and replace the segment again.
     pub(crate) fn truncate_file(&mut self) -> Result<(), Error> {
         let segment = &self.segment;
         let kept = self.size();
@@ -104,6 +108,7 @@ impl SegmentWriter {
         let index_bytes = self.config.index_bytes_max as usize;
         assert!(size <= segment.size(), "a truncation to byte {size} extends the segment");
         log.reserve(self.config.segment_bytes_max.into());
+
         let prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
         let offset_max = segment.offset_max.load(Ordering::Acquire);
         prefix.set_offset_max(Offset(offset_max.min(offset.0.saturating_sub(1))));
@@ -112,6 +117,7 @@ impl SegmentWriter {
             segment.time_index()?.truncated(offset, index_bytes),
         );
         prefix.transactions.store(Some(Arc::new(segment.transactions()?.truncated(offset))));
+
         let max = segment.max_timestamp_so_far()?;
         prefix.set_max_timestamp(if max.timestamp < 0 || max.offset < offset {
             max
@@ -122,7 +128,7 @@ impl SegmentWriter {
     }
 }
 
-/// The largest timestamp by the last entry of the time index and the batches after it.
+/// Finds a segment's largest timestamp, from the last entry of its time index and the batches after that entry.
 fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     let TimeIndexEntry { timestamp, offset } = segment.time_index()?.last_entry();
     let mut largest = TimestampOffset { timestamp, offset };
@@ -151,11 +157,13 @@ pub(super) fn truncate_log_file(
     if kept == segment.file_size()? && files == RebuildFiles::AsNeeded {
         return Ok(Arc::clone(&segment.log));
     }
+
     let location = segment.location();
     let copy_path = location.directory.join(COPY);
     let storage = &*segment.storage;
     // A `.swap` file that a power loss brings back would replace the copy, so earlier renames must be durable.
     storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
+
     remove_if_there(storage, &copy_path).map_err(Error::io("remove", &copy_path))?;
     let copy = storage.copy_start(&path, &copy_path, kept).map_err(Error::io("copy the start of", &path))?;
     copy.sync_data().map_err(Error::sync(&copy_path))?;

@@ -1,7 +1,7 @@
-//! The one way in which readers walk over the batches of an open segment.
+//! A cursor over the batches of an open segment. Every reader uses it, so all of them detect the same corruption.
 //!
-//! Batches fill the segment exactly, and their offsets obey [`OffsetOrder`]. Anything else is [`Error::Corrupt`]. Only recovery may
-//! meet a torn tail, and uses [`Segment::visit_before_torn_tail`].
+//! Batches must fill the segment exactly, and their offsets must obey [`OffsetOrder`]. Anything else is [`Error::Corrupt`]. Only
+//! recovery may meet a torn tail, so it uses [`Segment::visit_before_torn_tail`] instead.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +16,7 @@ use crate::types::Offset;
 
 /// The distance between the entries of an index that is rebuilt in memory: Kafka's default.
 const INDEX_INTERVAL_BYTES: u64 = 4096;
-/// A search prefetches this far ahead. Each header gives the position of the next, so the cache misses would not overlap.
+/// A search prefetches this far ahead. Each header gives the position of the next, so without it the cache misses could not overlap.
 const SEARCH_AHEAD_BYTES: usize = 1024;
 
 /// A position between two batches of a segment. Advancing it checks lengths and offsets, but no CRC.
@@ -59,8 +59,8 @@ impl<'a> SegmentWalk<'a> {
         Ok(Some(found))
     }
 
-    /// Advances over `bytes` of whole batches. If the caller has seen their offsets rise up to `end_offset`, only the last batch
-    /// can still break the rule.
+    /// Advances over `bytes` of whole batches. If the caller has checked that their offsets increase up to `end_offset`, only the
+    /// last batch is checked, against the batch after it.
     pub(super) fn skip_run(&mut self, bytes: usize, end_offset: Option<Offset>) -> Result<(), Error> {
         let end = self.position() + bytes as u64;
         if let Some(end_offset) = end_offset {
@@ -72,7 +72,8 @@ impl<'a> SegmentWalk<'a> {
                 return Ok(());
             }
         }
-        // This also finds the batch that is to blame.
+
+        // Check each batch. If the check above has failed, this finds the batch to report.
         while self.position() < end && self.next()?.is_some() {}
         Ok(())
     }
@@ -89,7 +90,9 @@ impl<'a> SegmentWalk<'a> {
             }
             *self = ahead;
         };
-        // A wrong length or last offset delta can make a gap out of records. The CRC shows both.
+
+        // The target is in a gap between batches. A corrupt length or last offset delta in the previous batch could fake such a gap,
+        // so check that batch's CRC.
         let is_in_gap = found.map_or(target <= self.order.last, |found| target < found.frame.base_offset());
         if is_in_gap && let Some(previous) = previous {
             self.segment.check_crc(&previous)?;
@@ -112,9 +115,9 @@ impl<'a> SegmentWalk<'a> {
 }
 
 impl Segment {
-    /// Starts a walk over this segment's `bytes` at position 0, or at one that another walk has reached.
+    /// Starts a walk over this segment's `bytes`. `position` must be 0, or a position that another walk has reached.
     pub(crate) fn walk_at<'a>(&'a self, bytes: &'a [u8], position: u64) -> SegmentWalk<'a> {
-        // Loaded after the bytes were taken, so that it covers them.
+        // The caller took `bytes` before this load, so the bound covers every batch in them.
         let last = Offset(self.offset_max.load(Ordering::Acquire));
         let order = OffsetOrder { next: self.base_offset(), last };
         SegmentWalk { segment: self, cursor: BatchCursor::new(bytes, position), order }
@@ -130,15 +133,17 @@ impl Segment {
         if walk.position() == 0 {
             return Ok(walk);
         }
+
         if let Ok(Some(first)) = walk.cursor.clone().next()
             && first.frame.last_offset() == entry.offset
         {
-            // The entry confirms the batch's offsets, in place of the previous batch.
+            // The index entry confirms this batch's offsets, so the previous batch is not needed.
             walk.order.next = walk.order.next.max(first.frame.base_offset());
             return Ok(walk);
         }
-        // The entry or the batch is damaged, or an older broker has indexed the last offset of a whole append. The batches before
-        // it tell which.
+
+        // The entry does not match its batch. Either is damaged, or an older broker has indexed the last offset of a whole append.
+        // Start from an earlier batch, so that the walk checks this batch against its predecessors.
         let mut position = self.checked_start(bytes, entry);
         if position == walk.position() {
             position = self.checked_start(bytes, self.index_entry(Offset(entry.offset.0 - 1))?);
@@ -146,7 +151,7 @@ impl Segment {
         Ok(self.walk_at(bytes, position))
     }
 
-    /// Fails unless the CRC of one of its batches is right.
+    /// Checks the CRC of one of the segment's batches.
     pub(crate) fn check_crc(&self, found: &FrameAt<'_>) -> Result<(), Error> {
         found
             .frame

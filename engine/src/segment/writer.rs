@@ -1,4 +1,7 @@
-//! Appending to the last segment of a log.
+//! Appends to the last segment of a log, decides when it must roll, and seals it.
+//!
+//! An append has three steps: check that the batches and their index entries fit, write the batches, and index them. So an append
+//! that does not fit changes nothing.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -118,7 +121,7 @@ pub struct SegmentWriter {
     pub(super) segment: Arc<Segment>,
     pub(super) config: SegmentConfig,
     pub(super) created_ms: i64,
-    /// Largest timestamp of the first batch, once it was checked.
+    /// The max timestamp of the first batch, from which the segment's age is measured. `None` until it is first needed.
     pub(super) roll_reference: Option<i64>,
     /// Bytes since the batch of the last index entry, that batch included.
     pub(super) bytes_since_entry: u64,
@@ -186,6 +189,7 @@ impl SegmentWriter {
         let offset_index = segment.offset_index_end()?;
         let time_index = segment.time_index_end()?;
         let next_offset = segment.next_offset()?;
+
         if segment.is_index_wrong() || (!offset_index.is_empty() && offset_index.last_offset() >= next_offset)
         {
             let path = segment.path(super::SegmentFileKind::OffsetIndex);
@@ -194,6 +198,7 @@ impl SegmentWriter {
                 reason: "an entry does not match any batch; recover the segment".to_owned(),
             });
         }
+
         let bytes = config.index_bytes_max as usize;
         offset_index.resize(bytes);
         time_index.resize(bytes);
@@ -204,6 +209,7 @@ impl SegmentWriter {
         files.write(&*segment.storage, &location, offset_index, time_index)?;
         files.trim(&*segment.storage, &location)?;
         drop(files);
+
         segment.log.reserve(config.segment_bytes_max.into());
         segment.set_offset_max(Offset(next_offset.0.saturating_sub(1)));
         segment.begin_transactions()?;
@@ -220,7 +226,7 @@ impl SegmentWriter {
         &self.segment
     }
 
-    /// Its settings.
+    /// The segment's settings.
     pub fn config(&self) -> &SegmentConfig {
         &self.config
     }
@@ -230,12 +236,12 @@ impl SegmentWriter {
         self.config = config;
     }
 
-    /// Size in bytes of its batches.
+    /// Size in bytes of the segment's batches.
     pub fn size(&self) -> u64 {
         self.segment.buffer.appended()
     }
 
-    /// Smallest offset that it may hold.
+    /// The smallest offset that the segment may hold.
     pub fn base_offset(&self) -> Offset {
         self.segment.base_offset()
     }
@@ -312,11 +318,13 @@ impl SegmentWriter {
         if bytes.is_empty() {
             return Ok(position);
         }
+
         if self.pending_entries >= PENDING_ENTRIES_MAX.get() {
-            // Before the batches: once they are in the log nothing may fail any more.
+            // Write the index entries first, because the append must not fail once its batches are in the log.
             self.segment.write_indexes()?;
             self.pending_entries = 0;
         }
+
         let segment = &self.segment;
         if let Some(last) = facts.last() {
             segment.set_offset_max(last.last_offset);
@@ -330,6 +338,7 @@ impl SegmentWriter {
                 .append(&*segment.log, bytes, matches!(route, Route::Coalesced))
                 .map_err(|e| segment.io("write to", e))?,
         }
+
         if position == 0 {
             self.roll_reference = facts.first().map(|first| first.max_timestamp);
         }
@@ -354,6 +363,7 @@ impl SegmentWriter {
         {
             facts.push(BatchFacts::of_frame(&found.frame));
         }
+
         match self.append(bytes, facts) {
             Ok(_) => Ok(bytes.len()),
             Err(SegmentAppendError::Storage(error)) => Err(error.into()),
@@ -374,8 +384,11 @@ impl SegmentWriter {
         }
     }
 
-    /// Replaces the facts of one run of batches, each with `size` bytes, one offset and the same timestamp, with the fewest
-    /// that are indexed like those batches: the first, each that gets an index entry, and the runs between them.
+    /// Splits the last element of `facts`, which describes a run of batches with `size` bytes each, one offset each, and the same
+    /// timestamp.
+    ///
+    /// The result is the fewest elements that produce the same index entries as one element per batch would. The first batch gets an
+    /// element of its own, and so does each batch that gets an index entry. The batches between those share an element.
     pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
         let Some(all) = facts.pop() else { return };
         let interval = u64::from(self.config.index_interval_bytes);
@@ -383,6 +396,7 @@ impl SegmentWriter {
         let mut base_offset = all.base_offset;
         let mut left = all.size / size;
         let mut is_first = true;
+
         while left > 0 {
             let count = match interval.checked_sub(since) {
                 Some(space) if !is_first => (space / u64::from(size) + 1).min(left.into()) as u32,
@@ -397,7 +411,7 @@ impl SegmentWriter {
         }
     }
 
-    /// Whether all of that can be appended and indexed.
+    /// Checks that the batches can be appended at `position`, and that the indexes have space for their entries.
     fn check(&self, position: u64, bytes: &[u8], facts: &[BatchFacts]) -> Result<(), SegmentAppendError> {
         let given = bytes.len() as u64;
         let described = facts.iter().map(|batch| u64::from(batch.size)).sum();
@@ -407,6 +421,8 @@ impl SegmentWriter {
         if position + given > i32::MAX as u64 {
             return Err(SegmentAppendError::TooLarge(position + given));
         }
+
+        // Simulate `index` on copies of its counters.
         let base_offset = self.base_offset();
         let offset_index = self.offset_index()?;
         let time_index = self.time_index()?;
@@ -416,6 +432,7 @@ impl SegmentWriter {
         let mut last_time = time_index.last_entry().timestamp;
         let mut since = self.bytes_since_entry;
         let mut max_timestamp = self.max_timestamp()?.timestamp;
+
         for batch in facts {
             check_relative_offset(batch.base_offset, base_offset)?;
             check_relative_offset(batch.last_offset, base_offset)?;
@@ -443,7 +460,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Indexes batches that were written at a position.
+    /// Indexes the batches that were written at `position`.
     fn index(&mut self, mut position: u64, facts: &[BatchFacts]) -> Result<(), SegmentAppendError> {
         let mut max = self.max_timestamp()?;
         for batch in facts {
@@ -480,6 +497,7 @@ impl SegmentWriter {
             // Do not create the file.
             return Ok(());
         }
+
         let segment = &self.segment;
         let mut last = segment.last_aborted()?.map(|last| last.last_offset);
         for entry in entries {
@@ -490,13 +508,14 @@ impl SegmentWriter {
                 });
             }
         }
+
         let number = segment.transactions_count()?;
         segment.push_transactions(entries)?;
         segment.write_buffered()?;
         segment.files.lock().append_transactions(&*segment.storage, &segment.location(), number, entries)
     }
 
-    /// Puts other aborted transactions in place of all that are in the transaction index.
+    /// Replaces all entries of the transaction index.
     pub(crate) fn replace_aborted(&mut self, entries: Vec<AbortedTransaction>) -> Result<(), Error> {
         let segment = &self.segment;
         segment.files.lock().replace_transactions(&*segment.storage, &segment.location(), &entries)?;

@@ -1,5 +1,9 @@
 //! In-memory segment indexes with one writer and any number of concurrent readers. Kafka's OffsetIndex and TimeIndex
 //! use mapped files instead.
+//!
+//! To open a large segment quickly, an index may start with only its last entries. The entries before them are *skipped*
+//! until a search needs them. The *closing entry* of a time index is appended when the segment is sealed, and has the
+//! segment's largest timestamp.
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +22,7 @@ pub enum IndexRefusal {
         /// The number of entries.
         entries: usize,
     },
-    /// The offset is not above that of the last entry, or below it in a time index (InvalidOffsetException).
+    /// The offset is out of order (InvalidOffsetException). A time index may repeat an offset, but an offset index may not.
     #[error("offset {offset} does not follow {last}, the one before it in the index")]
     OffsetBack {
         /// Offset of the last entry.
@@ -48,7 +52,7 @@ macro_rules! common_methods {
             Self { base_offset, capacity, entries: AppendOnlyVec::default(), skipped: AtomicUsize::new(0) }
         }
 
-        /// An index of `len` entries, of which only the last ones are given. `end` is in order, and not empty.
+        /// An index of `len` entries, of which only the last, `end`, are loaded. `end` must be in order, and not empty.
         pub(in crate::segment) fn of_end(base_offset: Offset, len: usize, end: &[$entry]) -> Self {
             let skipped = len - end.len();
             let index = Self {
@@ -60,13 +64,15 @@ macro_rules! common_methods {
             index
         }
 
-        /// The number of first entries that are not loaded. While there are any, only the end of the index may be used.
+        /// The number of leading entries that are not loaded. While there are any, only the end of the index may be used.
         pub(in crate::segment) fn skipped(&self) -> usize {
             self.skipped.load(Ordering::Acquire)
         }
 
-        /// Takes the skipped entries from `start`. Where those are missing or out of order, the last good one is repeated, from
-        /// which a search finds the same batch. To be called by one thread at a time.
+        /// Fills in the skipped entries from `start`. To be called by one thread at a time.
+        ///
+        /// An entry that is missing or out of order is replaced with the last good entry. A search then starts earlier, and
+        /// still finds the right batch.
         pub(in crate::segment) fn complete(&self, start: &Self) {
             let skipped = self.skipped();
             let Some(next) = self.entries.get(skipped).filter(|_| skipped > 0) else { return };
@@ -100,7 +106,7 @@ macro_rules! common_methods {
             self.entries.len()
         }
 
-        /// Whether it has no entry.
+        /// Whether the index has no entry.
         pub fn is_empty(&self) -> bool {
             self.len() == 0
         }
@@ -143,7 +149,7 @@ impl Slot for OffsetSlot {
     }
 }
 
-/// The offset index of a segment: last offset of a batch → where it begins. 8 bytes per entry.
+/// The offset index of a segment. It maps the last offset of a batch to the batch's byte position, in 8 bytes per entry.
 #[derive(Debug)]
 pub struct LiveOffsetIndex {
     base_offset: Offset,
@@ -153,7 +159,7 @@ pub struct LiveOffsetIndex {
 }
 
 impl LiveOffsetIndex {
-    /// The base offset at position 0.
+    /// An entry that sorts before all others: the base offset at position 0.
     const BEFORE_ALL: (i32, i32) = (0, 0);
 
     common_methods!(OffsetIndexEntry);
@@ -247,8 +253,8 @@ impl Slot for TimeSlot {
     }
 }
 
-/// The time index of a segment: largest timestamp so far → last offset of the first batch that has it. 16 bytes per
-/// entry.
+/// The time index of a segment. It maps the largest timestamp so far to the last offset of the first batch with that
+/// timestamp, in 16 bytes per entry.
 #[derive(Debug)]
 pub struct LiveTimeIndex {
     base_offset: Offset,
@@ -258,7 +264,7 @@ pub struct LiveTimeIndex {
 }
 
 impl LiveTimeIndex {
-    /// No timestamp at the base offset.
+    /// An entry that sorts before all others: timestamp −1 at the base offset.
     const BEFORE_ALL: (i64, i32) = (-1, 0);
 
     common_methods!(TimeIndexEntry);

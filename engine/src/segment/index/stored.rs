@@ -1,4 +1,5 @@
-//! Reads an index file without its padding. That of an active segment is preallocated, by default to 10 MiB.
+//! Reads an index file without its padding. An active segment's index files are preallocated with zeros, by default to 10 MiB,
+//! so a binary search for the end is cheaper than reading the whole file.
 
 use std::io;
 use std::path::Path;
@@ -9,14 +10,14 @@ use crate::io::{Storage, StorageFile};
 /// The start of an offset or time index.
 #[derive(Debug, Default)]
 pub(crate) struct StoredIndex {
-    /// Has at least the entries before the first one that is all zeros. No later entry is valid.
+    /// Includes every entry before the first all-zero entry. No later entry is valid.
     pub(crate) bytes: Vec<u8>,
     /// The size with the padding.
     pub(crate) padded_len: usize,
 }
 
 impl StoredIndex {
-    /// Reads a file whose entries have `N` bytes. Refuses one that is larger than `bytes_max`.
+    /// Reads a file whose entries have `N` bytes. Refuses a file that is larger than `bytes_max`.
     pub(crate) fn read<const N: usize>(
         storage: &dyn Storage,
         path: &Path,
@@ -45,8 +46,10 @@ impl StoredIndex {
     }
 }
 
-/// The number of leading entries that pass a test, by a binary search. It starts with the last of `count` entries, because
-/// most files have no padding. The last entry that passes during the search is the last one that is counted.
+/// Counts the leading entries for which `passes` is true, by a binary search over `count` entries. The search tries the last
+/// entry first, because most files have no padding.
+///
+/// The last call of `passes` that returns true is for the last counted entry, so a caller can keep that entry.
 pub(crate) fn count_while<const N: usize>(
     file: &dyn StorageFile,
     count: usize,

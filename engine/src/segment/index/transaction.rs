@@ -11,7 +11,7 @@ impl AbortedTransaction {
     /// Size of an entry, bytes.
     pub const BYTES: usize = 34;
 
-    /// Reads an entry; the error is a version other than 0.
+    /// Decodes an entry, or returns its version if that is not 0.
     fn read(entry: &[u8; Self::BYTES]) -> Result<Self, i16> {
         let at = |position: usize| i64::from_be_bytes(std::array::from_fn(|i| entry[position + i]));
         match i16::from_be_bytes([entry[0], entry[1]]) {
@@ -56,7 +56,7 @@ pub struct TransactionIndex<'a> {
 }
 
 impl<'a> TransactionIndex<'a> {
-    /// The content of `B.txnindex`; `base_offset` is B.
+    /// Wraps the content of `B.txnindex`, where B is `base_offset`.
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         let (entries, rest) = file.as_chunks();
         Self { base_offset, entries, trailing: rest.len() }
