@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::append_only::{AppendOnlyVec, Slot};
+use super::append_only::{AppendOnlyVec, AtomicSlot};
 use super::index::{AbortedTransaction, IndexError, TransactionIndex};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
@@ -119,7 +119,7 @@ impl AbortedTransactions {
 #[derive(Debug, Default)]
 pub(super) struct TransactionSlot([AtomicI64; 4]);
 
-impl Slot for TransactionSlot {
+impl AtomicSlot for TransactionSlot {
     type Value = AbortedTransaction;
 
     fn store(&self, entry: AbortedTransaction) {

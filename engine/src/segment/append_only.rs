@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use crate::machine::sync::{AtomicUsize, OnceLock};
 
 /// A cell for a value that is stored once and read by other threads afterwards.
-pub(super) trait Slot: Default {
+pub(super) trait AtomicSlot: Default {
     /// The stored type.
     type Value: Copy;
 
@@ -20,12 +20,12 @@ pub(super) trait Slot: Default {
 /// never moved. Large blocks consist of chunks, which a [prefix](Self::prefix) shares.
 #[derive(Debug)]
 pub(super) struct AppendOnlyVec<S> {
-    blocks: [OnceLock<Box<[Chunk<S>]>>; BLOCKS],
+    blocks: [OnceLock<Box<[SlotChunk<S>]>>; BLOCKS],
     /// The writer increments the length after it has stored a value, so readers see only complete values.
     len: AtomicUsize,
 }
 
-type Chunk<S> = OnceLock<Arc<[S]>>;
+type SlotChunk<S> = OnceLock<Arc<[S]>>;
 
 /// Maximum slots of a chunk.
 const CHUNK: usize = 4096;
@@ -34,13 +34,13 @@ const FIRST_BLOCK: usize = 64;
 /// Enough for 2^30 values.
 const BLOCKS: usize = 24;
 
-impl<S: Slot> Default for AppendOnlyVec<S> {
+impl<S: AtomicSlot> Default for AppendOnlyVec<S> {
     fn default() -> Self {
         Self { blocks: [const { OnceLock::new() }; BLOCKS], len: AtomicUsize::new(0) }
     }
 }
 
-impl<S: Slot> AppendOnlyVec<S> {
+impl<S: AtomicSlot> AppendOnlyVec<S> {
     pub(super) fn len(&self) -> usize {
         self.len.load(Ordering::Acquire)
     }
@@ -95,7 +95,7 @@ impl<S: Slot> AppendOnlyVec<S> {
     }
 
     /// The cell for the chunk of an index, after allocating its block.
-    fn cell(&self, index: usize) -> &Chunk<S> {
+    fn cell(&self, index: usize) -> &SlotChunk<S> {
         let (block, at) = locate(index);
         let cells = || (0..(FIRST_BLOCK << block).div_ceil(CHUNK)).map(|_| OnceLock::new()).collect();
         &self.blocks[block].get_or_init(cells)[at / CHUNK]
@@ -153,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    impl Slot for AtomicU64 {
+    impl AtomicSlot for AtomicU64 {
         type Value = u64;
 
         fn store(&self, value: u64) {

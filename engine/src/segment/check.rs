@@ -18,20 +18,60 @@ use crate::types::Offset;
 const TAIL_ENTRIES: Threshold<u64> = Threshold::new(512, &[2]);
 const ACCESS: Access = Access::Positioned { buffer_bytes: 8 << 10 };
 
+/// The result of [`Segment::check_indexes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IndexCheck {
+    /// The indexes agree with the batches. `end` is the offset after the last readable batch.
+    Consistent { end: Offset },
+    /// This index contradicts the batches.
+    Wrong(SegmentFileKind),
+}
+
+/// The last entries of an offset index that agrees with the batches, and what the batches after them contain.
+struct CheckedOffsetIndex {
+    entries: Vec<OffsetIndexEntry>,
+    /// The number of entries before `entries`.
+    skipped: usize,
+    /// The offset after the last readable batch.
+    end: Offset,
+    /// The largest timestamp in the batches from the last entry on.
+    max_timestamp: i64,
+}
+
+/// The byte position of an entry's batch, or the start of the segment.
+fn position_of(entry: Option<&OffsetIndexEntry>) -> u64 {
+    entry.map_or(0, |entry| entry.position as u64)
+}
+
 impl Segment {
-    /// Returns the offset after the last readable batch, or the index that contradicts the batches. Costs a few small reads,
-    /// and neither maps the segment nor loads its offset and time indexes.
-    pub(crate) fn check_indexes(&self) -> Result<Result<Offset, SegmentFileKind>, Error> {
+    /// Checks the ends of the three indexes against the batches. Costs a few small reads, and neither maps the segment nor loads
+    /// its offset and time indexes.
+    pub(crate) fn check_indexes(&self) -> Result<IndexCheck, Error> {
+        let Some((offsets, mut reader)) = self.check_offset_index()? else {
+            return Ok(IndexCheck::Wrong(SegmentFileKind::OffsetIndex));
+        };
+        if !self.check_time_index(&offsets, &mut reader)? {
+            return Ok(IndexCheck::Wrong(SegmentFileKind::TimeIndex));
+        }
+        if !self.check_transaction_index(offsets.end)? {
+            return Ok(IndexCheck::Wrong(SegmentFileKind::TransactionIndex));
+        }
+        Ok(IndexCheck::Consistent { end: offsets.end })
+    }
+
+    /// Reads the batches from the offset index's last entry on. Returns `None` if the index is wrong, and otherwise also the
+    /// reader, for the next check.
+    fn check_offset_index(&self) -> Result<Option<(CheckedOffsetIndex, SegmentReader)>, Error> {
         let base_offset = self.base_offset();
         let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
-        let offsets: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
-        if offsets.len() * OffsetIndexEntry::BYTES != bytes.len() {
-            return Ok(Err(SegmentFileKind::OffsetIndex));
+        let entries: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
+        if entries.len() * OffsetIndexEntry::BYTES != bytes.len() {
+            return Ok(None);
         }
-        let position = |entry: Option<&OffsetIndexEntry>| entry.map_or(0, |entry| entry.position as u64);
+
         let path = self.path(SegmentFileKind::Log);
         let mut reader = SegmentReader::open(&*self.storage, &path, base_offset, self.size(), ACCESS)?;
-        reader.skip_to(position(offsets.last()));
+        reader.skip_to(position_of(entries.last()));
         let mut first = None;
         let mut end = base_offset;
         let mut max_timestamp = -1;
@@ -40,44 +80,64 @@ impl Segment {
             end = end.max(found.frame.last_offset().next());
             max_timestamp = max_timestamp.max(found.frame.max_timestamp());
         }
-        // Older brokers index the last offset of an append at the position of its first batch.
-        if offsets.last().is_some_and(|last| !(first.unwrap_or(end)..end).contains(&last.offset)) {
-            return Ok(Err(SegmentFileKind::OffsetIndex));
-        }
 
+        // The entry's offset may be in any of these batches: older brokers index the last offset of an append at the position of
+        // its first batch.
+        if entries.last().is_some_and(|last| !(first.unwrap_or(end)..end).contains(&last.offset)) {
+            return Ok(None);
+        }
+        Ok(Some((CheckedOffsetIndex { entries, skipped, end, max_timestamp }, reader)))
+    }
+
+    /// Whether the time index's last entry agrees with the batches. If so, that entry becomes the segment's largest timestamp.
+    fn check_time_index(
+        &self,
+        offsets: &CheckedOffsetIndex,
+        reader: &mut SegmentReader,
+    ) -> Result<bool, Error> {
+        let base_offset = self.base_offset();
         let (bytes, _) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
-        // One zero entry at the start is a record with timestamp 0.
+        // A single all-zero entry at the start is not padding, but a record with timestamp 0.
         let entries = bytes.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&bytes);
         let times: Vec<_> = TimeIndex::new(base_offset, entries).entries_used().collect();
         let none = TimeIndexEntry { timestamp: if bytes.is_empty() { -1 } else { 0 }, offset: base_offset };
         let TimeIndexEntry { timestamp, offset } = times.last().copied().unwrap_or(none);
-        let mut matches = times.len() * TimeIndexEntry::BYTES == entries.len() && timestamp >= max_timestamp;
-        let start = offsets.iter().rfind(|entry| entry.offset <= offset);
-        if matches && !bytes.is_empty() && (start.is_some() || skipped == 0) {
-            reader.skip_to(position(start));
-            matches = loop {
-                let Next::Frame(found) = reader.next()? else { break false };
-                if found.frame.last_offset() >= offset {
-                    break found.frame.max_timestamp() == timestamp;
-                }
-            };
-        }
-        if !matches {
-            return Ok(Err(SegmentFileKind::TimeIndex));
-        }
-        if !times.is_empty() {
-            // Loading the index would stop at a corrupt entry before the tail.
-            self.set_max_timestamp(TimestampOffset { timestamp, offset });
+        if times.len() * TimeIndexEntry::BYTES != entries.len() || timestamp < offsets.max_timestamp {
+            return Ok(false);
         }
 
-        let mut next = base_offset;
+        // The entry's batch must have the entry's timestamp. That is checked only if the loaded offset entries lead to the batch.
+        let start = offsets.entries.iter().rfind(|entry| entry.offset <= offset);
+        if !bytes.is_empty() && (start.is_some() || offsets.skipped == 0) {
+            reader.skip_to(position_of(start));
+            let batch_timestamp = loop {
+                let Next::Frame(found) = reader.next()? else { return Ok(false) };
+                if found.frame.last_offset() >= offset {
+                    break found.frame.max_timestamp();
+                }
+            };
+            if batch_timestamp != timestamp {
+                return Ok(false);
+            }
+        }
+
+        if !times.is_empty() {
+            // Loading the whole index later could give a lower timestamp, because a load stops at the first corrupt entry.
+            self.set_max_timestamp(TimestampOffset { timestamp, offset });
+        }
+        Ok(true)
+    }
+
+    /// Whether the markers in the transaction index are in order, below `end`, and each after its transaction's first offset.
+    fn check_transaction_index(&self, end: Offset) -> Result<bool, Error> {
+        let mut next = self.base_offset();
         for aborted in self.aborted_transactions()? {
             if !(next..end).contains(&aborted.last_offset) || aborted.first_offset >= aborted.last_offset {
-                return Ok(Err(SegmentFileKind::TransactionIndex));
+                return Ok(false);
             }
             next = aborted.last_offset.next();
         }
-        Ok(Ok(end))
+        Ok(true)
     }
 
     /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict the last batch, but the

@@ -29,7 +29,7 @@ pub(crate) struct BatchIdentity {
 }
 
 /// The batches of a segment from some byte position on.
-pub(crate) trait Batches {
+pub(crate) trait BatchSource {
     fn next_position(&self) -> u64;
 
     fn next_batch(&mut self) -> Result<Next<'_>, Error>;
@@ -37,7 +37,7 @@ pub(crate) trait Batches {
 
 impl SegmentEnd {
     /// Reads batches until the bytes end or are not a batch.
-    pub(crate) fn find(mut batches: impl Batches, base_offset: Offset) -> Result<Self, Error> {
+    pub(crate) fn find(mut batches: impl BatchSource, base_offset: Offset) -> Result<Self, Error> {
         let mut end = Self { offset: base_offset, next_offset: base_offset, ..Self::default() };
         loop {
             end.position = batches.next_position();
@@ -64,7 +64,7 @@ impl SegmentEnd {
     }
 }
 
-impl Batches for SegmentReader {
+impl BatchSource for SegmentReader {
     fn next_position(&self) -> u64 {
         self.position()
     }
@@ -74,7 +74,7 @@ impl Batches for SegmentReader {
     }
 }
 
-impl Batches for BatchCursor<'_> {
+impl BatchSource for BatchCursor<'_> {
     fn next_position(&self) -> u64 {
         self.position()
     }

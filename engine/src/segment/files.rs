@@ -22,13 +22,13 @@ pub(super) const PENDING_ENTRIES_MAX: Threshold<usize> = Threshold::new(512, &[1
 
 /// The location of a segment's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Location {
+pub(super) struct SegmentLocation {
     pub(super) directory: PathBuf,
     pub(super) base_offset: Offset,
     pub(super) state: SegmentFileState,
 }
 
-impl Location {
+impl SegmentLocation {
     pub(super) fn path(&self, kind: SegmentFileKind) -> PathBuf {
         let name = SegmentFileName { offset: self.base_offset, kind, state: self.state };
         self.directory.join(name.to_string())
@@ -112,7 +112,7 @@ impl IndexFiles {
     pub(super) fn write(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         offset_index: &LiveOffsetIndex,
         time_index: &LiveTimeIndex,
     ) -> Result<(), Error> {
@@ -139,7 +139,7 @@ impl IndexFiles {
 
     /// Prepares for a rebuild: removes the offset index and empties the time index. The time index is never mapped, so it can be
     /// truncated in place.
-    pub(super) fn reset(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
+    pub(super) fn reset(&mut self, storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
         self.offset.file = None;
         self.offset.written = 0;
@@ -149,7 +149,7 @@ impl IndexFiles {
     }
 
     /// Truncates both files after their last entry.
-    pub(super) fn trim(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
+    pub(super) fn trim(&mut self, storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
         self.offset.set_entries(storage, location, None)?;
         self.time.set_entries(storage, location, None)
     }
@@ -158,7 +158,7 @@ impl IndexFiles {
     pub(super) fn grow(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         offset_capacity: usize,
         time_capacity: usize,
     ) -> Result<(), Error> {
@@ -170,7 +170,7 @@ impl IndexFiles {
     pub(super) fn keep(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         offset_entries: usize,
         time_entries: usize,
     ) -> Result<(), Error> {
@@ -186,7 +186,7 @@ impl IndexFiles {
     pub(super) fn append_transactions(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         number: usize,
         entries: &[AbortedTransaction],
     ) -> Result<(), Error> {
@@ -205,7 +205,7 @@ impl IndexFiles {
     fn write_transactions(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         number: usize,
         entries: &[AbortedTransaction],
     ) -> Result<(), Error> {
@@ -233,7 +233,7 @@ impl IndexFiles {
     pub(super) fn keep_transactions(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         kept: Arc<AbortedTransactions>,
     ) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::TransactionIndex);
@@ -254,7 +254,7 @@ impl IndexFiles {
     pub(super) fn replace_transactions(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         entries: &[AbortedTransaction],
     ) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::TransactionIndex);
@@ -274,7 +274,7 @@ impl IndexFiles {
     pub(super) fn unsynced(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
     ) -> Result<Vec<UnsyncedFile>, Error> {
         let mut files = Vec::new();
         for (file, changes, kind) in [
@@ -315,7 +315,7 @@ impl IndexFile {
     fn append(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         entries: &[u8],
         capacity: usize,
     ) -> Result<(), Error> {
@@ -349,7 +349,7 @@ impl IndexFile {
     fn set_entries(
         &mut self,
         storage: &dyn Storage,
-        location: &Location,
+        location: &SegmentLocation,
         capacity: Option<usize>,
     ) -> Result<(), Error> {
         let path = || location.path(self.kind);
@@ -425,7 +425,7 @@ fn is_gone(error: &std::io::Error) -> bool {
 /// Loads a segment's offset index, up to the first entry that is out of order. A missing file gives an empty index.
 pub(super) fn load_offset_index(
     storage: &dyn Storage,
-    location: &Location,
+    location: &SegmentLocation,
     log_bytes: u64,
     prefix: Option<usize>,
 ) -> Result<LiveOffsetIndex, Error> {
@@ -442,7 +442,7 @@ pub(super) fn load_offset_index(
 /// only a hint, which the caller checks against its batch.
 pub(super) fn search_offset_index(
     storage: &dyn Storage,
-    location: &Location,
+    location: &SegmentLocation,
     log_bytes: u64,
     target: Offset,
 ) -> Result<OffsetIndexEntry, Error> {
@@ -466,7 +466,7 @@ pub(super) fn search_offset_index(
 /// Loads a segment's time index, like [`load_offset_index`].
 pub(super) fn load_time_index(
     storage: &dyn Storage,
-    location: &Location,
+    location: &SegmentLocation,
     prefix: Option<usize>,
 ) -> Result<LiveTimeIndex, Error> {
     let path = location.path(SegmentFileKind::TimeIndex);

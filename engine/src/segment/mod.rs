@@ -46,6 +46,7 @@ pub(crate) mod writer;
 
 pub use crate::batch::cursor::{Frame, FrameAt};
 pub(crate) use batches::Consumed;
+pub(crate) use check::IndexCheck;
 pub(crate) use end::SegmentEnd;
 #[doc(inline)]
 pub use index::IndexError;

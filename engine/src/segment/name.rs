@@ -5,8 +5,8 @@ use std::fmt;
 
 use crate::types::Offset;
 
-/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. Its `.deleted` suffix makes any other program
-/// that opens the partition delete it, as under its usual name.
+/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. Like that file, it ends in `.deleted`,
+/// so any other program that opens the partition deletes it.
 pub(crate) const OPENING_WITNESS: &str = "09223372036854775806.index.deleted";
 
 /// The type of a file in a partition directory.

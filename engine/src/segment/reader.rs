@@ -36,14 +36,14 @@ pub enum Next<'a> {
 /// Reads the batches of one segment in order. It holds one descriptor, and one mapping or buffer.
 #[derive(Debug)]
 pub struct SegmentReader {
-    source: Source,
+    source: ReaderFile,
     position: u64,
-    window: Window,
+    window: ReadWindow,
 }
 
 /// The open file, with what an error needs to name it.
 #[derive(Debug)]
-struct Source {
+struct ReaderFile {
     path: PathBuf,
     base_offset: Offset,
     file: Box<dyn StorageFile>,
@@ -52,7 +52,7 @@ struct Source {
 
 /// The part of the file that is in memory.
 #[derive(Debug)]
-enum Window {
+enum ReadWindow {
     Mapped(Region),
     Buffer(Buffer),
 }
@@ -81,7 +81,7 @@ impl SegmentReader {
         access: Access,
     ) -> Result<Self, Error> {
         let file = storage.open(path).map_err(Error::io("open", path))?;
-        let source = Source { path: path.to_path_buf(), base_offset, file, len };
+        let source = ReaderFile { path: path.to_path_buf(), base_offset, file, len };
         if len > i32::MAX as u64 {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
@@ -100,11 +100,11 @@ impl SegmentReader {
                         source.corrupt(0, Reason::Shrunk { expected: len, found: region.len() as u64 })
                     );
                 }
-                Window::Mapped(region)
+                ReadWindow::Mapped(region)
             }
-            Access::Mapped => Window::Mapped(Region::from(Vec::new())),
+            Access::Mapped => ReadWindow::Mapped(Region::from(Vec::new())),
             Access::Positioned { buffer_bytes } => {
-                Window::Buffer(Buffer { read_bytes: buffer_bytes.max(HEADER_LEN), ..Buffer::default() })
+                ReadWindow::Buffer(Buffer { read_bytes: buffer_bytes.max(HEADER_LEN), ..Buffer::default() })
             }
         };
         Ok(Self { source, position: 0, window })
@@ -112,8 +112,8 @@ impl SegmentReader {
 
     /// Uses positioned reads on an open file, which may be larger than a valid segment.
     pub fn unbounded(file: Box<dyn StorageFile>, path: &Path, len: u64, read_bytes: usize) -> Self {
-        let source = Source { path: path.to_path_buf(), base_offset: Offset(0), file, len };
-        Self { source, position: 0, window: Window::Buffer(Buffer { read_bytes, ..Buffer::default() }) }
+        let source = ReaderFile { path: path.to_path_buf(), base_offset: Offset(0), file, len };
+        Self { source, position: 0, window: ReadWindow::Buffer(Buffer { read_bytes, ..Buffer::default() }) }
     }
 
     /// The file.
@@ -145,8 +145,8 @@ impl SegmentReader {
     pub fn mapped(&self) -> Option<Region> {
         match &self.window {
             // A broker may have appended to the file since it was listed.
-            Window::Mapped(region) => Some(region.slice(..self.source.len as usize)),
-            Window::Buffer(_) => None,
+            ReadWindow::Mapped(region) => Some(region.slice(..self.source.len as usize)),
+            ReadWindow::Buffer(_) => None,
         }
     }
 
@@ -206,7 +206,7 @@ impl SegmentReader {
     }
 }
 
-impl Source {
+impl ReaderFile {
     fn check_not_shrunk(&self, position: u64) -> Result<(), Error> {
         let found = self.file.size().map_err(Error::io("get the size of", &self.path))?;
         if found < self.len {
@@ -229,10 +229,10 @@ pub(crate) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reas
     Corruption { path, offset, position, reason, transactional_id: None, broker }.into_error()
 }
 
-impl Window {
+impl ReadWindow {
     /// Returns `count` bytes of the file from `position` on. The range must be within the file's length.
     #[inline]
-    fn bytes(&mut self, source: &Source, position: u64, count: u64) -> Result<&[u8], Error> {
+    fn bytes(&mut self, source: &ReaderFile, position: u64, count: u64) -> Result<&[u8], Error> {
         match self {
             Self::Mapped(region) => Ok(&region[position as usize..(position + count) as usize]),
             Self::Buffer(buffer) => {
@@ -248,7 +248,7 @@ impl Window {
 
 impl Buffer {
     /// Makes the buffer begin at `position` and hold at least `count` bytes from there.
-    fn refill(&mut self, source: &Source, position: u64, count: u64) -> Result<(), Error> {
+    fn refill(&mut self, source: &ReaderFile, position: u64, count: u64) -> Result<(), Error> {
         // Keep the bytes that are already buffered, by moving them to the front.
         let kept = match position.checked_sub(self.start) {
             Some(skip) if skip < self.filled as u64 => {

@@ -88,7 +88,7 @@ pub enum RecoveryError {
 }
 
 /// The state of a recovery scan: the indexes and totals of the valid batches so far.
-pub(crate) struct Rebuilt {
+pub(crate) struct RecoveryScan {
     pub(super) offset_index: LiveOffsetIndex,
     pub(super) time_index: LiveTimeIndex,
     pub(super) transactions: Vec<AbortedTransaction>,
@@ -120,8 +120,8 @@ impl Segment {
         config: &SegmentConfig,
         observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Recovered, RecoveryError> {
-        let rebuilt = self.scan_for_recovery(self.unscanned(config), config, None, observe)?;
-        Ok(self.rebuild(rebuilt, RebuildFiles::AsNeeded)?)
+        let scan = self.scan_for_recovery(self.unscanned(config), config, None, observe)?;
+        Ok(self.rebuild(scan, RebuildFiles::AsNeeded)?)
     }
 
     /// Takes the largest timestamp from the readable batch headers, for a segment whose time index cannot be rebuilt.
@@ -140,19 +140,19 @@ impl Segment {
 
     /// Removes an invalid tail in place, unless a reader holds the file. [`rebuild`](Self::rebuild) then need not copy the file,
     /// which would fail on a full disk.
-    pub(crate) fn truncate_tail(&self, rebuilt: &Rebuilt) -> Result<(), Error> {
-        if rebuilt.is_truncated() { self.truncate_in_place(rebuilt.kept).map(drop) } else { Ok(()) }
+    pub(crate) fn truncate_tail(&self, scan: &RecoveryScan) -> Result<(), Error> {
+        if scan.is_truncated() { self.truncate_in_place(scan.kept).map(drop) } else { Ok(()) }
     }
 
     /// The second half of [`recover`](Self::recover): changes the files.
     pub(crate) fn rebuild(
         self: Arc<Self>,
-        mut rebuilt: Rebuilt,
+        mut scan: RecoveryScan,
         files: RebuildFiles,
     ) -> Result<Recovered, Error> {
-        let log = truncate_log_file(&self, rebuilt.kept, files)?;
-        let transactions = std::mem::take(&mut rebuilt.transactions);
-        let recovered = self.replace_with(log, rebuilt);
+        let log = truncate_log_file(&self, scan.kept, files)?;
+        let transactions = std::mem::take(&mut scan.transactions);
+        let recovered = self.replace_with(log, scan);
 
         let segment = &recovered.segment;
         let location = self.location();
@@ -173,25 +173,24 @@ impl Segment {
     }
 
     /// Creates the segment that takes over from this one, with the scan's offset and time indexes.
-    pub(super) fn replace_with(&self, log: Arc<dyn WritableFile>, rebuilt: Rebuilt) -> Recovered {
-        let Rebuilt { kept, batches, next_offset, not_indexed, .. } = rebuilt;
+    pub(super) fn replace_with(&self, log: Arc<dyn WritableFile>, scan: RecoveryScan) -> Recovered {
+        let RecoveryScan { kept, batches, next_offset, not_indexed, .. } = scan;
         // The new segment reopens the index files.
         self.files.lock().detach();
         // After a power loss, the file may still own the disk blocks of the appends that were lost.
         log.free_unused();
         let segment = Arc::new(Self::new(Arc::clone(&self.storage), self.location(), log, kept));
-        segment.set_indexes(rebuilt.offset_index, rebuilt.time_index);
-        segment.set_max_timestamp(rebuilt.max);
-        let cut =
-            rebuilt.reason.map(|reason| Truncation { position: kept, bytes: self.size() - kept, reason });
+        segment.set_indexes(scan.offset_index, scan.time_index);
+        segment.set_max_timestamp(scan.max);
+        let cut = scan.reason.map(|reason| Truncation { position: kept, bytes: self.size() - kept, reason });
         Recovered { segment, cut, batches, next_offset, not_indexed }
     }
 
     /// The state of a scan at the first byte.
-    pub(crate) fn unscanned(&self, config: &SegmentConfig) -> Rebuilt {
+    pub(crate) fn unscanned(&self, config: &SegmentConfig) -> RecoveryScan {
         let base_offset = self.base_offset();
         let index_bytes = config.index_bytes_max as usize;
-        Rebuilt {
+        RecoveryScan {
             offset_index: LiveOffsetIndex::new(base_offset, index_bytes),
             time_index: LiveTimeIndex::new(base_offset, index_bytes),
             transactions: Vec::new(),
@@ -204,20 +203,20 @@ impl Segment {
         }
     }
 
-    /// The read-only first half of [`recover`](Self::recover). It continues the scan whose state is `rebuilt`. A batch that reaches
+    /// The read-only first half of [`recover`](Self::recover). It continues the scan whose state is `scan`. A batch that reaches
     /// `next_base`, the base offset of the next segment, is invalid.
     pub(crate) fn scan_for_recovery(
         &self,
-        mut rebuilt: Rebuilt,
+        mut scan: RecoveryScan,
         config: &SegmentConfig,
         next_base: Option<Offset>,
         mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
-    ) -> Result<Rebuilt, RecoveryError> {
+    ) -> Result<RecoveryScan, RecoveryError> {
         let base_offset = self.base_offset();
         let bytes = self.bytes()?;
-        let mut cursor = BatchCursor::new(&bytes, rebuilt.kept);
+        let mut cursor = BatchCursor::new(&bytes, scan.kept);
         let mut last_indexed =
-            u64::try_from(rebuilt.offset_index.lookup(rebuilt.next_offset).position).unwrap_or(0);
+            u64::try_from(scan.offset_index.lookup(scan.next_offset).position).unwrap_or(0);
         let mut populated = 0;
 
         loop {
@@ -240,36 +239,36 @@ impl Segment {
                         super::index::check_relative_offset(frame.last_offset(), base_offset)
                             .map_err(|fault| RecoveryError::OffsetOverflow { position, fault })?;
                     }
-                    rebuilt.reason = Some(fault.into());
+                    scan.reason = Some(fault.into());
                     break;
                 }
             };
 
             if let Err(mismatch) = found.frame.verify() {
-                rebuilt.reason = Some(mismatch.into());
+                scan.reason = Some(mismatch.into());
                 break;
             }
             let last_offset = found.frame.last_offset();
             let first_offset = found.frame.base_offset();
-            if rebuilt.kept > 0 && first_offset < rebuilt.next_offset {
+            if scan.kept > 0 && first_offset < scan.next_offset {
                 // Keeping this batch would let readers see offsets out of order. Kafka empties the whole segment instead.
-                let last = Offset(rebuilt.next_offset.0 - 1);
-                rebuilt.reason = Some(TruncationReason::OffsetGoesBack { last, found: first_offset });
+                let last = Offset(scan.next_offset.0 - 1);
+                scan.reason = Some(TruncationReason::OffsetGoesBack { last, found: first_offset });
                 break;
             }
             if let Some(next_base) = next_base.filter(|next_base| last_offset >= *next_base) {
-                rebuilt.reason = Some(TruncationReason::Overlap(next_base));
+                scan.reason = Some(TruncationReason::Overlap(next_base));
                 break;
             }
             super::index::check_relative_offset(last_offset, base_offset)
                 .map_err(|fault| RecoveryError::OffsetOverflow { position: found.position, fault })?;
 
-            if found.frame.max_timestamp() > rebuilt.max.timestamp {
-                rebuilt.max = TimestampOffset { timestamp: found.frame.max_timestamp(), offset: last_offset };
+            if found.frame.max_timestamp() > scan.max.timestamp {
+                scan.max = TimestampOffset { timestamp: found.frame.max_timestamp(), offset: last_offset };
             }
             if found.position - last_indexed > config.index_interval_bytes.into() {
                 // The index cannot refuse the offset: a batch whose offsets go back has ended the scan above.
-                rebuilt.index(&found).map_err(|refusal| Error::Index {
+                scan.index(&found).map_err(|refusal| Error::Index {
                     path: self.path(SegmentFileKind::OffsetIndex),
                     reason: refusal.to_string(),
                 })?;
@@ -277,17 +276,17 @@ impl Segment {
             }
 
             if let Frame::Batch(frame) = &found.frame {
-                rebuilt.transactions.extend(observe(frame, found.position)?);
+                scan.transactions.extend(observe(frame, found.position)?);
             }
-            rebuilt.batches += 1;
-            rebuilt.next_offset = last_offset.next();
-            rebuilt.kept = found.position + found.size;
+            scan.batches += 1;
+            scan.next_offset = last_offset.next();
+            scan.kept = found.position + found.size;
         }
-        Ok(rebuilt)
+        Ok(scan)
     }
 }
 
-impl Rebuilt {
+impl RecoveryScan {
     /// Whether the scan has found an invalid tail to truncate.
     pub(crate) fn is_truncated(&self) -> bool {
         self.reason.is_some()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::config::SegmentConfig;
 use super::files::{load_offset_index, load_time_index};
 use super::index::{OffsetIndexEntry, TimeIndexEntry};
-use super::recover::{Rebuilt, Recovered};
+use super::recover::{Recovered, RecoveryScan};
 use super::segment::{Segment, TimestampOffset};
 use super::truncate::RebuildFiles;
 use super::writer;
@@ -65,7 +65,7 @@ impl Segment {
         &self,
         point: &ResumePoint,
         config: &SegmentConfig,
-    ) -> Result<Option<Rebuilt>, Error> {
+    ) -> Result<Option<RecoveryScan>, Error> {
         let entries @ [offsets, times, aborts] = point.entries.map(|count| count as usize);
         let storage = &*self.storage;
         let location = self.location();
@@ -81,24 +81,25 @@ impl Segment {
         let bytes = self.bytes()?;
         // Older brokers index the last offset of an append at its first batch. So the entry's offset may be above the batch's, but never below.
         let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
+        let are_aborts_in_order = transactions
+            .iter()
+            .map(|entry| entry.last_offset)
+            .chain([point.next_offset])
+            .is_sorted_by(|a, b| a < b);
         let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
             && last.position.cast_unsigned() == point.last_indexed
             && last.offset < point.next_offset
             && (offsets == 0 || last_batch.is_some_and(|batch| batch.frame.last_offset() <= last.offset))
             && last_time.timestamp <= point.max.timestamp
             && last_time.offset <= point.max.offset
-            && transactions
-                .iter()
-                .map(|entry| entry.last_offset)
-                .chain([point.next_offset])
-                .is_sorted_by(|a, b| a < b);
+            && are_aborts_in_order;
 
         offset_index.resize(config.index_bytes_max as usize);
         time_index.resize(config.index_bytes_max as usize);
         let max = point.max;
         let next_offset = point.next_offset;
         let empty = self.unscanned(config);
-        Ok(is_intact.then_some(Rebuilt {
+        Ok(is_intact.then_some(RecoveryScan {
             offset_index,
             time_index,
             transactions,
@@ -114,16 +115,16 @@ impl Segment {
     pub(crate) fn rebuild_from(
         self: Arc<Self>,
         point: &ResumePoint,
-        mut rebuilt: Rebuilt,
+        mut scan: RecoveryScan,
         is_active: bool,
     ) -> Result<Recovered, Error> {
-        if rebuilt.is_truncated() && !self.truncate_in_place(rebuilt.kept)? {
-            return self.rebuild(rebuilt, RebuildFiles::AsNeeded);
+        if scan.is_truncated() && !self.truncate_in_place(scan.kept)? {
+            return self.rebuild(scan, RebuildFiles::AsNeeded);
         }
 
-        let transactions = std::mem::take(&mut rebuilt.transactions);
+        let transactions = std::mem::take(&mut scan.transactions);
         let has_same_aborts = self.aborted_transactions()?.eq(transactions.iter().copied());
-        let recovered = self.replace_with(Arc::clone(&self.log), rebuilt);
+        let recovered = self.replace_with(Arc::clone(&self.log), scan);
         let segment = &recovered.segment;
         let location = self.location();
 

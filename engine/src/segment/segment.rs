@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
 use super::config::SegmentConfig;
-use super::files::{IndexFiles, Location, UnsyncedFile};
+use super::files::{IndexFiles, SegmentLocation, UnsyncedFile};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{AbortedTransaction, IndexError, OffsetIndexEntry, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileState};
@@ -32,7 +32,7 @@ pub struct Segment {
     pub(super) storage: Arc<dyn Storage>,
     base_offset: Offset,
     /// Changes when the files are renamed.
-    location: RwLock<Location>,
+    location: RwLock<SegmentLocation>,
     pub(super) log: Arc<dyn WritableFile>,
     pub(super) buffer: WriteBuffer,
     /// The largest timestamp so far, and the last offset of the batch that has it.
@@ -123,7 +123,7 @@ impl Segment {
         state: SegmentFileState,
         config: &SegmentConfig,
     ) -> Result<Self, Error> {
-        let location = Location { directory: directory.to_path_buf(), base_offset, state };
+        let location = SegmentLocation { directory: directory.to_path_buf(), base_offset, state };
         remove_files(&*storage, &location)?;
         let path = location.path(SegmentFileKind::Log);
         let log = storage.create_file(&path).map_err(Error::io("create", &path))?;
@@ -150,7 +150,7 @@ impl Segment {
         base_offset: Offset,
         state: SegmentFileState,
     ) -> Result<Self, Error> {
-        let location = Location { directory: directory.to_path_buf(), base_offset, state };
+        let location = SegmentLocation { directory: directory.to_path_buf(), base_offset, state };
         let path = location.path(SegmentFileKind::Log);
         let log = storage.open_writable(&path).map_err(Error::io("open", &path))?;
         let size = log.written();
@@ -163,7 +163,7 @@ impl Segment {
 
     pub(super) fn new(
         storage: Arc<dyn Storage>,
-        location: Location,
+        location: SegmentLocation,
         log: Arc<dyn WritableFile>,
         size: u64,
     ) -> Self {
@@ -236,7 +236,7 @@ impl Segment {
         self.log.set_modified_ms(ms).map_err(|e| self.io("set the modification time of", e))
     }
 
-    pub(super) fn location(&self) -> Location {
+    pub(super) fn location(&self) -> SegmentLocation {
         self.location.read().clone()
     }
 
@@ -529,7 +529,7 @@ impl Segment {
             return Ok(());
         }
         let mut location = self.location.write();
-        let renamed = Location { state, ..location.clone() };
+        let renamed = SegmentLocation { state, ..location.clone() };
         for kind in FILES {
             let from = location.path(kind);
             let to = renamed.path(kind);
@@ -571,7 +571,7 @@ pub(super) const FILES: [SegmentFileKind; 4] = [
     SegmentFileKind::TransactionIndex,
 ];
 
-fn remove_files(storage: &dyn Storage, location: &Location) -> Result<(), Error> {
+fn remove_files(storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
     for path in FILES.map(|kind| location.path(kind)) {
         remove_if_there(storage, &path).map_err(Error::io("remove", &path))?;
     }

@@ -24,7 +24,8 @@ pub(crate) fn resolve_swaps(
     let mut covered = Offset(i64::MAX)..Offset(0);
     for swap in files.iter().filter(|name| is_valid(name) && name.kind == SegmentFileKind::Log) {
         // An empty swap file still replaces the segment with its name.
-        covered = covered.start.min(swap.offset)..covered.end.max(end_of(*swap)?).max(swap.offset.next());
+        let end = end_of(*swap)?.max(swap.offset.next());
+        covered = covered.start.min(swap.offset)..covered.end.max(end);
     }
 
     Ok(files.iter().partition(|name| {

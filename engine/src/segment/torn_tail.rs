@@ -6,7 +6,7 @@
 
 use std::io;
 
-use crate::batch::{BatchFrame, CRC_START, HEADER_LEN, LOG_OVERHEAD};
+use crate::batch::{BatchFrame, CRC_START, HEADER_LEN, LOG_OVERHEAD, layout};
 use crate::io::StorageFile;
 use crate::io::storage::read_full_at;
 
@@ -55,7 +55,7 @@ pub(crate) fn find_survivor(
 
         for at in 0..candidates {
             // The magic byte first: it alone rules out nearly every position.
-            if bytes[at + 16] != 2 {
+            if bytes[at + layout::MAGIC_AT] != 2 {
                 continue;
             }
             let position = start + at as u64;
@@ -65,7 +65,7 @@ pub(crate) fn find_survivor(
                 return Ok(Survivor::Undecided);
             }
             *budget -= size;
-            let stored = u32::from_be_bytes([bytes[at + 17], bytes[at + 18], bytes[at + 19], bytes[at + 20]]);
+            let stored = u32::from_be_bytes(std::array::from_fn(|byte| bytes[at + layout::CRC.start + byte]));
             if stored == crc_of_range(file, position + CRC_START as u64, position + size)? {
                 return Ok(Survivor::At(position));
             }
@@ -81,7 +81,7 @@ pub(crate) fn find_survivor(
 
 /// The size of the batch, if `header` is a valid header and the batch fits in the `left` bytes that remain.
 fn sane_size(header: &[u8], left: u64) -> Option<u64> {
-    let length = i32::from_be_bytes([header[8], header[9], header[10], header[11]]);
+    let length = i32::from_be_bytes(*header[layout::LENGTH].first_chunk()?);
     let size = LOG_OVERHEAD as u64 + u64::try_from(length).ok()?;
     if size < HEADER_LEN as u64 || size > left {
         return None;
@@ -90,11 +90,11 @@ fn sane_size(header: &[u8], left: u64) -> Option<u64> {
     // Let `BatchFrame` check the fields, in a copy of the header whose length says that there are no records.
     let mut lone = [0u8; HEADER_LEN];
     lone.copy_from_slice(header);
-    lone[8..12].copy_from_slice(&((HEADER_LEN - LOG_OVERHEAD) as i32).to_be_bytes());
+    lone[layout::LENGTH].copy_from_slice(&((HEADER_LEN - LOG_OVERHEAD) as i32).to_be_bytes());
     let frame = BatchFrame::new(&lone).ok()?;
-    (frame.compression().is_ok()
-        && i64::from(frame.records_count()) <= i64::from(frame.last_offset_delta()) + 1)
-        .then_some(size)
+    let has_offset_for_each_record =
+        i64::from(frame.records_count()) <= i64::from(frame.last_offset_delta()) + 1;
+    (frame.compression().is_ok() && has_offset_for_each_record).then_some(size)
 }
 
 /// CRC-32C of the bytes from `from` to `to`, as far as the file has them.

@@ -48,7 +48,8 @@ use crate::segment::recover::RecoveryError;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::segment::{
-    NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, Truncation,
+    IndexCheck, NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
+    Truncation,
 };
 use crate::types::{Offset, TopicPartition};
 
@@ -381,7 +382,7 @@ impl LogLoader {
         let segment = &self.segments[number];
         let is_active = number + 1 == self.segments.len();
         let checked = segment.check_indexes()?;
-        if let Ok(end) = checked {
+        if let IndexCheck::Consistent { end } = checked {
             self.ends.insert(segment.base_offset(), end);
             if is_active {
                 segment.load_index_ends()?;
@@ -390,10 +391,16 @@ impl LogLoader {
         let LogState { recovery_point, may_reset, .. } = self.state;
         // A store compares the end with its journal.
         let needs_check = is_active && !may_reset && !matches!(self.opener, Opener::Store { .. });
-        if needs_check && recovery_point > segment.base_offset() && checked != Ok(recovery_point) {
+        if needs_check
+            && recovery_point > segment.base_offset()
+            && checked != (IndexCheck::Consistent { end: recovery_point })
+        {
             segment.check_last_batch(recovery_point)?;
         }
-        Ok(checked.err())
+        Ok(match checked {
+            IndexCheck::Consistent { .. } => None,
+            IndexCheck::Wrong(index) => Some(index),
+        })
     }
 
     /// The producer state at the start of a segment. Later snapshots are left alone.

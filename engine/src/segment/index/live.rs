@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use super::{OffsetIndexEntry, OffsetOutOfIndex, TimeIndexEntry, absolute, relative};
 use crate::machine::sync::{AtomicI32, AtomicI64, AtomicU64, AtomicUsize};
-use crate::segment::append_only::{AppendOnlyVec, Slot};
+use crate::segment::append_only::{AppendOnlyVec, AtomicSlot};
 use crate::types::Offset;
 
 /// The reason why an index rejected an entry. The index is unchanged.
@@ -75,7 +75,11 @@ macro_rules! common_methods {
         /// still finds the right batch.
         pub(in crate::segment) fn complete(&self, start: &Self) {
             let skipped = self.skipped();
-            let Some(next) = self.entries.get(skipped).filter(|_| skipped > 0) else { return };
+            if skipped == 0 {
+                return;
+            }
+            let Some(next) = self.entries.get(skipped) else { return };
+
             let mut last_good = Self::BEFORE_ALL;
             for number in 0..skipped {
                 if let Some(entry) = start.entries.get(number).filter(|it| it.0 < next.0 && it.1 <= next.1) {
@@ -134,7 +138,7 @@ macro_rules! common_methods {
 #[derive(Debug, Default)]
 struct OffsetSlot(AtomicU64);
 
-impl Slot for OffsetSlot {
+impl AtomicSlot for OffsetSlot {
     /// Relative offset and position.
     type Value = (i32, i32);
 
@@ -239,7 +243,7 @@ struct TimeSlot {
     relative: AtomicI32,
 }
 
-impl Slot for TimeSlot {
+impl AtomicSlot for TimeSlot {
     /// Timestamp and relative offset.
     type Value = (i64, i32);
 
