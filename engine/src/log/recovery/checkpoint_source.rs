@@ -1,7 +1,11 @@
-//! Reads the idle producers that an open has left in the recovery checkpoint, and rebuilds those of a damaged block.
+//! Reads idle producers from the recovery checkpoint on demand, and rebuilds the producers of a damaged block.
 //!
-//! The rebuild takes the newest snapshot up to the checkpoint's offset, and the batches from there to that offset. It finds all
-//! producers of the block, or it fails. These steps could remove its input or the checkpoint, so they read every block first:
+//! An idle producer has no open transaction. The checkpoint stores these producers in blocks, and opening a log may leave the
+//! blocks unread until they are needed.
+//!
+//! A rebuild starts from the newest snapshot up to the checkpoint's offset, and replays the batches from there to that offset. It
+//! either finds all producers of the block, or fails. The following steps could remove that snapshot, those batches or the
+//! checkpoint, so they read every block first:
 //!
 //! - an open, unless it [can leave them unread](can_leave_unread)
 //! - retention, compaction and a truncation
@@ -32,8 +36,11 @@ use crate::types::{Offset, ProducerId};
 
 const ACCESS: Access = Access::Positioned { buffer_bytes: 256 << 10 };
 
-/// Whether an open may leave blocks unread: it must keep the input of their rebuild, and load no later snapshot. The blocks of
-/// a state that such a snapshot supersedes would never be read, though a truncation can return to that state.
+/// Whether opening a log may leave blocks unread. There are two conditions:
+///
+/// - The snapshot and the batches that a rebuild would need must be kept.
+/// - No snapshot may be newer than the checkpoint. Such a snapshot would be loaded instead, so the blocks would never be read,
+///   although a truncation can still return to the checkpoint's state.
 pub(super) fn can_leave_unread(
     point: &ResumePoint,
     active_base: Offset,
@@ -41,15 +48,15 @@ pub(super) fn can_leave_unread(
     log_start: Offset,
 ) -> bool {
     let keeps_input = match newest_snapshot {
-        // An open deletes the snapshots up to the log start offset.
+        // Opening a log deletes the snapshots up to the log start offset.
         Some(snapshot) => snapshot > log_start && (active_base..=point.next_offset).contains(&snapshot),
         None => log_start == Offset(0),
     };
     point.base_offset == active_base && keeps_input
 }
 
-/// The events that a log and the source of its unread blocks report to each other. Copies of the producer state use the source
-/// without the writer lock.
+/// Flags that a log shares with the [`CheckpointSource`] of its unread blocks. They are atomic, because copies of the producer
+/// state read blocks without the log's writer lock.
 #[derive(Debug)]
 pub(crate) struct RecoveryCheckpointHealth {
     damage: Damage,
@@ -71,7 +78,7 @@ impl RecoveryCheckpointHealth {
         self.damage.take_rewrite()
     }
 
-    /// Whether a rebuild has failed with a lasting error.
+    /// Whether the checkpoint was removed because a rebuild failed with an error that is not transient.
     pub(super) fn is_discarded(&self) -> bool {
         self.is_discarded.load(Ordering::SeqCst)
     }
@@ -93,7 +100,7 @@ pub(super) struct CheckpointSource {
     pub(super) blocks_at: u64,
     /// The offset after the last batch that the checkpoint covers.
     pub(super) end: Offset,
-    /// The producers in the header, which no block has.
+    /// The producers that had an open transaction. They are stored in the header, and in no block.
     pub(super) with_open_transaction: HashSet<ProducerId>,
     pub(super) expiration_ms: i64,
     pub(super) opened_ms: i64,
@@ -108,13 +115,15 @@ impl PageSource for CheckpointSource {
     }
 
     fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error> {
-        // The block may be intact, and it has more batches of each producer than a rebuild finds.
+        // After a shortage the block may well be intact. Fail instead of rebuilding, which finds fewer batches of each producer.
         if is_shortage(&cause) {
             return Err(Error::io("read", &self.path)(cause));
         }
+
         let ids = block.first_id..=block.last_id;
         let pages = self.rebuilt(&cause)?.select(ids, |id| !self.with_open_transaction.contains(&id));
-        // A snapshot that is as new as the checkpoint rightly lacks the producers that expired between the two writes.
+
+        // A snapshot at the checkpoint's offset may be younger than the checkpoint, and then lacks the producers that expired in between.
         let has_expired = self.opened_ms.saturating_sub(block.min_timestamp) >= self.expiration_ms;
         let found = pages.producer_count();
         if found < block.len && !has_expired {
@@ -127,7 +136,7 @@ impl PageSource for CheckpointSource {
     fn discard(&self, error: &Error) {
         tracing::warn!(path = ?self.path, %error, "removing a damaged recovery checkpoint that cannot be rebuilt");
         self.status.is_discarded.store(true, Ordering::SeqCst);
-        // If the file stays, the next open can only fail in the same way, and then tries again.
+        // If the removal fails, the next open fails in the same way, and tries the removal again.
         let _ = Checkpoint::Recovery.discard(&**self.storage, &self.directory);
     }
 }
@@ -165,14 +174,14 @@ impl CheckpointSource {
         }
         self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
         let replayed = self.replay();
-        // The replay may have seen the files of another log.
+        // Check again: if the log was emptied or deleted during the replay, the files may have been those of another log.
         self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
         let replayed = replayed?;
         self.status.damage.record(Checkpoint::Recovery, &self.directory.display(), cause);
         Ok(self.rebuilt.get_or_init(|| replayed))
     }
 
-    /// All producers at the checkpoint's offset, without their open transactions. Expired ones may be among them.
+    /// Rebuilds all producers at the checkpoint's offset, without their open transactions. The result may include expired producers.
     fn replay(&self) -> Result<IdleProducers, Error> {
         let mut producers = self.load_snapshot()?;
         let from = producers.map_end_offset();
@@ -180,6 +189,7 @@ impl CheckpointSource {
         let Some(first) = segments.iter().rposition(|(base_offset, ..)| *base_offset <= from) else {
             return Err(self.incomplete("no intact producer snapshot covers the deleted segments"));
         };
+
         for (base_offset, path, len) in &segments[first..] {
             if producers.map_end_offset().max(*base_offset) >= self.end {
                 break;
@@ -187,7 +197,8 @@ impl CheckpointSource {
             let mut reader = SegmentReader::open(&**self.storage, path, *base_offset, *len, ACCESS)?;
             self.replay_segment(&mut reader, *base_offset, &mut producers)?;
         }
-        // The header has the transactions that were open. Any other has lost its marker to compaction.
+
+        // The transactions that were really open are in the header. Any other open transaction has lost its marker to compaction.
         for open in Vec::from_iter(producers.ongoing_transactions()) {
             producers.forget_transaction(open.producer_id);
         }
@@ -207,7 +218,8 @@ impl CheckpointSource {
                     continue;
                 }
             };
-            // If compaction has removed a marker, its transaction would make the producer's next plain batch an error.
+            // Compaction may have removed a transaction's marker. Left open, the transaction would make the producer's next
+            // non-transactional batch an error.
             snapshot.entries.iter_mut().for_each(|entry| entry.current_txn_first_offset = None);
             producers.load_snapshot(&snapshot, offset, i64::MIN);
             break;
@@ -231,7 +243,8 @@ impl CheckpointSource {
         Ok(segments)
     }
 
-    /// Applies the batches from the end of `producers` on. It reads none after the checkpoint's offset, where appends run.
+    /// Applies a segment's batches to `producers`, from that state's end offset on. It stops at the checkpoint's offset, because
+    /// appends may be in progress after it.
     fn replay_segment(
         &self,
         reader: &mut SegmentReader,

@@ -1,4 +1,4 @@
-//! Transactions that are open in an old producer state, but have ended and been compacted away since.
+//! Finds transactions that are open in an old producer state, but have ended and been compacted away since.
 //!
 //! The cleaner removes a marker once no record of its transaction is left. Replay from the old state would then never
 //! end the transaction, and it would hold back the last stable offset for good.
@@ -16,11 +16,13 @@ use crate::segment::Frame;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, ProducerId};
 
-/// Drops the open transactions that have no records left and that the cleaner has passed. It stops at the first open
-/// transaction, so these have ended. If retention deleted the records, the evidence is a gap before the producer's next
-/// batch. Without one the transaction stays open, as in Kafka.
+/// Drops the open transactions that have no records left because the cleaner has removed them. The cleaner never passes an open
+/// transaction, so these transactions have ended.
 ///
-/// The log after the state's end offset may be unrecovered.
+/// If retention has deleted a transaction's records, it is dropped only if the log was compacted before the producer's next batch.
+/// Otherwise it stays open, as in Kafka.
+///
+/// The batches after the end offset of `producers` need not have been recovered yet.
 pub(crate) fn forget_cleaned(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
@@ -32,8 +34,8 @@ pub(crate) fn forget_cleaned(
     Ok(())
 }
 
-/// Durably drops such transactions from the snapshots up to `offset`. Call it before a truncation to `offset`, which can
-/// remove the gap that shows that they have ended.
+/// Like [`forget_cleaned`], but durably, in the snapshots up to `offset`. Call it before a truncation to `offset`, which can
+/// remove the offset gap that shows that a transaction has ended.
 ///
 /// Cost: reads those snapshots, and for each transaction that is open in them the batch headers up to its next batch.
 pub(crate) fn forget_cleaned_in_snapshots(
@@ -42,7 +44,7 @@ pub(crate) fn forget_cleaned_in_snapshots(
     segments: &[Arc<Segment>],
     offset: Offset,
 ) -> Result<(), Error> {
-    // A transaction that stays open in one snapshot does so in the later ones, and need not be searched for again.
+    // A transaction that stays open in one snapshot also stays open in later snapshots, so it is searched for only once.
     let mut staying = BTreeSet::new();
     for end in list_snapshots(storage, directory)?.into_iter().take_while(|end| *end <= offset) {
         // The rebuild of the producer state deals with an unusable snapshot.
@@ -54,6 +56,7 @@ pub(crate) fn forget_cleaned_in_snapshots(
         if cleaned.is_empty() {
             continue;
         }
+
         for entry in &mut snapshot.entries {
             if Open::of_entry(entry).is_some_and(|open| cleaned.contains(&open)) {
                 entry.current_txn_first_offset = None;
@@ -83,7 +86,7 @@ impl From<OngoingTransaction> for Open {
     }
 }
 
-/// Returns those of the transactions that were open at `end` which have been compacted away since.
+/// Of the transactions that were `open` at offset `end`, returns those that have been compacted away since.
 fn find_cleaned(open: &[Open], segments: &[Arc<Segment>], end: Offset) -> Result<BTreeSet<Open>, Error> {
     let mut cleaned = BTreeSet::new();
     let Some(start) = segments.first().map(|segment| segment.base_offset()) else { return Ok(cleaned) };
@@ -98,12 +101,12 @@ fn find_cleaned(open: &[Open], segments: &[Arc<Segment>], end: Offset) -> Result
     Ok(cleaned)
 }
 
-/// The segments from the one that holds `offset`.
+/// The segment that holds `offset`, and all later segments.
 pub(super) fn segments_from(segments: &[Arc<Segment>], offset: Offset) -> &[Arc<Segment>] {
     &segments[segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)..]
 }
 
-/// Whether a transaction has a batch below `end`, or a corrupt batch could hide one. Usually its first one is there.
+/// Whether a transaction has a batch below `end`, or a corrupt batch could hide one. The first batch searched usually decides.
 fn has_records(open: &Open, segments: &[Arc<Segment>], end: Offset) -> Result<bool, Error> {
     let mut is_found = false;
     for segment in segments_from(segments, open.first_offset) {
@@ -123,7 +126,8 @@ fn has_records(open: &Open, segments: &[Arc<Segment>], end: Offset) -> Result<bo
     Ok(is_found)
 }
 
-/// Returns the producers that have no batch between `from` and the first offset gap or partly compacted batch, if any.
+/// Searches from `from` for the first sign of compaction: an offset gap, or a batch that lacks records. Returns the `producers`
+/// that have no batch before that sign, so that their marker may have been removed there. Without such a sign, returns none.
 fn compacted_before_next_batch(
     mut producers: HashSet<ProducerId>,
     segments: &[Arc<Segment>],
@@ -135,6 +139,7 @@ fn compacted_before_next_batch(
         if producers.is_empty() || is_compacted || segment.base_offset() > next {
             return Ok(producers);
         }
+
         let mut is_torn = segment.base_offset() >= from && segment.size() > 0;
         let visited = segment.visit_before_torn_tail(from, |found| {
             is_torn = found.position + found.size < segment.size();
@@ -151,7 +156,8 @@ fn compacted_before_next_batch(
                 ControlFlow::Continue(())
             })
         });
-        // Recovery truncates the log there, so what follows is not evidence.
+
+        // Recovery will truncate the log at an unreadable batch, so later batches are no evidence.
         if is_unreadable(visited)? || is_torn {
             break;
         }

@@ -1,7 +1,8 @@
 //! Restores the leader epochs of records whose deletion a crash has undone.
 //!
-//! Raising the log start offset rewrites the epoch file at once, but becomes durable only with a later checkpoint, or
-//! with the deletion of the segments. After a crash in between, the log starts with batches that the file does not cover.
+//! Raising the log start offset rewrites the epoch file at once. The new start offset itself becomes durable later, with a
+//! checkpoint or with the deletion of the segments. After a crash in between, the log starts with batches that the epoch file
+//! does not cover.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::segment::Frame;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
-/// Returns the epochs with those of the batches from `log_start` up to their first entry, or `None` if there are none.
+/// Extends `epochs` back to `log_start`, with the epochs of the batches before its first entry. Returns `None` if there is
+/// nothing to add.
 ///
 /// Cost: reads the headers of those batches.
 pub(super) fn with_first_epochs(
@@ -23,6 +25,7 @@ pub(super) fn with_first_epochs(
     let Some(first) = epochs.entries().first().filter(|first| first.start_offset > log_start) else {
         return Ok(None);
     };
+
     let mut restored = LeaderEpochFileCache::default();
     for segment in segments.iter().take_while(|segment| segment.base_offset() < first.start_offset) {
         let visited = segment.visit_before_torn_tail(log_start, |found| {
@@ -43,6 +46,7 @@ pub(super) fn with_first_epochs(
             visited => visited?,
         }
     }
+
     if restored.entries().is_empty() {
         return Ok(None);
     }

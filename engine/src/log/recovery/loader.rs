@@ -2,8 +2,9 @@
 //!
 //! 1. `.deleted` and `.cleaned` files are removed, and `.swap` files replace the segments that they cover.
 //! 2. A segment is recovered if its index files are missing or contradict its batches.
-//! 3. After an unclean shutdown, so is every segment from the one that holds the recovery point. The first of these
-//!    that must be truncated becomes the last segment. A resuming open starts at the recovery checkpoint instead.
+//! 3. After an unclean shutdown, every segment from the one that holds the recovery point is *unclean*, and is recovered too. If
+//!    one must be truncated, the segments after it are deleted. If the log has a valid recovery checkpoint and the opener allows
+//!    it, the scan *resumes* there instead of at the start of the segment.
 //! 4. Overlapping segments are repaired.
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
@@ -77,18 +78,19 @@ pub(super) struct LogLoader {
     /// End offsets of the segments that were checked or recovered, by base offset.
     ends: BTreeMap<Offset, Offset>,
     abort_counts: AbortCounts,
-    /// The point at which the scan of its segment starts. The writer's savepoint has the producer state there.
+    /// The recovery checkpoint's position, where the scan of its segment starts. The writer's newest savepoint (a copy of the
+    /// producer state in memory) has the producers at that position.
     resume: Option<ResumePoint>,
-    /// Whether the scan of the active segment was resumed. It is then unflushed.
+    /// Whether the scan of the active segment started at the checkpoint. The segment's indexes are then not flushed.
     is_resumed: bool,
     /// Whether the producer state at the log end was derived from the checkpoint, and so needs no snapshot.
     is_state_from_checkpoint: bool,
-    /// Whether the crash came between a roll and its deferred snapshot. Recovery then continues from the checkpoint in the
-    /// previous segment, and defers that snapshot again.
+    /// Whether the crash came after a roll, but before the roll's producer snapshot was written in the background. Recovery then
+    /// continues from the checkpoint in the previous segment, and defers that snapshot again.
     is_roll_unfinished: bool,
     deferred_snapshot: DeferredSnapshot,
-    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. Without them and
-    /// without snapshots, each such segment would replay all earlier ones.
+    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. They keep the time linear: if
+    /// the snapshots are lost too, each such segment would otherwise replay all earlier segments.
     open_before_rebuilt: Option<ProducerStateManager>,
     writer: Writer,
 }
@@ -107,10 +109,12 @@ impl LogLoader {
         // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
         let is_managed = !matches!(opener, Opener::Standalone);
+
         let directory_storage = Arc::new(DirectoryStorage::new(storage));
         let storage: Arc<dyn Storage> = directory_storage.clone();
         let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, witnesses)?;
         let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
+
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;
         let writer = Writer {
@@ -136,6 +140,7 @@ impl LogLoader {
             truncations: 0,
             keeps_recent_snapshot: matches!(opener, Opener::Store { .. }),
         };
+
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
         let abort_counts = AbortCounts::read(&*storage, directory)?;
         let directory = directory.to_path_buf();
@@ -171,18 +176,19 @@ impl LogLoader {
         let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
         for entry in &entries {
             if entry.name.as_encoded_bytes().ends_with(b".snapshot.tmp") {
-                // A crash has interrupted its write. It only takes up space.
+                // A crash has interrupted the write of this snapshot. The file only takes up space.
                 let _ = self.storage.remove_file(&self.directory.join(&entry.name));
             }
             let name = entry.name.to_str().and_then(SegmentFileName::parse);
             let Some(name) = name.filter(|name| name.state == SegmentFileState::Live) else { continue };
             if !matches!(entry.kind, EntryKind::File { .. }) {
-                // Without it the log would not be complete, and its offsets be given out again.
+                // Ignoring it would leave the log incomplete, and its offsets would be assigned again.
                 let reason = "it is named like a segment file but is not a regular file".to_owned();
                 return Err(Error::NotRead { path: self.directory.join(&entry.name), reason });
             }
             kinds.entry(name.offset).or_default().push(name.kind);
         }
+
         self.segments.clear();
         self.snapshots.clear();
         self.open_before_rebuilt = None;
@@ -191,12 +197,13 @@ impl LogLoader {
         if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {
             self.writer.recovery_checkpoint = CheckpointFile::Unchecked;
         }
+
         for (base_offset, kinds) in kinds {
             if kinds.contains(&SegmentFileKind::Snapshot) {
                 self.snapshots.insert(base_offset);
             }
             if !kinds.contains(&SegmentFileKind::Log) {
-                // Snapshots stand for themselves; an index without its log means nothing.
+                // A snapshot needs no segment, but an index without its `.log` file is useless.
                 for kind in kinds.into_iter().filter(|kind| *kind != SegmentFileKind::Snapshot) {
                     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
                     let path = self.directory.join(name.to_string());
@@ -205,6 +212,7 @@ impl LogLoader {
                 }
                 continue;
             }
+
             let segment = Segment::open(
                 Arc::clone(&self.storage),
                 &self.directory,
@@ -265,6 +273,7 @@ impl LogLoader {
         Ok(())
     }
 
+    /// Whether the log still has the batches before `point`. At position 0 there are none, so the snapshot there is compared.
     fn matches(&self, segment: &Segment, point: &ResumePoint) -> Result<bool, Error> {
         match point.position {
             0 => Ok(snapshot_crc(&*self.storage, &self.directory, point.base_offset) == Some(point.tail_crc)),
@@ -272,7 +281,7 @@ impl LogLoader {
         }
     }
 
-    /// Whether a segment is the active one, and the checkpoint leads to the producer state at its start.
+    /// Whether segment `number` is the active segment, and the producer state at its start can be derived from the checkpoint.
     fn follows_checkpoint(&self, number: usize) -> bool {
         let base_offset = self.segments[number].base_offset();
         let is_at_start =
@@ -312,7 +321,7 @@ impl LogLoader {
         }
     }
 
-    /// Repairs overlapping segments. Returns true if one was deleted or renamed, so that the segments must be loaded again.
+    /// Repairs overlapping segments. Returns true if a segment was deleted or renamed, so that the segments must be loaded again.
     fn repair_overlaps(&mut self) -> Result<bool, Error> {
         for number in 1..self.segments.len() {
             let earlier = &self.segments[number - 1];
@@ -333,7 +342,7 @@ impl LogLoader {
         Ok(false)
     }
 
-    /// Recovers segments in order; the number of one that has to be split first.
+    /// Recovers the segments in order. Stops at a segment that must be split first, and returns its number.
     fn recover_from(&mut self, first_unclean: usize) -> Result<Option<usize>, Error> {
         for number in 0..self.segments.len() {
             let base_offset = self.segments[number].base_offset();
@@ -346,6 +355,7 @@ impl LogLoader {
                     Some(index) => RecoveryReason::IndexMismatch(index),
                 },
             };
+
             let Some(is_truncated) = self.recover_segment(number, why, is_unclean)? else {
                 return Ok(Some(number));
             };
@@ -354,21 +364,24 @@ impl LogLoader {
                 break;
             }
             if is_truncated {
-                // Snapshots after what was truncated hold producers of records that are gone.
+                // The later snapshots include producers of the records that were just removed.
                 self.remove_snapshots_above(base_offset)?;
             }
         }
+
+        // If the last segment was not scanned, check that it can take appends.
         let Some(last) = self.segments.len().checked_sub(1).filter(|last| *last < first_unclean) else {
             return Ok(None);
         };
         let segment = &self.segments[last];
         let (end, position) = segment.end()?;
         let index = segment.offset_index_end()?;
+
         // Nothing may be appended after an incomplete batch.
         let why = if position < segment.size() {
             RecoveryReason::TornTail
         } else if segment.is_index_wrong() || !index.is_empty() && index.last_offset() >= end {
-            // Nor can entries be appended to an index that does not fit.
+            // No entry may be appended to an index that does not match the batches.
             RecoveryReason::WrongIndex
         } else {
             return Ok(None);
@@ -377,7 +390,7 @@ impl LogLoader {
         Ok(whole.map_or(Some(last), |_| None))
     }
 
-    /// Checks the end of a segment that needs no scan, and returns the index that contradicts it.
+    /// Checks the indexes of a segment that needs no scan. Returns the index that contradicts the batches, if any.
     fn check_flushed(&mut self, number: usize) -> Result<Option<SegmentFileKind>, Error> {
         let segment = &self.segments[number];
         let is_active = number + 1 == self.segments.len();
@@ -388,8 +401,9 @@ impl LogLoader {
                 segment.load_index_ends()?;
             }
         }
+
         let LogState { recovery_point, may_reset, .. } = self.state;
-        // A store compares the end with its journal.
+        // A store needs no such check, because it compares the log end with its journal.
         let needs_check = is_active && !may_reset && !matches!(self.opener, Opener::Store { .. });
         if needs_check
             && recovery_point > segment.base_offset()
@@ -575,7 +589,8 @@ impl LogLoader {
         Ok(Some(is_truncated))
     }
 
-    /// Fails if a segment's bytes from `position` on include acknowledged ones. `fault` is the reason to change them.
+    /// Fails if the segment's bytes from `position` on include records that a store has acknowledged. `fault` is the damage that
+    /// recovery was about to repair.
     fn check_may_change(&self, segment: &Segment, position: u64, fault: &str) -> Result<(), Error> {
         let Opener::Store { acknowledged: Some(end), .. } = self.opener else { return Ok(()) };
         if (segment.base_offset(), position) >= (end.segment, end.position) {

@@ -1,4 +1,4 @@
-//! What the caller knows about a log that it opens.
+//! The inputs to opening a log that come from its caller: the checkpointed offsets, and which kind of caller it is.
 
 use crate::journal::LogEnd;
 use crate::types::Offset;
@@ -25,11 +25,12 @@ pub struct LogState {
 /// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Opener {
-    /// It ignores a store's journal, and must therefore delete the witness file.
+    /// A caller of `Log::open`. It ignores a store's journal, so it deletes the witness file, which tells the store that no other
+    /// program has written to the log.
     Standalone,
     /// A `LogManager`, which has applied and removed any journal.
     Manager { resumes: bool },
-    /// The `LogManager` of a store, which keeps its witness file. Its closes may leave a few batches after the snapshot.
+    /// The `LogManager` of a store. It keeps the witness file, and may close a log with a few batches after the last snapshot.
     Store {
         resumes: bool,
         /// The end of the batches that recovery must leave as they are.
@@ -38,7 +39,7 @@ pub(crate) enum Opener {
 }
 
 impl Opener {
-    /// The opener for a log whose acknowledged end may be known. Only a store uses that.
+    /// Sets the end of the acknowledged batches, if this opener is a store.
     pub(crate) fn keeping(self, acknowledged: Option<LogEnd>) -> Self {
         match self {
             Self::Store { resumes, .. } => Self::Store { resumes, acknowledged },

@@ -1,4 +1,8 @@
-//! Opening a log, and repairing what a crash left. `loader` has the steps.
+//! Opens a log, and repairs what a crash has left.
+//!
+//! Start with `open`, and then `loader`, which has the steps. The steps use `temporary_files`, `split` and `overlap` for the
+//! segment files, `first_epochs` for the leader epochs, and `producer_state` and `cleaned_transactions` for the producers.
+//! `recovery_checkpoint` and `checkpoint_source` let a recovery skip most of the active segment.
 
 mod checkpoint_source;
 mod cleaned_transactions;

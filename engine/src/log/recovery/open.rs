@@ -49,7 +49,7 @@ impl Log {
         Self::open_as(Opener::Standalone, storage, directory, topic_partition, config, state)
     }
 
-    /// Like [`open`](Self::open), for any caller, and only for a directory that exists.
+    /// Like [`open`](Self::open), but for any [`Opener`], and the directory must exist.
     pub(crate) fn open_as(
         opener: Opener,
         storage: Arc<dyn Storage>,
@@ -64,13 +64,15 @@ impl Log {
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        // The caller has removed the witness files that no longer hold. One in a data partition is from a topic's deletion.
+        // The store has already removed the witness files that are out of date. A witness file in a data partition is left from
+        // a topic's deletion, and is removed.
         let witnesses: &[&str] = match opener {
             Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
                 &[OPENING_WITNESS, WITNESS]
             }
             _ => &[],
         };
+
         let note = |error| note_if_failed_sync(&*storage, directory, error);
         let attempt = |checkpoint: Option<&Arc<RecoveryCheckpointHealth>>| {
             let config = config.clone();
@@ -85,8 +87,8 @@ impl Log {
             )
             .map_err(note)?;
             opening.load_segments()?;
-            // The first segment is created after this sync. Without one, the directory is new, or the call that created it
-            // has failed here. After a crash, the process that created it may have been another program.
+            // The partition directory's name must be durable before its first segment is created. A directory without a segment is new,
+            // or an earlier open has failed at this sync. After a crash, another program may have created it without a sync.
             let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
             if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
                 storage.sync_directory(root).map_err(Error::sync(root))?;
@@ -97,10 +99,12 @@ impl Log {
             opening.recover().map_err(note)?;
             opening.finish(topic_partition.clone()).map_err(note)
         };
+
+        // If the recovery checkpoint turns out to be damaged beyond repair, try again without it.
         let status = RecoveryCheckpointHealth::new();
         match attempt(resumes.then_some(&status)) {
             Err(error) if status.is_discarded() && !error.is_failed_sync() => {
-                // The second attempt does not know which names the first has changed.
+                // The second attempt does not know which file names the first attempt has changed, so sync them now.
                 storage.sync_directory(directory).map_err(Error::sync(directory)).map_err(note)?;
                 attempt(None)
             }

@@ -38,12 +38,15 @@ pub(crate) fn repair(
     let later_bytes = later.bytes()?;
     let path = later.path(SegmentFileKind::Log);
     let first = batches(&later_bytes).next().map(|first| first.frame.base_offset());
+
+    // The name that matches the later segment's first batch, if that batch does not overlap and the name is free.
     let name = |offset| SegmentFileName { offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
     let right_path = first
         .filter(|first| *first >= end)
         .map(|first| directory.join(name(first).to_string()))
-        // A rename would replace the file, so an error must not pass for its absence.
+        // A rename would replace an existing file, so an error must not count as absence.
         .filter(|path| exists(storage, path).is_ok_and(|is_there| !is_there));
+
     let mut repair = Repair::Done;
     if contains_batches(&earlier_bytes, &later_bytes) {
         tracing::warn!(?path, "deleting a segment that the previous segment contains");

@@ -1,4 +1,5 @@
-//! Producer state out of snapshots and batches (ProducerStateManager.truncateAndReload, UnifiedLog.rebuildProducerState).
+//! Rebuilds the producer state from the newest usable snapshot and the batches after it (Kafka's
+//! ProducerStateManager.truncateAndReload and UnifiedLog.rebuildProducerState).
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -30,13 +31,13 @@ pub struct ProducerReport {
     pub replayed_batches: u64,
 }
 
-/// The part of a log that a producer state is made for.
+/// The range of offsets for which a producer state is rebuilt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extent {
     pub(crate) log_start: Offset,
     /// The end offset, at a batch boundary.
     pub(crate) end: Offset,
-    /// Replay starts at no snapshot above this offset, because those omit transactions whose markers may be unreplicated.
+    /// The highest offset of a snapshot that may be loaded. A later snapshot omits transactions whose markers may be unreplicated.
     pub(crate) snapshot_max: Offset,
 }
 
@@ -53,10 +54,12 @@ pub(crate) fn rebuild_producers(
     for offset in &reload.outside {
         remove_snapshot(storage, directory, *offset)?;
     }
+
+    // Start from a snapshot or from a savepoint (a copy of the state in memory), whichever is newer.
     let savepoint = savepoints.newest();
     let savepoint =
         savepoint.filter(|state| (extent.log_start.next()..=extent.end).contains(&state.map_end_offset()));
-    // A small snapshot is read even if the savepoint is as new, so that a damaged one is replaced.
+    // A small snapshot is read even if the savepoint is as new, so that a damaged snapshot is noticed and replaced.
     let superseded = savepoint.filter(|state| state.is_large()).map(ProducerStateManager::map_end_offset);
     let candidates = reload.candidates.iter().copied();
     let candidates = candidates.filter(|offset| *offset <= extent.snapshot_max && Some(*offset) > superseded);
@@ -65,12 +68,14 @@ pub(crate) fn rebuild_producers(
         producers.restore(savepoint);
     }
     forget_cleaned(producers, segments)?;
+
     for (offset, _) in &report.unusable {
         remove_snapshot(storage, directory, *offset)?;
     }
     let is_usable = |offset: &&Offset| report.unusable.iter().all(|(unusable, _)| unusable != *offset);
-    // There is no state to keep at the start of the log.
+    // The state at the start of the log is empty, so the log start counts as a snapshot.
     *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
+
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
     report.replayed_batches = replay(producers, segments, extent, |producers, base_offset, has_gaps| {
         // Replay cannot see what compaction has removed, such as a marker's coordinator epoch. A snapshot that was
@@ -93,8 +98,10 @@ pub(crate) fn rebuild_producers(
 }
 
 /// Rebuilds the producer state for a part of a log, and changes no file. Segments after that part are only searched for
-/// signs of compaction. `snapshots` are the offsets of those in the directory. `producers` is empty, or an earlier
-/// state that serves unless there is a newer snapshot.
+/// signs of compaction.
+///
+/// `snapshots` has the offsets of the directory's snapshots. `producers` is empty, or is an earlier state from which the replay
+/// continues unless there is a newer snapshot.
 pub(crate) fn producers_at(
     storage: &dyn Storage,
     directory: &Path,
@@ -138,8 +145,10 @@ fn load(
     Ok(report)
 }
 
-/// Replays the batches after the snapshot and returns their number. Calls `begin` before each segment that is
-/// replayed from its start, with whether compaction has removed any record since the snapshot.
+/// Replays the batches after the snapshot and returns their number.
+///
+/// Before each segment that is replayed from its start, it calls `begin` with the state, the base offset, and whether compaction
+/// has removed any record since the snapshot.
 fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
@@ -156,6 +165,7 @@ fn replay(
             has_gaps |= segment.base_offset() > next_offset;
             begin(producers, segment.base_offset(), has_gaps)?;
         }
+
         let path = segment.path(SegmentFileKind::Log);
         segment.visit_before_torn_tail(range.from, |found| {
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
@@ -196,7 +206,8 @@ pub(crate) fn check_transaction_indexes(
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
             let ended = observe(producers, frame, &path, found.position)?;
             let marker = frame.last_offset();
-            // One without a marker.
+
+            // An entry before this batch had no marker at its offset.
             while entries.next_if(|entry| entry.last_offset < marker).is_some() {
                 misleads = true;
             }
@@ -204,8 +215,8 @@ pub(crate) fn check_transaction_indexes(
             let stable = producers.first_undecided_offset().unwrap_or(marker.next());
             misleads |= match (&ended, entry) {
                 (None, None) => false,
-                // The cleaner removes aborted records first, and leaves markers and entries for a while. What it removed
-                // may have been the oldest open transaction as well.
+                // This entry may still be right: the cleaner removes aborted records first, and keeps the marker and the entry for a
+                // while. The removed records may also have been the oldest open transaction, so a lower stable offset is accepted.
                 (None, Some(entry)) => !is_of(&entry, frame) || entry.last_stable_offset > stable,
                 (Some(ended), Some(entry)) => {
                     let is_aborted = ended.is_aborted && is_of(&entry, frame);
@@ -218,6 +229,7 @@ pub(crate) fn check_transaction_indexes(
             expected.extend(ended.as_ref().and_then(CompletedTransaction::aborted));
             Ok(ControlFlow::Continue(()))
         })?;
+
         if misleads || entries.next().is_some() {
             correct(segment, expected)?;
             wrong.push(segment.base_offset());
@@ -226,7 +238,7 @@ pub(crate) fn check_transaction_indexes(
     Ok(wrong)
 }
 
-/// Whether the batch can be the marker of an entry that has its offset.
+/// Whether `frame`, the batch at the entry's last offset, can be the entry's marker.
 fn is_of(entry: &AbortedTransaction, frame: &BatchFrame<'_>) -> bool {
     frame.is_control() && frame.producer_id() == entry.producer_id
 }
@@ -234,7 +246,7 @@ fn is_of(entry: &AbortedTransaction, frame: &BatchFrame<'_>) -> bool {
 /// Applies a stored batch to the producer state, and returns the transaction that it ended.
 ///
 /// # Errors
-/// [`Error::Corrupt`] for a batch that no correct leader writes, with which no broker loads the partition.
+/// [`Error::Corrupt`] for a batch that no correct leader writes. A broker refuses to load such a partition too.
 pub(crate) fn observe(
     producers: &mut ProducerStateManager,
     frame: &BatchFrame<'_>,

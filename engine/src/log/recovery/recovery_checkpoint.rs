@@ -7,19 +7,23 @@
 //! | 4 | u32 | version, 1 or 3 |
 //! | 8 | 2 × i64 | the segment's base offset; the offset after the last flushed batch |
 //! | 24 | 2 × i64 | the largest timestamp so far, and its offset |
-//! | 40 | 3 × u32 | the byte position; that of the last offset index entry; CRC-32C of the bytes between them |
+//! | 40 | 3 × u32 | the byte position; the position in the last offset index entry; CRC-32C of the bytes between the two |
 //! | 52 | 3 × u32 | entries in the offset, time and transaction indexes |
 //! | 64 | u32 | n, the number of ended transactions with unreplicated markers |
 //! | 68 | n × 2 × i64 | the marker offset and first offset of each |
 //! | 68 + 16 n | | the producers |
 //!
-//! Version 1, for few producers, has them as a snapshot in Kafka's format. Version 3 has a u64 size, a snapshot of
-//! that size with the producers that have an open transaction, and then the idle ones in the blocks of `producer_state/blocks.rs`.
-//! It has a u32 at position 68, which moves the later fields: the size of the header, which ends with the root of those blocks. The
-//! file grows by [updates](crate::checkpoint::Updatable), each with a whole header. All its headers are of one segment, so the first
-//! one serves if the link to the newest is damaged.
+//! Version 1 is for few producers, and stores them as a snapshot in Kafka's format.
 //!
-//! Its byte position may be 0. No batches identify that point, so the CRC is replaced by that of the snapshot there.
+//! Version 3 is for many producers:
+//!
+//! - A u32 at position 68 has the size of the header, and moves the later fields.
+//! - The producers are a u64 size, a snapshot of that size with the producers that have an open transaction, and the root of a
+//!   tree of the other, idle producers. The root ends the header. The tree's blocks follow (see `producer_state/blocks.rs`).
+//! - The file grows by [updates](crate::checkpoint::Updatable), each with a whole header. All headers of a file are for the same
+//!   segment, so the first header can be used if the link to the newest is damaged.
+//!
+//! If the byte position is 0, no batches identify the point. The CRC of the producer snapshot at that offset is stored instead.
 
 use std::io::{self, ErrorKind};
 use std::panic::AssertUnwindSafe;
@@ -46,9 +50,10 @@ const VERSION_SNAPSHOT: u32 = 1;
 const VERSION_BLOCKS: u32 = Checkpoint::Recovery.format().version;
 /// The size of the fields that all versions have at the same positions.
 const FIXED_BYTES: usize = 68;
-/// As for a snapshot. A larger file is ignored.
+/// The size limit, which is the same as for a snapshot. A larger file is ignored.
 const BYTES_MAX: usize = i32::MAX as usize;
 
+/// A position in a segment, and the producer state there.
 #[derive(Debug)]
 pub(crate) struct RecoveryCheckpoint {
     pub(crate) point: ResumePoint,
@@ -71,7 +76,7 @@ pub(crate) struct WrittenFile {
     /// The segment of its checkpoints.
     base_offset: Offset,
     leaves: StoredLeaves,
-    /// About the bytes that each further checkpoint will write, with its share of the next whole file.
+    /// An estimate of the bytes that each further checkpoint writes, including its share of the next rewrite of the whole file.
     pub(crate) update_bytes: u64,
 }
 
@@ -83,7 +88,7 @@ pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<Re
 
 impl RecoveryCheckpoint {
     /// Returns the checkpoint without expired producers, and the state of its file. Returns `None` if the header is
-    /// unreadable, damaged or of another version. Many idle producers are left in the file.
+    /// unreadable, damaged or of another version. If there are many idle producers, they are left in the file until needed.
     pub(crate) fn read(
         storage: &Arc<dyn Storage>,
         status: &Arc<RecoveryCheckpointHealth>,
@@ -95,10 +100,12 @@ impl RecoveryCheckpoint {
         let (bytes, blocks_at) = read_header(&**storage, &path)?;
         let Header { version, point, unreplicated, snapshot, idle } = Header::parse(&bytes)?;
         let snapshot = ProducerSnapshot::parse(snapshot).ok()?;
+
         let mut producers = ProducerStateManager::new(expiration_ms);
         producers.load_snapshot(&snapshot, point.next_offset, now_ms);
         let pairs = unreplicated.chunks(16).map(|mut pair| (Offset(pair.get_i64()), Offset(pair.get_i64())));
         producers.set_unreplicated(pairs.collect());
+
         if version == VERSION_BLOCKS {
             let source = CheckpointSource {
                 status: AssertUnwindSafe(Arc::clone(status)),
@@ -114,11 +121,13 @@ impl RecoveryCheckpoint {
             };
             producers.join_idle(IdleProducers::of_root(idle, Arc::new(source))?).then_some(())?;
         }
+
         if producers.idle_bytes() as u64 <= SMALL_TREE_BYTES.get() {
             producers.read_all_idle().ok()?;
         }
         producers.remove_expired(now_ms);
-        // An earlier release wrote it. It is slow to load, so it must be replaced even if the log does not grow.
+
+        // An earlier release wrote large states as version 1. That is slow to load, so it is replaced even if the log does not grow.
         let is_outdated = version != VERSION_BLOCKS && producers.is_large();
         let file = if is_outdated { CheckpointFile::Unchecked } else { CheckpointFile::At(point) };
         Some((Self { point, producers }, file))
@@ -131,7 +140,7 @@ impl RecoveryCheckpoint {
         directory: &Path,
         earlier: Option<WrittenFile>,
     ) -> Result<Option<WrittenFile>, Error> {
-        // Reading the shared blocks here also frees the log's state from the old file.
+        // The blocks are shared with the log's own state, so reading them here also ends that state's need for the old file.
         self.producers.read_all_idle()?;
         let path = directory.join(FILE);
         let failed = |error| Error::io("write", &path)(error);
@@ -139,10 +148,12 @@ impl RecoveryCheckpoint {
             let bytes = self.encode_header(None).map_err(failed)?;
             return Checkpoint::Recovery.replace(storage, &path, &[&bytes]).map(|()| None);
         }
+
         let idle = self.producers.split_off_idle();
         let base_offset = self.point.base_offset;
         let whole_bytes = idle.stored_bytes() as u64;
         let mut update_bytes = 0;
+
         if let Some(WrittenFile { mut file, base_offset: earlier_segment, leaves, .. }) = earlier {
             let (tree, leaves) = idle.encode(&leaves, file.len);
             let changed_bytes = tree.blocks.len() as u64;
@@ -157,6 +168,7 @@ impl RecoveryCheckpoint {
                 return Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }));
             }
         }
+
         let (tree, leaves) = idle.encode(&StoredLeaves::default(), LINK_BYTES);
         let header = self.encode_header(Some(&tree.root)).map_err(failed)?;
         let file = Updatable { start: header.len() as u64, len: LINK_BYTES + tree.blocks.len() as u64 };
@@ -164,7 +176,7 @@ impl RecoveryCheckpoint {
         Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }))
     }
 
-    /// `root` is that of the idle producers, if they were split off. Without one, the header is the whole file.
+    /// Encodes a header. `root` is the root of the idle producers' tree in version 3. Without it, the header is a whole file of version 1.
     fn encode_header(&self, root: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let ResumePoint { base_offset, next_offset, max, position, last_indexed, tail_crc, entries } =
             self.point;
@@ -200,7 +212,7 @@ impl RecoveryCheckpoint {
     }
 }
 
-/// The newest header, and the end of the first one. A header is the whole file, except in version 3.
+/// Reads the newest header, and returns it with the position after the first header. In version 1, the header is the whole file.
 fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
     let file = storage.open(path).ok()?;
     let file_len = size_within(&*file, BYTES_MAX).ok()?;
@@ -210,8 +222,10 @@ fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
         VERSION_BLOCKS => file_len.min((&start[FIXED_BYTES..]).get_u32() as usize),
         _ => file_len,
     };
+
     let mut bytes = vec![0; len];
     (read_full_at(&*file, 0, &mut bytes).ok()? == len).then_some(())?;
+
     let end = len as u64;
     if len < file_len
         && let Some(newest) = linked_header(&BlockSource::of_file(file, end).ok()?).ok()?
@@ -231,7 +245,7 @@ struct Header<'a> {
 }
 
 impl<'a> Header<'a> {
-    /// Also checks the CRC.
+    /// Parses a header and checks its CRC.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (mut fixed, mut rest) = bytes.split_at_checked(FIXED_BYTES)?;
         if fixed.get_u32() != crc32c(&bytes[4..]) {
@@ -247,6 +261,7 @@ impl<'a> Header<'a> {
             tail_crc: fixed.get_u32(),
             entries: std::array::from_fn(|_| fixed.get_u32()),
         };
+
         if version == VERSION_BLOCKS {
             rest.try_get_u32().ok()?;
         }

@@ -1,4 +1,4 @@
-//! The report of opening a log.
+//! The report that opening a log returns: which files were repaired or removed, and whether records were lost.
 
 use super::producer_state::ProducerReport;
 use crate::segment::{NeedsRecovery, SegmentFileKind, Truncation};
@@ -27,7 +27,7 @@ pub struct LogRecovery {
 /// One recovered segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentRecovery {
-    /// Its base offset.
+    /// The segment's base offset.
     pub base_offset: Offset,
     /// The reason for the recovery.
     pub why: RecoveryReason,

@@ -1,4 +1,5 @@
-//! Splitting a segment whose relative offsets overflow (LogLoader.splitOverflowedSegment).
+//! Splits a segment whose offsets are too far above its base offset for the 31 bits of an index entry (Kafka's
+//! LogLoader.splitOverflowedSegment).
 
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
@@ -30,7 +31,8 @@ pub(crate) fn split(
         directory.join(SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state }.to_string())
     };
     let sync = || storage.sync_directory(directory).map_err(Error::sync(directory));
-    // A `.cleaned` file would invalidate a `.swap` file that a power loss brings back.
+
+    // Make earlier renames durable: a new `.cleaned` file would invalidate a `.swap` file that a power loss brings back.
     sync()?;
     let bytes = segment.bytes()?;
     for (base_offset, range) in &parts {
@@ -44,16 +46,20 @@ pub(crate) fn split(
         file.sync_data().map_err(Error::sync(&cleaned))?;
     }
     sync()?;
+
     let rename = |base_offset: Offset, from, to| {
         let from = path(base_offset, from);
         storage.rename(&from, &path(base_offset, to)).map_err(Error::io("rename", from))
     };
+    // From the last part to the first, because a remaining `.cleaned` file invalidates only the `.swap` files after it.
     for (base_offset, _) in parts.iter().rev() {
         rename(*base_offset, SegmentFileState::Cleaned, SegmentFileState::Swap)?;
         sync()?;
     }
+
     segment.rename(SegmentFileState::Deleted)?;
     sync()?;
+
     for (base_offset, _) in &parts {
         rename(*base_offset, SegmentFileState::Swap, SegmentFileState::Live)?;
         sync()?;
@@ -71,7 +77,7 @@ fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
         let end = found.position + found.size;
         let base_offset = parts.last().map_or(segment.base_offset(), |(base_offset, _)| *base_offset);
         if last < segment.base_offset() {
-            // No segment can begin below the one that it is a part of.
+            // No part can begin below the base offset of the segment that is split.
             let path = segment.path(SegmentFileKind::Log);
             let position = found.position;
             let reason = Reason::OffsetGoesBack { expected: segment.base_offset(), found: base };
@@ -84,6 +90,7 @@ fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
                 broker: BrokerView::RefusesToLoad,
             })));
         }
+
         let is_in_reach = last.0.checked_sub(base_offset.0).is_some_and(|delta| delta <= i64::from(i32::MAX));
         match parts.last_mut() {
             Some((_, range)) if is_in_reach => range.end = end,

@@ -29,15 +29,18 @@ pub(crate) fn tidy_up(
     for witness in witnesses {
         files.retain(|name| Some(*name) != SegmentFileName::parse(witness));
     }
+
     if files.iter().any(|name| name.state != Live) {
-        // These names justify deletions. After a kill or a failed sync, a power loss could still undo them.
+        // These names justify the deletions below. After a kill or a failed sync, a power loss could still undo the names.
         sync(&**storage, directory)?;
     }
+
     let epochs_changed = !may_be_tiered && drop_deleted_epochs(&**storage, directory, &files)?;
     let (mut swaps, obsolete) = resolve_swaps(&files, |swap| {
         Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
     })?;
     swaps.retain(|name| name.state == Swap);
+
     for state in [Deleted, Swap, Cleaned, Live] {
         for name in obsolete.iter().filter(|name| name.state == state) {
             let path = directory.join(name.to_string());
@@ -51,6 +54,7 @@ pub(crate) fn tidy_up(
             sync(&**storage, directory)?;
         }
     }
+
     // Logs first, so that an interruption never leaves a new index without its log.
     swaps.cold_sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
     for swap in &swaps {
@@ -63,13 +67,15 @@ pub(crate) fn tidy_up(
             sync(&**storage, directory)?;
         }
     }
+
     if !tidied.is_empty() {
         sync(&**storage, directory)?;
     }
     Ok((tidied, epochs_changed))
 }
 
-/// Removes the leader epochs of deleted first segments. Without their `.deleted` files, they would look like data loss.
+/// Removes the leader epochs of the first segments if those are being deleted. Once their `.deleted` files are gone, epochs before
+/// the first segment would look like data loss.
 fn drop_deleted_epochs(
     storage: &dyn Storage,
     directory: &Path,

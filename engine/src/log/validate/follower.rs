@@ -1,4 +1,5 @@
-//! Validation of the leader's batches on a follower.
+//! Validates the batches that a follower has fetched from its leader. They are stored unchanged, so only their framing, CRCs
+//! and offsets are checked.
 
 use super::AppendRejection;
 use crate::batch::cursor::{BatchCursor, Frame};
@@ -9,7 +10,7 @@ use crate::types::Offset;
 /// The context in which a follower append is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct FollowerAppend<'a> {
-    /// The log's settings; of the batches' sizes only `segment.bytes` is a limit, as in Kafka 4.4.
+    /// The log's settings. As in Kafka 4.4, the only size limit for a follower is `segment.bytes`.
     pub config: &'a LogConfig,
     /// The log end offset.
     pub log_end_offset: Offset,
@@ -70,7 +71,7 @@ impl FollowerAppend<'_> {
     ///
     /// # Errors
     /// [`AppendRejection`]: `Frame`, `Crc`, `OffsetsOutOfOrder`, `UnexpectedAppendOffset`, `AppendTooLarge`, in this
-    /// order of precedence. A header field out of its range is `Frame` here, where Kafka stores it.
+    /// order of precedence. A header field that is out of range gives `Frame`, whereas Kafka stores such a batch.
     pub fn scan(
         &self,
         bytes: &[u8],
@@ -101,6 +102,7 @@ impl FollowerAppend<'_> {
                 // A log must hold nothing that its own reader refuses.
                 BatchFrame::new(frame.bytes()).map_err(|fault| AppendRejection::Frame { position, fault })?;
             }
+
             let stored = StoredBatch::of(&found, position);
             let previous = batches.last().map_or(Offset(-1), |batch| batch.last_offset);
             if stored.base_offset <= previous && out_of_order.is_none() {
@@ -111,9 +113,11 @@ impl FollowerAppend<'_> {
             batches.push(stored);
             scan.valid_bytes += stored.size;
         }
+
         if let Some(rejection) = out_of_order {
             return Err(rejection);
         }
+
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(scan) };
         if first.base_offset < self.log_end_offset {
             return Err(AppendRejection::UnexpectedAppendOffset {
@@ -127,7 +131,7 @@ impl FollowerAppend<'_> {
     }
 }
 
-/// A segment holds a whole append.
+/// Checks that an append fits in one segment, because an append is never split.
 pub(super) fn check_append_size(size: usize, most: u32) -> Result<(), AppendRejection> {
     if size as u64 > u64::from(most) { Err(AppendRejection::AppendTooLarge { size, most }) } else { Ok(()) }
 }

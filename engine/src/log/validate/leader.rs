@@ -1,4 +1,4 @@
-//! Validation of a batch on the leader, which assigns its offsets, epoch and timestamps.
+//! Validates a batch that is appended to a leader, and assigns its offsets, leader epoch and timestamps.
 
 use super::follower::{check_append_size, next_batch};
 use super::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
@@ -132,6 +132,7 @@ impl LogValidator {
         let source_size = frame.size();
         let records_count = frame.records_count();
         let decision = self.decide(&frame, append)?;
+
         let last_delta = i64::from(records_count) - 1;
         let timestamp_type = append.config.message_timestamp_type;
         let (max_timestamp, rewritten) = match decision {
@@ -149,6 +150,7 @@ impl LogValidator {
                 (max_timestamp, Some(bytes))
             }
         };
+
         Ok(Some(ValidatedBatch {
             first_offset: append.first_offset,
             last_offset: Offset(append.first_offset.0 + last_delta),
@@ -166,10 +168,11 @@ impl LogValidator {
         append: &LeaderAppend<'_>,
     ) -> Result<Decision, AppendRejection> {
         check_header(frame, append)?;
+
         let source = frame.compression().map_err(InvalidBatch::UnknownCodec)?;
         // Control batches keep their form, whatever the topic's codec.
         let target = if frame.is_control() { source } else { append.config.compression_type.target(source) };
-        // Rebuilding a batch corrects its offsets.
+        // Only a batch that is never rebuilt must have the right offset deltas, because rebuilding corrects them.
         let is_kept = target == source && (source == Compression::None || frame.is_control());
 
         // The scan has checked the CRC.
@@ -178,12 +181,14 @@ impl LogValidator {
             RecordsError::UnknownCodec(id) => InvalidBatch::UnknownCodec(id).into(),
             RecordsError::Compression(fault) => refuse_compression(fault),
         })?;
+
         let rules = RecordRules::new(frame, append, is_kept);
         let (records_max, is_consecutive) = rules.check(records.clone())?;
         let max_timestamp = match append.config.message_timestamp_type {
             TimestampType::CreateTime => records_max,
             TimestampType::LogAppendTime => append.now_ms,
         };
+
         if target == source && is_consecutive {
             return Ok(Decision::InPlace { max_timestamp });
         }
@@ -228,7 +233,7 @@ fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFr
     if batches > 1 { Err(InvalidBatch::SeveralBatches.into()) } else { Ok(only) }
 }
 
-/// The rules about a batch's header. Those of Kafka for clients come first, in its order; then what no log may hold.
+/// Checks a batch's header. Kafka's rules come first, in Kafka's order. The rest rejects values that no reader would accept.
 fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(), InvalidBatch> {
     let last_offset_delta = frame.last_offset_delta();
     let records_count = frame.records_count();
@@ -249,6 +254,7 @@ fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(),
             return Err(InvalidBatch::BaseSequence(frame.base_sequence()));
         }
     }
+
     let fields = [
         ("baseTimestamp", frame.base_timestamp()),
         ("producerId", frame.producer_id().0),
@@ -258,12 +264,13 @@ fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(),
     if let Some(&(field, value)) = fields.iter().find(|(_, value)| *value < -1) {
         return Err(InvalidBatch::Field { field, value });
     }
+
     let has_offsets =
         append.first_offset.0.checked_add(i64::from(records_count)).is_some() && append.first_offset.0 >= 0;
     if has_offsets { Ok(()) } else { Err(InvalidBatch::NoOffsetsLeft(append.first_offset)) }
 }
 
-/// The rules about records, with what they need of settings and header.
+/// The rules for a batch's records, derived from the log's settings and the batch's header.
 struct RecordRules {
     needs_key: bool,
     needs_index_as_delta: bool,
@@ -288,8 +295,8 @@ impl RecordRules {
         }
     }
 
-    /// The largest time, −1 if there is none, and whether the records count from 0. Every record is checked before a
-    /// refusal.
+    /// Checks every record, so that a rejection lists all invalid records. Returns the largest timestamp (−1 for none), and whether
+    /// the offset deltas are 0, 1, 2 and so on.
     fn check(&self, records: Records<'_>) -> Result<(i64, bool), AppendRejection> {
         let mut max_timestamp = -1;
         let mut is_consecutive = true;
@@ -356,6 +363,7 @@ fn rewrite(
     if append.config.message_timestamp_type == TimestampType::LogAppendTime {
         builder.log_append_time(append.now_ms);
     }
+
     let refuse = |fault| match fault {
         BuildError::Compression(fault) => refuse_compression(fault),
         // The offsets are known to fit, so the records must be too large for one batch.

@@ -1,4 +1,4 @@
-//! The reason why an append is rejected.
+//! The reasons for rejecting an append, with the error codes that Kafka returns for them.
 
 use crate::batch::{Compression, CompressionError, CrcMismatch, FrameError, RecordError};
 use crate::error::kafka;
@@ -223,7 +223,7 @@ impl RecordRejection {
         kafka::error_name(if self.is_timestamp() { kafka::INVALID_TIMESTAMP } else { kafka::INVALID_RECORD })
     }
 
-    /// Whether it is about the record's time, which decides what the whole append is answered.
+    /// Whether the record's timestamp is at fault. If any record's is, the whole append is answered with INVALID_TIMESTAMP.
     pub(super) fn is_timestamp(&self) -> bool {
         match self {
             Self::Timestamp { .. } | Self::TimestampType | Self::NegativeTimestamp(_) => true,
