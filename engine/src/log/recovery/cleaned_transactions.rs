@@ -27,7 +27,7 @@ pub(crate) fn forget_cleaned(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
 ) -> Result<(), Error> {
-    let open: Vec<_> = producers.ongoing_transactions().map(Open::from).collect();
+    let open: Vec<_> = producers.ongoing_transactions().map(OpenInState::from).collect();
     for open in find_cleaned(&open, segments, producers.map_end_offset())? {
         producers.forget_transaction(open.producer_id);
     }
@@ -49,7 +49,7 @@ pub(crate) fn forget_cleaned_in_snapshots(
     for end in list_snapshots(storage, directory)?.into_iter().take_while(|end| *end <= offset) {
         // The rebuild of the producer state deals with an unusable snapshot.
         let Ok(mut snapshot) = read_snapshot(storage, directory, end)? else { continue };
-        let open = snapshot.entries.iter().filter_map(Open::of_entry);
+        let open = snapshot.entries.iter().filter_map(OpenInState::of_entry);
         let open: Vec<_> = open.filter(|open| !staying.contains(open)).collect();
         let cleaned = find_cleaned(&open, segments, end)?;
         staying.extend(open.into_iter().filter(|open| !cleaned.contains(open)));
@@ -58,7 +58,7 @@ pub(crate) fn forget_cleaned_in_snapshots(
         }
 
         for entry in &mut snapshot.entries {
-            if Open::of_entry(entry).is_some_and(|open| cleaned.contains(&open)) {
+            if OpenInState::of_entry(entry).is_some_and(|open| cleaned.contains(&open)) {
                 entry.current_txn_first_offset = None;
             }
         }
@@ -69,25 +69,29 @@ pub(crate) fn forget_cleaned_in_snapshots(
 
 /// A transaction that a producer state lists as open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Open {
+struct OpenInState {
     producer_id: ProducerId,
     first_offset: Offset,
 }
 
-impl Open {
+impl OpenInState {
     fn of_entry(entry: &ProducerEntry) -> Option<Self> {
         Some(Self { producer_id: entry.producer_id, first_offset: entry.current_txn_first_offset? })
     }
 }
 
-impl From<OngoingTransaction> for Open {
+impl From<OngoingTransaction> for OpenInState {
     fn from(OngoingTransaction { producer_id, first_offset, .. }: OngoingTransaction) -> Self {
         Self { producer_id, first_offset }
     }
 }
 
 /// Of the transactions that were `open` at offset `end`, returns those that have been compacted away since.
-fn find_cleaned(open: &[Open], segments: &[Arc<Segment>], end: Offset) -> Result<BTreeSet<Open>, Error> {
+fn find_cleaned(
+    open: &[OpenInState],
+    segments: &[Arc<Segment>],
+    end: Offset,
+) -> Result<BTreeSet<OpenInState>, Error> {
     let mut cleaned = BTreeSet::new();
     let Some(start) = segments.first().map(|segment| segment.base_offset()) else { return Ok(cleaned) };
     let deleted = open.iter().filter(|open| open.first_offset < start).map(|open| open.producer_id);
@@ -107,7 +111,7 @@ pub(super) fn segments_from(segments: &[Arc<Segment>], offset: Offset) -> &[Arc<
 }
 
 /// Whether a transaction has a batch below `end`, or a corrupt batch could hide one. The first batch searched usually decides.
-fn has_records(open: &Open, segments: &[Arc<Segment>], end: Offset) -> Result<bool, Error> {
+fn has_records(open: &OpenInState, segments: &[Arc<Segment>], end: Offset) -> Result<bool, Error> {
     let mut is_found = false;
     for segment in segments_from(segments, open.first_offset) {
         if is_found || segment.base_offset() >= end {

@@ -9,53 +9,54 @@
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
 //!
+//! This file has steps 1 and 4, and selects the segments for steps 2 and 3. `loader/scan.rs` recovers one segment, and
+//! `loader/finish.rs` has step 5.
+//!
 //! Lengths and base offsets have no checksum, so a flipped bit can look like a torn write, an overlap or an overflow. A store
 //! therefore refuses any repair of the bytes that its journal has acknowledged.
+
+mod finish;
+mod scan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::checkpoint_source::{RecoveryCheckpointHealth, can_leave_unread};
-use super::cleaned_transactions::forget_cleaned;
-use super::first_epochs::with_first_epochs;
+use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::log_state::{LogState, Opener};
-use super::overlap::{self, Repair};
-use super::producer_state::{self, Extent, rebuild_producers};
+use super::overlap::{self, OverlapRepair};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
-use super::report::{LogRecovery, RecoveryReason, SegmentRecovery};
+use super::report::{LogRecovery, RecoveryReason};
 use super::split::split;
 use super::temporary_files::tidy_up;
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Storage};
+use crate::log::LogConfig;
 use crate::log::abort_counts::AbortCounts;
-use crate::log::core::{Core, SegmentList};
 use crate::log::directory_storage::DirectoryStorage;
-use crate::log::state_files::{
-    forget_failed_sync, is_failed_sync_noted, read_epochs, remove_snapshot, snapshot_crc, write_epochs,
-    write_producers,
-};
+use crate::log::state_files::{is_failed_sync_noted, read_epochs, remove_snapshot, snapshot_crc};
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
-use crate::log::{Log, LogConfig, LogOffsets};
-use crate::machine::fork::Process;
-use crate::machine::sync::PoisoningMutex;
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
-use crate::segment::recover::RecoveryError;
 use crate::segment::segment::Segment;
-use crate::segment::writer::SegmentWriter;
 use crate::segment::{
-    IndexCheck, NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
-    Truncation,
+    IndexCheck, NeedsRecovery, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
 };
-use crate::types::{Offset, TopicPartition};
+use crate::types::Offset;
 
-/// The state at the end of a longer segment may be large, and is not copied into a savepoint.
-const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
+/// The result of recovering one segment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SegmentOutcome {
+    /// The segment has all its bytes.
+    Kept,
+    Truncated,
+    /// The segment's relative offsets overflow. It is unchanged, and must be split first.
+    NeedsSplit,
+}
 
 /// The state of a log while it is being opened.
 pub(super) struct LogLoader {
@@ -332,11 +333,13 @@ impl LogLoader {
             };
             self.check_may_change(earlier, 0, &format!("it ends at offset {end}, inside the next segment"))?;
             match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
-                Repair::Done => {
+                OverlapRepair::Done => {
                     self.report.tidied.push(format!("{:020}.log", later.base_offset().0));
                     return Ok(true);
                 }
-                Repair::Truncate => _ = self.recover_segment(number - 1, RecoveryReason::Overlap, false)?,
+                OverlapRepair::Truncate => {
+                    _ = self.recover_segment(number - 1, RecoveryReason::Overlap, false)?
+                }
             }
         }
         Ok(false)
@@ -356,9 +359,11 @@ impl LogLoader {
                 },
             };
 
-            let Some(is_truncated) = self.recover_segment(number, why, is_unclean)? else {
+            let outcome = self.recover_segment(number, why, is_unclean)?;
+            if outcome == SegmentOutcome::NeedsSplit {
                 return Ok(Some(number));
-            };
+            }
+            let is_truncated = outcome == SegmentOutcome::Truncated;
             self.needs.remove(&base_offset);
             if is_truncated && is_unclean {
                 break;
@@ -386,8 +391,8 @@ impl LogLoader {
         } else {
             return Ok(None);
         };
-        let whole = self.recover_segment(last, why, true)?;
-        Ok(whole.map_or(Some(last), |_| None))
+        let outcome = self.recover_segment(last, why, true)?;
+        Ok((outcome == SegmentOutcome::NeedsSplit).then_some(last))
     }
 
     /// Checks the indexes of a segment that needs no scan. Returns the index that contradicts the batches, if any.
@@ -417,178 +422,6 @@ impl LogLoader {
         })
     }
 
-    /// The producer state at the start of a segment. Later snapshots are left alone.
-    fn producers_before(&mut self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
-        let base_offset = self.segments[number].base_offset();
-        let log_start = self.log_start();
-        let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
-        let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
-        if self.writer.producers.map_end_offset() == base_offset && number > 0 {
-            std::mem::swap(&mut producers, &mut self.writer.producers);
-        } else {
-            let earlier = match is_unclean {
-                true => self.writer.savepoints.newest().filter(|_| follows_checkpoint),
-                false => self.open_before_rebuilt.as_ref(),
-            };
-            if let Some(earlier) = earlier {
-                producers.restore(earlier);
-            }
-            // Unlike the checkpoint, a snapshot lacks the transactions with unreplicated markers.
-            let snapshot_max = if follows_checkpoint { producers.map_end_offset() } else { base_offset };
-            // Searching the later segments is worth its cost only if the state goes into snapshots.
-            let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
-            producer_state::producers_at(
-                &*self.storage,
-                &self.directory,
-                &self.snapshots,
-                &mut producers,
-                segments,
-                Extent { log_start, end: base_offset, snapshot_max },
-                self.state.now_ms,
-            )?;
-        }
-        if !is_unclean {
-            self.open_before_rebuilt = Some(producers.only_open());
-        } else if follows_checkpoint && self.is_roll_unfinished {
-            self.deferred_snapshot = Some(producers.clone());
-        } else if base_offset > log_start && !self.snapshots.contains(&base_offset) {
-            // After an offset gap, the previous segment's snapshot has a different offset.
-            write_producers(&*self.storage, &self.directory, &producers)?;
-            self.snapshots.insert(base_offset);
-        }
-        Ok(producers)
-    }
-
-    /// Recovers one segment; whether it was truncated. `None` if it has to be split.
-    fn recover_segment(
-        &mut self,
-        number: usize,
-        why: RecoveryReason,
-        is_unclean: bool,
-    ) -> Result<Option<bool>, Error> {
-        let segment = Arc::clone(&self.segments[number]);
-        let base_offset = segment.base_offset();
-        let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
-        let (resume, scanned, mut producers) = if why == RecoveryReason::Unclean
-            && let Some(point) = self.resume.filter(|point| point.base_offset == base_offset)
-            && let Some(producers) = self.writer.savepoints.newest()
-            && let Some(scanned) = segment.scanned_to(&point, &self.segment_config)?
-        {
-            let mut producers = producers.clone();
-            // The cleaner removes no markers from the active segment.
-            if number + 1 < self.segments.len() {
-                forget_cleaned(&mut producers, &self.segments)?;
-            }
-            (Some(point), scanned, producers)
-        } else {
-            // A scan of an earlier segment from its start does not continue from the checkpoint.
-            self.is_roll_unfinished &= number + 1 == self.segments.len();
-            (None, segment.unscanned(&self.segment_config), self.producers_before(number, is_unclean)?)
-        };
-        let epochs = &mut self.writer.epochs;
-        let epochs_changed = &mut self.report.epochs_changed;
-        let path = segment.path(SegmentFileKind::Log);
-        let next_base = self.segments.get(number + 1).map(|next| next.base_offset());
-        let limit = next_base.filter(|_| why == RecoveryReason::Overlap);
-        let walked = segment.scan_for_recovery(scanned, &self.segment_config, limit, |frame, position| {
-            let epoch = frame.partition_leader_epoch();
-            if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
-                *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
-            }
-            let ended = producer_state::observe(&mut producers, frame, &path, position)?;
-            Ok(ended.and_then(|ended| ended.aborted()))
-        });
-        let rebuilt = match walked {
-            Ok(rebuilt) => rebuilt,
-            Err(RecoveryError::OffsetOverflow { position, fault }) => {
-                self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
-                // A real overflow also puts the next segment out of reach. Otherwise the base offset is damaged, and a split would
-                // move its batch to the end of the log. A broker would keep the segment, and readers refuse that batch.
-                let is_next_in_reach =
-                    next_base.is_some_and(|next| next.0 - base_offset.0 <= i32::MAX.into());
-                if is_next_in_reach && matches!(why, RecoveryReason::IndexMismatch(_)) {
-                    tracing::warn!(?path, position, %fault, "cannot rebuild the indexes of a corrupt segment");
-                    segment.scan_max_timestamp()?;
-                    return Ok(Some(false));
-                }
-                return Ok(None);
-            }
-            Err(RecoveryError::Other(error)) => return Err(error),
-        };
-        if rebuilt.is_truncated() && matches!(why, RecoveryReason::IndexMismatch(_)) {
-            // A broker would keep this segment, and a bad index is no reason to lose the records after a corrupt batch.
-            tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
-            segment.scan_max_timestamp()?;
-            return Ok(Some(false));
-        }
-        if let Some((position, reason)) = rebuilt.truncation() {
-            self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
-        }
-        if rebuilt.is_truncated()
-            && resume.is_none()
-            && self.resume.is_none_or(|point| point.base_offset >= base_offset)
-        {
-            self.forget_recovery_checkpoint();
-            self.writer.recovery_checkpoint.truncate(&*self.storage, &self.directory, base_offset)?;
-        }
-        if is_unclean && rebuilt.is_truncated() {
-            // Delete first: after a crash between the two steps, recovery would keep the later segments and a gap.
-            self.drop_after(number)?;
-        }
-        let files = if self.report.sync_had_failed && is_unclean {
-            RebuildFiles::All
-        } else {
-            RebuildFiles::AsNeeded
-        };
-        if is_unclean && resume.is_none() && files == RebuildFiles::AsNeeded {
-            segment.truncate_tail(&rebuilt)?;
-        }
-        self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
-        let recovered = match resume {
-            Some(point) => segment.rebuild_from(&point, rebuilt, self.is_resumed)?,
-            None => segment.rebuild(rebuilt, files)?,
-        };
-        self.segments[number] = Arc::clone(&recovered.segment);
-        self.ends.insert(base_offset, recovered.next_offset);
-        let is_truncated = recovered.cut.is_some();
-        tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
-        if let Some(Truncation { position, bytes, reason }) = &recovered.cut {
-            tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
-        }
-        producers.set_map_end_offset(recovered.next_offset);
-        self.is_state_from_checkpoint = self.is_resumed || follows_checkpoint;
-        if self.is_state_from_checkpoint {
-            self.writer.savepoints.push(producers);
-        } else if self.is_roll_unfinished {
-            self.writer.producers = producers;
-        } else if is_unclean {
-            if self.has_scanned_unreplicated(number) {
-                let mut savepoint = producers.clone();
-                savepoint.on_high_watermark_updated(self.high_watermark());
-                self.writer.savepoints.push(savepoint);
-            }
-            self.writer.producers = producers;
-            // There is no state to keep at the start of the log.
-            self.writer.newest_snapshot = Some(self.log_start());
-            self.remove_snapshots_above(recovered.next_offset)?;
-            self.writer.take_snapshot(&*self.storage)?;
-            if recovered.next_offset > self.log_start() {
-                self.snapshots.insert(recovered.next_offset);
-            }
-        }
-        self.report.segments.push(SegmentRecovery {
-            base_offset,
-            why,
-            batches: recovered.batches,
-            leaves_gap: is_truncated
-                && !is_unclean
-                && next_base.is_some()
-                && limit != Some(recovered.next_offset),
-            cut: recovered.cut,
-        });
-        Ok(Some(is_truncated))
-    }
-
     /// Fails if the segment's bytes from `position` on include records that a store has acknowledged. `fault` is the damage that
     /// recovery was about to repair.
     fn check_may_change(&self, segment: &Segment, position: u64, fault: &str) -> Result<(), Error> {
@@ -604,15 +437,6 @@ impl LogLoader {
         })
     }
 
-    /// Whether the scan of a short last segment has seen every marker above the high watermark. Its state then saves
-    /// [`finish`](Self::finish) a second scan, which a snapshot cannot, because it omits those transactions.
-    fn has_scanned_unreplicated(&self, number: usize) -> bool {
-        let segment = &self.segments[number];
-        number + 1 == self.segments.len()
-            && segment.size() <= SAVEPOINT_SEGMENT_BYTES_MAX
-            && (self.log_start()..=self.high_watermark()).contains(&segment.base_offset())
-    }
-
     fn high_watermark(&self) -> Offset {
         let log_start = self.log_start();
         self.state.high_watermark.unwrap_or(log_start).max(log_start)
@@ -623,38 +447,12 @@ impl LogLoader {
         self.state.log_start_offset.map_or(first, |start| start.max(first))
     }
 
-    /// Deletes the segments after one that is being truncated.
-    fn drop_after(&mut self, number: usize) -> Result<(), Error> {
-        let gone = self.segments.split_off(number + 1);
-        if gone.is_empty() {
-            return Ok(());
-        }
-        // From the end, so that a crash leaves no gap.
-        let gone: Vec<Arc<Segment>> = gone.into_iter().rev().collect();
-        self.report.dropped.extend(gone.iter().rev().map(|segment| segment.base_offset()));
-        self.delete_segments(&gone)?;
-        self.directory_storage.sync(&self.directory)
-    }
-
     /// Deletes segments together with their snapshots.
     fn delete_segments(&mut self, segments: &[Arc<Segment>]) -> Result<(), Error> {
         for segment in segments {
             self.snapshots.remove(&segment.base_offset());
         }
         self.writer.delete_segments(&self.directory_storage, segments, self.state.now_ms)
-    }
-
-    /// Segments that were recovered may have other numbers of aborted transactions than were noted.
-    fn note_aborts(&mut self) -> Result<(), Error> {
-        let unflushed = self.segments.last().filter(|_| self.is_resumed).map(|active| active.base_offset());
-        let recovered = self.report.segments.iter().map(|segment| segment.base_offset);
-        let recovered = recovered.filter(|base| Some(*base) != unflushed);
-        let find = |base: Offset| self.segments.binary_search_by_key(&base, |s| s.base_offset()).ok();
-        let counts = recovered
-            .filter_map(|base| Some((base, find(base)?)))
-            .map(|(base, number)| Ok((base, self.segments[number].transactions_count()?)))
-            .collect::<Result<Vec<_>, Error>>()?;
-        self.abort_counts.update(&*self.storage, &self.directory, counts, |base| find(base).is_some())
     }
 
     fn remove_snapshots_above(&mut self, offset: Offset) -> Result<(), Error> {
@@ -664,116 +462,5 @@ impl LogLoader {
             self.snapshots.remove(&snapshot);
         }
         Ok(())
-    }
-
-    pub(super) fn finish(mut self, topic_partition: TopicPartition) -> Result<(Log, LogRecovery), Error> {
-        let log_start = self.log_start();
-        let mut end = match self.segments.last() {
-            Some(last) => last.end()?.0,
-            None => log_start,
-        };
-        if end < log_start {
-            if !self.state.may_reset {
-                return Err(Error::EndsBelowLogStart { partition: topic_partition, end, log_start });
-            }
-            let gone: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
-            self.delete_segments(&gone)?;
-            self.report.epochs_changed |= self.writer.epochs.clear();
-            self.remove_snapshots_above(Offset(-1))?;
-            self.forget_recovery_checkpoint();
-            self.report.was_reset = true;
-            end = log_start;
-        }
-        let storage = Arc::clone(&self.storage);
-        let now_ms = self.state.now_ms;
-        let config = self.segment_config.clone();
-        self.note_aborts()?;
-        let active = match self.segments.pop() {
-            Some(last) if self.is_found_synced => SegmentWriter::resume_synced(last, config, now_ms)?,
-            Some(last) => SegmentWriter::resume(last, config, now_ms)?,
-            None => SegmentWriter::create(storage, &self.directory, end, config, now_ms)?,
-        };
-        let base = active.base_offset();
-        self.segments.push(Arc::clone(active.segment()));
-        self.writer.active = Some(active);
-
-        let log_start = self.log_start().min(end);
-        if !self.state.clean_shutdown
-            && let Some(epochs) = with_first_epochs(&self.writer.epochs, &self.segments, log_start)?
-        {
-            self.writer.epochs = epochs;
-            self.report.epochs_changed = true;
-        }
-        self.report.epochs_changed |= self.writer.epochs.truncate_from_end(end);
-        if let Some(start) = self.state.log_start_offset {
-            self.report.epochs_changed |= self.writer.epochs.truncate_from_start(start.min(end));
-        }
-        if self.report.epochs_changed {
-            write_epochs(&*self.storage, &self.directory, &self.writer.epochs)?;
-        }
-        let newest_snapshot = self.snapshots.last().copied();
-        if self.resume.is_some_and(|point| !can_leave_unread(&point, base, newest_snapshot, log_start)) {
-            self.writer.savepoints.iter_mut().try_for_each(ProducerStateManager::read_all_idle)?;
-        }
-        // A store leaves this to its next close that takes a snapshot, so that opening a log changes no name.
-        if !(self.is_found_synced && self.writer.keeps_recent_snapshot) {
-            producer_state::remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
-        }
-        let high_watermark = self.state.high_watermark.unwrap_or(end).max(log_start).min(end);
-        self.report.producers = rebuild_producers(
-            &*self.storage,
-            &mut self.writer,
-            &self.segments,
-            Extent { log_start, end, snapshot_max: high_watermark },
-            now_ms,
-        )?;
-        assert_eq!(
-            self.writer.producers.map_end_offset(),
-            end,
-            "the producer state is not that of the log end"
-        );
-        let active = &self.segments[self.segments.len() - 1];
-        let has_snapshot = self.is_found_synced && self.writer.has_recent_snapshot(active, log_start)?;
-        if !self.is_state_from_checkpoint && !has_snapshot {
-            self.writer.take_snapshot(&*self.storage)?;
-        }
-        let recovery_point =
-            if self.state.clean_shutdown { end } else { self.state.recovery_point.min(end).max(log_start) };
-        let high_watermark = self.state.high_watermark.map_or(log_start, |_| high_watermark);
-        self.writer.producers.on_high_watermark_updated(high_watermark);
-        let offsets = LogOffsets {
-            log_start_offset: log_start,
-            last_stable_offset: self.writer.producers.last_stable_offset(high_watermark, log_start),
-            high_watermark,
-            log_end_offset: end,
-        };
-        if self.report.sync_had_failed {
-            // The names as well, those of segments that had no batch among them.
-            self.directory_storage.sync(&self.directory)?;
-            forget_failed_sync(&*self.storage, &self.directory)?;
-        }
-        let LogRecovery { dropped, was_reset, .. } = &self.report;
-        if *was_reset || !dropped.is_empty() {
-            tracing::warn!(partition = %topic_partition, ?dropped, was_reset, "recovery deleted segments");
-        }
-        tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
-        let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
-        let synced = (recovery_point, if is_durable { end } else { recovery_point });
-        let view = SegmentList::new(self.directory, self.segments);
-        if !self.is_found_synced || self.directory_storage.has_changed() {
-            self.directory_storage.require_sync();
-        }
-        let core =
-            Core::new(self.directory_storage, topic_partition, view, offsets, synced, self.abort_counts);
-        self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
-        let log = Log {
-            core: Arc::new(core),
-            writer: PoisoningMutex::new(self.writer),
-            deferred_snapshot: self.deferred_snapshot.into(),
-            written_checkpoint: Default::default(),
-            compaction: Default::default(),
-            process: Process::current(),
-        };
-        Ok((log, self.report))
     }
 }

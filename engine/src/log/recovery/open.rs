@@ -90,7 +90,7 @@ impl Log {
             // The partition directory's name must be durable before its first segment is created. A directory without a segment is new,
             // or an earlier open has failed at this sync. After a crash, another program may have created it without a sync.
             let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
-            if let Some(root) = directory.parent().filter(|_| may_be_unsynced) {
+            if may_be_unsynced && let Some(root) = directory.parent() {
                 storage.sync_directory(root).map_err(Error::sync(root))?;
             }
             if let Some(status) = checkpoint {

@@ -19,7 +19,7 @@ use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
-pub(crate) enum Repair {
+pub(crate) enum OverlapRepair {
     /// The later segment was deleted or renamed. Its index files remain.
     Done,
     /// The earlier segment was backed up, and the caller must truncate it.
@@ -33,7 +33,7 @@ pub(crate) fn repair(
     earlier: &Segment,
     end: Offset,
     later: &Segment,
-) -> Result<Repair, Error> {
+) -> Result<OverlapRepair, Error> {
     let earlier_bytes = earlier.bytes()?;
     let later_bytes = later.bytes()?;
     let path = later.path(SegmentFileKind::Log);
@@ -47,7 +47,7 @@ pub(crate) fn repair(
         // A rename would replace an existing file, so an error must not count as absence.
         .filter(|path| exists(storage, path).is_ok_and(|is_there| !is_there));
 
-    let mut repair = Repair::Done;
+    let mut repair = OverlapRepair::Done;
     if contains_batches(&earlier_bytes, &later_bytes) {
         tracing::warn!(?path, "deleting a segment that the previous segment contains");
         storage.remove_file(&path).map_err(Error::io("remove", path))?;
@@ -61,7 +61,7 @@ pub(crate) fn repair(
         remove_if_there(storage, &backup).map_err(Error::io("remove", &backup))?;
         let copy = storage.copy_start(&path, &backup, earlier.size()).map_err(Error::io("back up", path))?;
         copy.sync_data().map_err(Error::sync(backup))?;
-        repair = Repair::Truncate;
+        repair = OverlapRepair::Truncate;
     }
     storage.sync_directory(directory).map_err(Error::sync(directory))?;
     Ok(repair)
@@ -69,9 +69,11 @@ pub(crate) fn repair(
 
 /// Whether `part` consists of batches that are also in `whole`, in the same order.
 fn contains_batches(whole: &[u8], part: &[u8]) -> bool {
-    let rest = batches(whole).fold(part, |rest, found| {
-        rest.strip_prefix(&whole[found.position as usize..][..found.size as usize]).unwrap_or(rest)
-    });
+    let mut rest = part;
+    for found in batches(whole) {
+        let batch = &whole[found.position as usize..][..found.size as usize];
+        rest = rest.strip_prefix(batch).unwrap_or(rest);
+    }
     rest.is_empty()
 }
 

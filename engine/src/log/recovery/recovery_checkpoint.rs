@@ -83,7 +83,7 @@ pub(crate) struct WrittenFile {
 /// The point in a partition directory's recovery checkpoint, if it has one with an intact header.
 pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<ResumePoint> {
     let (bytes, _) = read_header(storage, &directory.join(FILE))?;
-    Header::parse(&bytes).map(|header| header.point)
+    RecoveryHeader::parse(&bytes).map(|header| header.point)
 }
 
 impl RecoveryCheckpoint {
@@ -98,7 +98,7 @@ impl RecoveryCheckpoint {
     ) -> Option<(Self, CheckpointFile)> {
         let path = directory.join(FILE);
         let (bytes, blocks_at) = read_header(&**storage, &path)?;
-        let Header { version, point, unreplicated, snapshot, idle } = Header::parse(&bytes)?;
+        let RecoveryHeader { version, point, unreplicated, snapshot, idle } = RecoveryHeader::parse(&bytes)?;
         let snapshot = ProducerSnapshot::parse(snapshot).ok()?;
 
         let mut producers = ProducerStateManager::new(expiration_ms);
@@ -119,7 +119,9 @@ impl RecoveryCheckpoint {
                 opened_ms: now_ms,
                 rebuilt: OnceLock::new(),
             };
-            producers.join_idle(IdleProducers::of_root(idle, Arc::new(source))?).then_some(())?;
+            if !producers.join_idle(IdleProducers::of_root(idle, Arc::new(source))?) {
+                return None;
+            }
         }
 
         if producers.idle_bytes() as u64 <= SMALL_TREE_BYTES.get() {
@@ -224,7 +226,9 @@ fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
     };
 
     let mut bytes = vec![0; len];
-    (read_full_at(&*file, 0, &mut bytes).ok()? == len).then_some(())?;
+    if read_full_at(&*file, 0, &mut bytes).ok()? != len {
+        return None;
+    }
 
     let end = len as u64;
     if len < file_len
@@ -235,7 +239,7 @@ fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
     Some((bytes, end))
 }
 
-struct Header<'a> {
+struct RecoveryHeader<'a> {
     version: u32,
     point: ResumePoint,
     unreplicated: &'a [u8],
@@ -244,7 +248,7 @@ struct Header<'a> {
     idle: &'a [u8],
 }
 
-impl<'a> Header<'a> {
+impl<'a> RecoveryHeader<'a> {
     /// Parses a header and checks its CRC.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (mut fixed, mut rest) = bytes.split_at_checked(FIXED_BYTES)?;

@@ -105,7 +105,7 @@ pub struct LogValidator {
 }
 
 /// How an accepted batch is stored.
-enum Decision {
+enum BatchStorage {
     InPlace { max_timestamp: i64 },
     Rewritten { max_timestamp: i64, bytes: Vec<u8> },
 }
@@ -136,7 +136,7 @@ impl LogValidator {
         let last_delta = i64::from(records_count) - 1;
         let timestamp_type = append.config.message_timestamp_type;
         let (max_timestamp, rewritten) = match decision {
-            Decision::InPlace { max_timestamp } => {
+            BatchStorage::InPlace { max_timestamp } => {
                 check_append_size(source_size, append.config.segment_bytes)?;
                 let refused = |fault| AppendRejection::Frame { position: 0, fault };
                 let mut batch = MutableBatch::parse(buffer).map_err(refused)?;
@@ -144,7 +144,7 @@ impl LogValidator {
                 batch.set_max_timestamp(timestamp_type, max_timestamp);
                 (max_timestamp, None)
             }
-            Decision::Rewritten { max_timestamp, bytes } => {
+            BatchStorage::Rewritten { max_timestamp, bytes } => {
                 check_batch_size(bytes.len(), append.config)?;
                 check_append_size(bytes.len(), append.config.segment_bytes)?;
                 (max_timestamp, Some(bytes))
@@ -166,7 +166,7 @@ impl LogValidator {
         &mut self,
         frame: &BatchFrame<'_>,
         append: &LeaderAppend<'_>,
-    ) -> Result<Decision, AppendRejection> {
+    ) -> Result<BatchStorage, AppendRejection> {
         check_header(frame, append)?;
 
         let source = frame.compression().map_err(InvalidBatch::UnknownCodec)?;
@@ -190,10 +190,10 @@ impl LogValidator {
         };
 
         if target == source && is_consecutive {
-            return Ok(Decision::InPlace { max_timestamp });
+            return Ok(BatchStorage::InPlace { max_timestamp });
         }
         let bytes = rewrite(frame, records, target, append)?;
-        Ok(Decision::Rewritten { max_timestamp, bytes })
+        Ok(BatchStorage::Rewritten { max_timestamp, bytes })
     }
 }
 

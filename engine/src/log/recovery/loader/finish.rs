@@ -1,0 +1,196 @@
+//! The last steps of opening a log, once its segments are recovered: make the last segment the active segment, fit the leader
+//! epochs and the producer state to the log's range, and assemble the [`Log`].
+
+use std::sync::Arc;
+
+use super::LogLoader;
+use crate::error::Error;
+use crate::log::core::{Core, SegmentList};
+use crate::log::recovery::checkpoint_source::can_leave_unread;
+use crate::log::recovery::first_epochs::with_first_epochs;
+use crate::log::recovery::producer_state::{Extent, rebuild_producers, remove_stray_snapshots};
+use crate::log::recovery::report::LogRecovery;
+use crate::log::state_files::{forget_failed_sync, write_epochs};
+use crate::log::{Log, LogOffsets};
+use crate::machine::fork::Process;
+use crate::machine::sync::PoisoningMutex;
+use crate::producer_state::ProducerStateManager;
+use crate::segment::segment::Segment;
+use crate::segment::writer::SegmentWriter;
+use crate::types::{Offset, TopicPartition};
+
+impl LogLoader {
+    pub(in crate::log::recovery) fn finish(
+        mut self,
+        topic_partition: TopicPartition,
+    ) -> Result<(Log, LogRecovery), Error> {
+        let end = self.find_end(&topic_partition)?;
+        self.update_abort_counts()?;
+        self.activate_last_segment(end)?;
+
+        let log_start = self.log_start().min(end);
+        self.fit_epochs(log_start, end)?;
+
+        // Without a checkpointed high watermark, the producer state may come from any snapshot, but no record counts as committed.
+        let snapshot_max = self.state.high_watermark.unwrap_or(end).max(log_start).min(end);
+        self.restore_producers(Extent { log_start, end, snapshot_max })?;
+        let high_watermark = if self.state.high_watermark.is_some() { snapshot_max } else { log_start };
+        self.writer.producers.on_high_watermark_updated(high_watermark);
+        let offsets = LogOffsets {
+            log_start_offset: log_start,
+            last_stable_offset: self.writer.producers.last_stable_offset(high_watermark, log_start),
+            high_watermark,
+            log_end_offset: end,
+        };
+
+        if self.report.sync_had_failed {
+            // Recovery has rewritten the batches. Also sync the file names, including those of empty segments.
+            self.directory_storage.sync(&self.directory)?;
+            forget_failed_sync(&*self.storage, &self.directory)?;
+        }
+
+        let LogRecovery { dropped, was_reset, .. } = &self.report;
+        if *was_reset || !dropped.is_empty() {
+            tracing::warn!(partition = %topic_partition, ?dropped, was_reset, "recovery deleted segments");
+        }
+        tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
+        Ok(self.into_log(topic_partition, offsets))
+    }
+
+    /// Returns the log end offset. A log that ends below its log start offset is emptied, or refused if the caller forbids that.
+    fn find_end(&mut self, topic_partition: &TopicPartition) -> Result<Offset, Error> {
+        let log_start = self.log_start();
+        let end = match self.segments.last() {
+            Some(last) => last.end()?.0,
+            None => log_start,
+        };
+        if end >= log_start {
+            return Ok(end);
+        }
+        if !self.state.may_reset {
+            return Err(Error::EndsBelowLogStart { partition: topic_partition.clone(), end, log_start });
+        }
+
+        let gone: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
+        self.delete_segments(&gone)?;
+        self.report.epochs_changed |= self.writer.epochs.clear();
+        self.remove_snapshots_above(Offset(-1))?;
+        self.forget_recovery_checkpoint();
+        self.report.was_reset = true;
+        Ok(log_start)
+    }
+
+    /// Updates the recorded number of aborted transactions for each recovered segment, since recovery may have changed it. A resumed
+    /// active segment is skipped, because its transaction index is not flushed.
+    fn update_abort_counts(&mut self) -> Result<(), Error> {
+        let unflushed =
+            if self.is_resumed { self.segments.last().map(|active| active.base_offset()) } else { None };
+        let find = |base: Offset| self.segments.binary_search_by_key(&base, |s| s.base_offset()).ok();
+        let mut counts = Vec::new();
+        for recovered in &self.report.segments {
+            let base = recovered.base_offset;
+            if Some(base) != unflushed
+                && let Some(number) = find(base)
+            {
+                counts.push((base, self.segments[number].transactions_count()?));
+            }
+        }
+        self.abort_counts.update(&*self.storage, &self.directory, counts, |base| find(base).is_some())
+    }
+
+    /// Prepares the last segment for appends. A log without segments gets an empty segment at `end`.
+    fn activate_last_segment(&mut self, end: Offset) -> Result<(), Error> {
+        let now_ms = self.state.now_ms;
+        let config = self.segment_config.clone();
+        let active = match self.segments.pop() {
+            Some(last) if self.is_found_synced => SegmentWriter::resume_synced(last, config, now_ms)?,
+            Some(last) => SegmentWriter::resume(last, config, now_ms)?,
+            None => SegmentWriter::create(Arc::clone(&self.storage), &self.directory, end, config, now_ms)?,
+        };
+        self.segments.push(Arc::clone(active.segment()));
+        self.writer.active = Some(active);
+        Ok(())
+    }
+
+    /// Makes the leader epochs cover the offsets from `log_start` to `end`, and writes them if they have changed.
+    fn fit_epochs(&mut self, log_start: Offset, end: Offset) -> Result<(), Error> {
+        if !self.state.clean_shutdown
+            && let Some(epochs) = with_first_epochs(&self.writer.epochs, &self.segments, log_start)?
+        {
+            self.writer.epochs = epochs;
+            self.report.epochs_changed = true;
+        }
+        self.report.epochs_changed |= self.writer.epochs.truncate_from_end(end);
+        if let Some(start) = self.state.log_start_offset {
+            self.report.epochs_changed |= self.writer.epochs.truncate_from_start(start.min(end));
+        }
+
+        if self.report.epochs_changed {
+            write_epochs(&*self.storage, &self.directory, &self.writer.epochs)?;
+        }
+        Ok(())
+    }
+
+    /// Rebuilds the producer state at the log end. It takes a snapshot there, unless the next open can do without.
+    fn restore_producers(&mut self, extent: Extent) -> Result<(), Error> {
+        let Extent { log_start, end, .. } = extent;
+        let active = &self.segments[self.segments.len() - 1];
+
+        // The steps below may delete the snapshot from which a damaged block of the recovery checkpoint would be rebuilt.
+        let newest_snapshot = self.snapshots.last().copied();
+        if self
+            .resume
+            .is_some_and(|point| !can_leave_unread(&point, active.base_offset(), newest_snapshot, log_start))
+        {
+            self.writer.savepoints.iter_mut().try_for_each(ProducerStateManager::read_all_idle)?;
+        }
+        // After a clean shutdown, a store leaves stray snapshots to its next close, so that opening a log changes no file name.
+        if !(self.is_found_synced && self.writer.keeps_recent_snapshot) {
+            remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
+        }
+
+        self.report.producers =
+            rebuild_producers(&*self.storage, &mut self.writer, &self.segments, extent, self.state.now_ms)?;
+        assert_eq!(
+            self.writer.producers.map_end_offset(),
+            end,
+            "the producer state is not that of the log end"
+        );
+
+        let has_snapshot = self.is_found_synced && self.writer.has_recent_snapshot(active, log_start)?;
+        if !self.is_state_from_checkpoint && !has_snapshot {
+            self.writer.take_snapshot(&*self.storage)?;
+        }
+        Ok(())
+    }
+
+    fn into_log(mut self, topic_partition: TopicPartition, offsets: LogOffsets) -> (Log, LogRecovery) {
+        let end = offsets.log_end_offset;
+        let recovery_point = if self.state.clean_shutdown {
+            end
+        } else {
+            self.state.recovery_point.min(end).max(offsets.log_start_offset)
+        };
+        // After a failed sync, recovery has rewritten and synced every batch from the recovery point on.
+        let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
+        let synced = (recovery_point, if is_durable { end } else { recovery_point });
+
+        let view = SegmentList::new(self.directory, self.segments);
+        if !self.is_found_synced || self.directory_storage.has_changed() {
+            self.directory_storage.require_sync();
+        }
+        let core =
+            Core::new(self.directory_storage, topic_partition, view, offsets, synced, self.abort_counts);
+        self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
+
+        let log = Log {
+            core: Arc::new(core),
+            writer: PoisoningMutex::new(self.writer),
+            deferred_snapshot: self.deferred_snapshot.into(),
+            written_checkpoint: Default::default(),
+            compaction: Default::default(),
+            process: Process::current(),
+        };
+        (log, self.report)
+    }
+}

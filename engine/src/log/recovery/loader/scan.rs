@@ -1,0 +1,286 @@
+//! Recovers one segment while a log is opened.
+//!
+//! 1. Find where the scan starts, and the producer state there.
+//! 2. Scan the batches, and apply each to the producer state and the leader epochs. This changes no file.
+//! 3. If the scan has stopped at an invalid batch, remove what depends on the bytes from there on.
+//! 4. Truncate the segment, and write its indexes.
+//! 5. Keep the producer state at the segment's end, for the next segment or for the open log.
+//!
+//! A segment is *unclean* if it may have unflushed data after a crash. Any other segment is scanned only to rebuild its indexes or
+//! to repair an overlap.
+
+use std::sync::Arc;
+
+use super::{LogLoader, SegmentOutcome};
+use crate::error::Error;
+use crate::log::recovery::cleaned_transactions::forget_cleaned;
+use crate::log::recovery::producer_state::{self, Extent};
+use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
+use crate::log::state_files::write_producers;
+use crate::producer_state::ProducerStateManager;
+use crate::segment::recover::{RecoveryError, RecoveryScan};
+use crate::segment::segment::Segment;
+use crate::segment::{RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
+use crate::types::Offset;
+
+/// The producer state at the end of a longer segment may be large, so it is not copied into a savepoint.
+const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
+
+/// Where the scan of a segment starts.
+struct ScanStart {
+    /// The recovery checkpoint's position, or `None` for the segment's first byte.
+    resume: Option<ResumePoint>,
+    scan: RecoveryScan,
+    producers: ProducerStateManager,
+}
+
+impl LogLoader {
+    pub(super) fn recover_segment(
+        &mut self,
+        number: usize,
+        why: RecoveryReason,
+        is_unclean: bool,
+    ) -> Result<SegmentOutcome, Error> {
+        let segment = Arc::clone(&self.segments[number]);
+        let base_offset = segment.base_offset();
+        let path = segment.path(SegmentFileKind::Log);
+        let next_base = self.segments.get(number + 1).map(|next| next.base_offset());
+        let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
+        let ScanStart { resume, scan, mut producers } = self.scan_start(number, &why, is_unclean)?;
+
+        // A broker would keep a segment whose only known fault is an index. A bad index is no reason to lose the records after a
+        // corrupt batch, so such a segment keeps its files if the scan fails.
+        let is_for_indexes = matches!(why, RecoveryReason::IndexMismatch(_));
+        let limit = if why == RecoveryReason::Overlap { next_base } else { None };
+        let scan = match self.scan_batches(&segment, scan, limit, &mut producers) {
+            Ok(scan) => scan,
+            Err(RecoveryError::OffsetOverflow { position, fault }) => {
+                self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
+                // After a real overflow, the next segment's base offset is out of range too. If it is in range, this batch's base
+                // offset is damaged, and a split would move the batch to the end of the log. Readers refuse that batch.
+                let is_next_in_reach =
+                    next_base.is_some_and(|next| next.0 - base_offset.0 <= i32::MAX.into());
+                if is_next_in_reach && is_for_indexes {
+                    tracing::warn!(?path, position, %fault, "cannot rebuild the indexes of a corrupt segment");
+                    segment.scan_max_timestamp()?;
+                    return Ok(SegmentOutcome::Kept);
+                }
+                return Ok(SegmentOutcome::NeedsSplit);
+            }
+            Err(RecoveryError::Other(error)) => return Err(error),
+        };
+
+        if let Some((position, reason)) = scan.truncation() {
+            if is_for_indexes {
+                tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
+                segment.scan_max_timestamp()?;
+                return Ok(SegmentOutcome::Kept);
+            }
+            self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
+            if resume.is_none() {
+                self.discard_checkpoint_from(base_offset)?;
+            }
+            if is_unclean {
+                // Delete before truncating: after a crash in between, recovery would keep the later segments and a gap.
+                self.drop_after(number)?;
+            }
+        }
+
+        let files = if self.report.sync_had_failed && is_unclean {
+            RebuildFiles::All
+        } else {
+            RebuildFiles::AsNeeded
+        };
+        if is_unclean && resume.is_none() && files == RebuildFiles::AsNeeded {
+            segment.truncate_tail(&scan)?;
+        }
+        self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
+        let recovered = match resume {
+            Some(point) => segment.rebuild_from(&point, scan, self.is_resumed)?,
+            None => segment.rebuild(scan, files)?,
+        };
+        self.segments[number] = Arc::clone(&recovered.segment);
+        self.ends.insert(base_offset, recovered.next_offset);
+        tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
+        if let Some(Truncation { position, bytes, reason }) = &recovered.cut {
+            tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
+        }
+
+        self.is_state_from_checkpoint = self.is_resumed || follows_checkpoint;
+        self.keep_producers(number, producers, recovered.next_offset, is_unclean)?;
+
+        let is_truncated = recovered.cut.is_some();
+        let leaves_gap =
+            is_truncated && !is_unclean && next_base.is_some() && limit != Some(recovered.next_offset);
+        let batches = recovered.batches;
+        self.report.segments.push(SegmentRecovery {
+            base_offset,
+            why,
+            batches,
+            leaves_gap,
+            cut: recovered.cut,
+        });
+        Ok(if is_truncated { SegmentOutcome::Truncated } else { SegmentOutcome::Kept })
+    }
+
+    /// Starts at the recovery checkpoint if that is in this segment and matches its indexes, and otherwise at the first byte.
+    fn scan_start(
+        &mut self,
+        number: usize,
+        why: &RecoveryReason,
+        is_unclean: bool,
+    ) -> Result<ScanStart, Error> {
+        let segment = &self.segments[number];
+        let is_active = number + 1 == self.segments.len();
+        if *why == RecoveryReason::Unclean
+            && let Some(point) = self.resume.filter(|point| point.base_offset == segment.base_offset())
+            && let Some(producers) = self.writer.savepoints.newest()
+            && let Some(scan) = segment.scanned_to(&point, &self.segment_config)?
+        {
+            let mut producers = producers.clone();
+            // The cleaner removes no markers from the active segment.
+            if !is_active {
+                forget_cleaned(&mut producers, &self.segments)?;
+            }
+            return Ok(ScanStart { resume: Some(point), scan, producers });
+        }
+
+        // Once an earlier segment is scanned from its start, the producer state no longer comes from the checkpoint.
+        self.is_roll_unfinished &= is_active;
+        let scan = segment.unscanned(&self.segment_config);
+        Ok(ScanStart { resume: None, scan, producers: self.producers_before(number, is_unclean)? })
+    }
+
+    /// The producer state at the start of a segment. Later snapshots are left alone.
+    fn producers_before(&mut self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
+        let base_offset = self.segments[number].base_offset();
+        let log_start = self.log_start();
+        let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
+
+        let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
+        if self.writer.producers.map_end_offset() == base_offset && number > 0 {
+            // The scan of the previous segment has left this state.
+            std::mem::swap(&mut producers, &mut self.writer.producers);
+        } else {
+            let earlier = match is_unclean {
+                true if follows_checkpoint => self.writer.savepoints.newest(),
+                true => None,
+                false => self.open_before_rebuilt.as_ref(),
+            };
+            if let Some(earlier) = earlier {
+                producers.restore(earlier);
+            }
+            // Prefer the checkpoint to a later snapshot, which lacks the transactions with unreplicated markers.
+            let snapshot_max = if follows_checkpoint { producers.map_end_offset() } else { base_offset };
+            // Searching the later segments for compacted transactions is worth its cost only if the state goes into snapshots.
+            let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
+            producer_state::producers_at(
+                &*self.storage,
+                &self.directory,
+                &self.snapshots,
+                &mut producers,
+                segments,
+                Extent { log_start, end: base_offset, snapshot_max },
+                self.state.now_ms,
+            )?;
+        }
+
+        if !is_unclean {
+            self.open_before_rebuilt = Some(producers.only_open());
+        } else if follows_checkpoint && self.is_roll_unfinished {
+            self.deferred_snapshot = Some(producers.clone());
+        } else if base_offset > log_start && !self.snapshots.contains(&base_offset) {
+            // After an offset gap, the snapshot at the previous segment's end is not at this base offset.
+            write_producers(&*self.storage, &self.directory, &producers)?;
+            self.snapshots.insert(base_offset);
+        }
+        Ok(producers)
+    }
+
+    /// Continues `scan`, and applies each valid batch to `producers` and the leader epochs. A batch that reaches `limit` is invalid.
+    fn scan_batches(
+        &mut self,
+        segment: &Segment,
+        scan: RecoveryScan,
+        limit: Option<Offset>,
+        producers: &mut ProducerStateManager,
+    ) -> Result<RecoveryScan, RecoveryError> {
+        let epochs = &mut self.writer.epochs;
+        let epochs_changed = &mut self.report.epochs_changed;
+        let path = segment.path(SegmentFileKind::Log);
+        segment.scan_for_recovery(scan, &self.segment_config, limit, |frame, position| {
+            let epoch = frame.partition_leader_epoch();
+            if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
+                *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
+            }
+            let ended = producer_state::observe(producers, frame, &path, position)?;
+            Ok(ended.and_then(|ended| ended.aborted()))
+        })
+    }
+
+    /// Discards the recovery checkpoint before a segment is truncated, unless the checkpoint is in an earlier segment.
+    fn discard_checkpoint_from(&mut self, base_offset: Offset) -> Result<(), Error> {
+        if self.resume.is_some_and(|point| point.base_offset < base_offset) {
+            return Ok(());
+        }
+        self.forget_recovery_checkpoint();
+        self.writer.recovery_checkpoint.truncate(&*self.storage, &self.directory, base_offset)
+    }
+
+    /// Deletes the segments after segment `number`, which is being truncated.
+    fn drop_after(&mut self, number: usize) -> Result<(), Error> {
+        let gone = self.segments.split_off(number + 1);
+        if gone.is_empty() {
+            return Ok(());
+        }
+        // Delete from the end, so that a crash leaves no gap.
+        let gone: Vec<Arc<Segment>> = gone.into_iter().rev().collect();
+        self.report.dropped.extend(gone.iter().rev().map(|segment| segment.base_offset()));
+        self.delete_segments(&gone)?;
+        self.directory_storage.sync(&self.directory)
+    }
+
+    /// Keeps the producer state at `end`, the end of a recovered segment: in a savepoint (a copy in memory), as the writer's
+    /// state, or also in a snapshot. After a scan that has only rebuilt a flushed segment, the state is usually dropped.
+    fn keep_producers(
+        &mut self,
+        number: usize,
+        mut producers: ProducerStateManager,
+        end: Offset,
+        is_unclean: bool,
+    ) -> Result<(), Error> {
+        producers.set_map_end_offset(end);
+        if self.is_state_from_checkpoint {
+            self.writer.savepoints.push(producers);
+        } else if self.is_roll_unfinished {
+            self.writer.producers = producers;
+        } else if is_unclean {
+            if self.has_scanned_unreplicated(number) {
+                let mut savepoint = producers.clone();
+                savepoint.on_high_watermark_updated(self.high_watermark());
+                self.writer.savepoints.push(savepoint);
+            }
+            self.writer.producers = producers;
+
+            // The state at the start of the log is empty, so the log start counts as a snapshot.
+            self.writer.newest_snapshot = Some(self.log_start());
+            self.remove_snapshots_above(end)?;
+            self.writer.take_snapshot(&*self.storage)?;
+            if end > self.log_start() {
+                self.snapshots.insert(end);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this is a short last segment whose scan has seen every marker above the high watermark.
+    ///
+    /// A savepoint of its producer state then spares [`finish`](Self::finish) a second scan. A snapshot would not, because it omits
+    /// the transactions that those markers have ended.
+    fn has_scanned_unreplicated(&self, number: usize) -> bool {
+        let segment = &self.segments[number];
+        number + 1 == self.segments.len()
+            && segment.size() <= SAVEPOINT_SEGMENT_BYTES_MAX
+            && (self.log_start()..=self.high_watermark()).contains(&segment.base_offset())
+    }
+}
