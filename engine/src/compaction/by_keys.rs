@@ -1,4 +1,8 @@
-//! Compaction that finds live records by key.
+//! The sweep of a normal compaction pass, which decides by key which records to keep.
+//!
+//! The *dirty range* is the part of the log that no pass has compacted yet. An earlier step has put its keys into the key map, and
+//! has given each of its records *marks* that say whether the record is superseded or a tombstone. The sweep gives the older
+//! records marks too, by looking up their keys, and then copies, rewrites or drops each batch.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -22,7 +26,7 @@ use crate::segment::segment::Segment;
 use crate::segment::{Consumed, Frame};
 use crate::types::Offset;
 
-/// Determines liveness from the keys of the dirty range.
+/// Decides which records are live from the keys of the dirty range.
 pub(super) struct ByKeys<'a> {
     view: &'a LogView,
     range: CleaningRange,
@@ -30,10 +34,10 @@ pub(super) struct ByKeys<'a> {
     map: &'a mut KeyMap,
     reader: &'a mut Reader,
     transactions: CleanedTransactions,
-    /// The transaction state at the start of the current group.
+    /// The transaction state at the start of the current group of segments, from which the check before the swap starts.
     transactions_before: CleanedTransactions,
     legacy_tombstones_from_ms: i64,
-    /// Byte ranges that are prefetched and not yet retained.
+    /// The byte ranges of live batches that have been prefetched, but not yet passed to the output.
     live_ranges: Vec<Range<usize>>,
 }
 
@@ -94,8 +98,8 @@ impl<'a> ByKeys<'a> {
         Ok(marks)
     }
 
-    /// Fast path for consecutive single-record batches that are superseded, or live and not tombstones. `number` is the
-    /// first record's index in the dirty range.
+    /// The fast path for consecutive single-record batches from byte `position` on. It drops superseded batches and keeps live ones,
+    /// and stops at a live tombstone or any other batch. `number` is the first record's index in the dirty range.
     fn sweep_singles(
         &mut self,
         sweep: &mut Sweep<'_, '_, '_>,
@@ -114,6 +118,7 @@ impl<'a> ByKeys<'a> {
             if !is_new || !is_in_order || Offset(offset).next() == rules.high_watermark {
                 break;
             }
+
             if !marks.is_dead(number) {
                 if marks.is_tombstone(number) {
                     break;
@@ -125,6 +130,7 @@ impl<'a> ByKeys<'a> {
             sweep.next_offset = Offset(offset).next();
             singles.records += 1;
             singles.bytes += size;
+
             self.skip_sized(sweep.bytes, position, number + 1, &mut singles);
             self.live_ranges.drain(..).try_for_each(|range| sweep.keep(range, pace))?;
             prefetch_ahead(bytes, singles.bytes + AHEAD);
@@ -132,7 +138,8 @@ impl<'a> ByKeys<'a> {
         Ok(singles)
     }
 
-    /// Extends `singles` over the batches of known size from record `number` on. Collects and prefetches the live ones.
+    /// Extends `singles` over the following batches without reading them, as far as the key scan has recorded their sizes.
+    /// `number` is the next record's index. The live batches are prefetched and added to `live_ranges`.
     fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut Singles) {
         let Dirty { marks, sizes, .. } = self.dirty;
         let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
@@ -161,7 +168,7 @@ impl Liveness for ByKeys<'_> {
     }
 
     fn deleted(&mut self) {
-        // Markers may have been skipped. Transactions that continue are added again for the next segment.
+        // The sweep may have skipped markers, so forget all transactions. The next segment adds those that are still open.
         self.transactions = CleanedTransactions::default();
     }
 
@@ -177,7 +184,7 @@ impl Liveness for ByKeys<'_> {
         self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
         let older = self.mark_older(segment, pace)?;
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        // Next record index in the clean range and in the dirty range.
+        // The index of the next record's marks: in `older`, and in the marks of the dirty range.
         let mut old_number = 0;
         let mut number = self.dirty.first_number(base_offset);
 
@@ -191,6 +198,7 @@ impl Liveness for ByKeys<'_> {
                 (Frame::Batch(frame), _) => frame.records_count() as usize,
                 (Frame::Legacy(_), _) => self.reader.count(&batch)?,
             };
+
             let is_data = matches!(role, Role::Data | Role::AbortedData);
             let records = if batch.last_offset() < self.range.first_dirty_offset {
                 let from = old_number;
@@ -205,6 +213,7 @@ impl Liveness for ByKeys<'_> {
                     known_end: self.dirty.known_end,
                 }
             };
+
             report.records_before += count as u64;
             let left = match &batch.frame {
                 Frame::Batch(frame) => {
@@ -233,11 +242,12 @@ impl Liveness for ByKeys<'_> {
                     }
                 }
             };
+
             let singles = self.sweep_singles(&mut sweep, batch.range().end, number, rules, pace)?;
             number += singles.records;
             report.records_before += singles.records as u64;
             report.records_after += (left + singles.left) as u64;
-            // `next_offset` may be too low after batches of known size, but the first pass has checked those and the next one.
+            // `next_offset` may be too low after skipped batches, but the key scan has checked their offsets and the next batch's.
             Ok(ControlFlow::Continue(Consumed { bytes: singles.bytes, end_offset: Some(sweep.next_offset) }))
         })?;
         sweep.end(pace)

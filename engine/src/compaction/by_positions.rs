@@ -1,4 +1,5 @@
-//! Compaction from known live positions. Only batches with a live record are read.
+//! The sweep of a compaction pass whose caller already knows the positions of the live records, as a coordinator's index does.
+//! It needs no key map, and reads only the batches that have a live record.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(super) struct ByPositions<'a> {
     /// In ascending order.
     pub(super) live: &'a [LivePosition],
     pub(super) reader: &'a mut Reader,
-    /// Called for each relocation after the swap.
+    /// Called after a group's swap, for each range of batches that has moved.
     pub(super) moved: &'a mut dyn FnMut(Moved),
     /// Digest of the current group's live records.
     pub(super) expected: Sum,
@@ -34,7 +35,7 @@ pub(super) struct ByPositions<'a> {
     pub(super) spans: Vec<Span>,
 }
 
-/// A run of copied batches, or one rewritten batch.
+/// Where retained batches came from and where they were written: a run of copied batches, or one rewritten batch.
 #[derive(Debug)]
 pub(super) struct Span {
     /// Base offset of their segment.
@@ -56,7 +57,8 @@ impl<'a> ByPositions<'a> {
         &self.live[from..to]
     }
 
-    /// Slow path: filters the batch that holds the records `live`. Returns where it went, or would have.
+    /// The slow path: filters the batch that holds the records `live`. Returns the batch's old range and its position in the output,
+    /// even if nothing of it is retained.
     fn filter_batch(
         &mut self,
         segment: &Segment,
@@ -88,6 +90,7 @@ impl<'a> ByPositions<'a> {
             let reason = format!("record {} is missing from a batch of {} records", last.index, marks.len());
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
+
         let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), known_end: usize::MAX };
         let written = sweep.position();
         let verdict = rules.decide(&frame, Role::Data, &records);
@@ -137,6 +140,7 @@ impl Liveness for ByPositions<'_> {
         let live = self.in_segment(segment);
         let base_offset = segment.base_offset();
         let mut sweep = Sweep::new(base_offset, &bytes, output);
+
         let mut at = 0;
         let mut end = 0;
         for of_batch in live.chunk_by(|one, next| one.position == next.position) {
@@ -144,8 +148,10 @@ impl Liveness for ByPositions<'_> {
             if let Some(soon) = live.get(at + AHEAD) {
                 prefetch_ahead(&bytes, soon.position as usize);
             }
+
             let start = of_batch[0].position as usize;
             let retained = report.records_after;
+            // The fast path copies a single-record batch that is not a tombstone.
             let span = if let [LivePosition { index: 0, .. }] = of_batch
                 && let Some((size, record)) = bytes.get(start..).and_then(read_single)
                 && record.value.is_some()
@@ -162,13 +168,15 @@ impl Liveness for ByPositions<'_> {
             } else {
                 self.filter_batch(segment, of_batch, rules, &mut sweep, report, pace)?
             };
+
             pace.spend(span.range.len() as u64)?;
             end = span.range.end;
             if report.records_after > retained {
                 self.add_span(span);
             }
         }
-        // The log must not end below the high watermark.
+
+        // The log must not end below the high watermark, so the batch before that offset keeps at least its header.
         if let Some(last) = segment.find(Offset(rules.high_watermark.0 - 1))?
             && last.last_offset.next() == rules.high_watermark
             && last.position as usize >= end
@@ -178,7 +186,7 @@ impl Liveness for ByPositions<'_> {
             let batch = self.reader.check(segment, &found)?;
             let range = last.position as usize..(last.position + last.size) as usize;
             if frame.records_count() == 0 && frame.delete_horizon_ms().is_none() {
-                // It was emptied before.
+                // An earlier pass has already emptied this batch.
                 sweep.keep(range, pace)?;
             } else {
                 sweep.put(range, &header(&batch, &frame)?, pace)?;
@@ -197,6 +205,7 @@ impl Liveness for ByPositions<'_> {
 
     fn replaced(&mut self, new: &[Arc<Segment>]) {
         let mut new = new.iter().peekable();
+        // The position of the current output segment in the group's whole output.
         let mut start = 0;
         for Span { base_offset, range, written, is_copied, drops_tombstones } in &self.spans {
             let mut done = 0;

@@ -1,8 +1,8 @@
 //! Verifies before a swap that the new segments hold exactly the latest record of each key, unchanged.
 //!
-//! The check queries the key map directly and rereads both sets of files, so it is independent of the marks, rules and
-//! writer. It reads the input with the general record parser, so it also checks the single-record one. Records are
-//! compared by order-independent sums of hashes.
+//! The check looks up each key in the key map itself, and reads the old and the new files again. So it does not depend on the
+//! sweep's marks, rules or writer. It reads the old files with the general record parser, so it also catches a fault in the
+//! single-record parser. The records are compared by order-independent sums of their hashes.
 
 use std::ops::ControlFlow;
 
@@ -30,7 +30,7 @@ pub(super) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Adds the records of `segment` that must be retained. `transactions` is the state at its start.
+    /// Adds the records of `segment` that must be retained to `sum`. `transactions` is the state at the segment's start.
     pub(super) fn add_newest(
         &self,
         segment: &Segment,
@@ -52,6 +52,7 @@ impl Check<'_> {
             if batch.is_control() {
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
+
             let is_old = batch.last_offset() < self.range.first_dirty_offset;
             reader.each(&batch, |record| {
                 let own = Some(number).filter(|_| !is_old);
@@ -63,6 +64,7 @@ impl Check<'_> {
                     sum.add(&record);
                 }
             })?;
+
             let mut consumed = 0;
             loop {
                 let run = Singles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
@@ -74,14 +76,15 @@ impl Check<'_> {
         })
     }
 
-    /// Whether a record follows the point at which the key map became full. `own` is its index in the dirty range.
+    /// Whether a record comes after the point at which the key map became full. Such a record is always retained. `own` is its
+    /// index in the dirty range, or `None` if it is older.
     #[inline(always)]
     fn is_unmapped(&self, own: Option<usize>) -> bool {
         own.is_some_and(|own| own >= self.dirty.known_end)
     }
 }
 
-/// Whether a record is the latest of its key, given both indexes in the dirty range.
+/// Whether a record is the latest of its key. `own` is its index in the dirty range, and `newest` is the key map's entry.
 #[inline(always)]
 fn is_newest(own: Option<usize>, newest: Option<usize>) -> bool {
     newest.is_none() || newest == own
@@ -106,6 +109,7 @@ impl Work for Singles<'_> {
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
+
         let mut keys = [(0, 0); QUEUE];
         let mut starts = [0; QUEUE + 1];
         let mut len = 0;
@@ -115,7 +119,7 @@ impl Work for Singles<'_> {
         let records = |batch| Records::uncompressed(&BatchFrame::already_parsed(batch));
         while len < QUEUE
             && let Some((size, last_offset)) = single_header_on(&bytes[end..], cpu)
-            // The old records come first.
+            // Records below the first dirty offset must come first, so that `old` can count them.
             && (last_offset >= first_dirty || old == len)
             && let Some(key) = records(&bytes[end..end + size]).peek_key()
         {
@@ -126,10 +130,11 @@ impl Work for Singles<'_> {
             end += size;
             starts[len] = end;
         }
+
         let hashes = check.map.hash_all(cpu, bytes, &keys[..len]);
         for (index, hash) in hashes[..len].iter().enumerate() {
             let own = index.checked_sub(old).map(|index| *number + index);
-            // Every record was parsed whole when it got its marks.
+            // A parse error cannot occur: the record was parsed whole before the sweep.
             if (check.is_unmapped(own) || is_newest(own, check.map.newest_of(*hash)))
                 && let Some(Ok(Record { offset, timestamp, key, value, .. })) =
                     records(&bytes[starts[index]..starts[index + 1]]).next()

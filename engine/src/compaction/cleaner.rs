@@ -1,4 +1,7 @@
 //! One compaction pass on one log (Kafka's Cleaner).
+//!
+//! A pass first maps the keys of the dirty range. It then divides the segments into *groups*, each small enough to become one
+//! segment. For each group it writes the retained records to new files (the *sweep*), checks them, and swaps them in.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -109,6 +112,7 @@ impl Cleaner {
                 format!("{} has producers; compact it by key with Cleaner::clean", log.topic_partition());
             return Err(Error::Config { reason });
         }
+
         let view = log.view();
         let config = log.config();
         let segments = view.pinned_segments();
@@ -116,6 +120,7 @@ impl Cleaner {
         let count = segments.partition_point(|segment| segment.base_offset() < end);
         let count = count.min(segments.len().saturating_sub(1));
         self.reader.limits = log.limits();
+
         let known = ByPositions {
             live,
             reader: &mut self.reader,
@@ -133,12 +138,13 @@ impl Cleaner {
             is_checked: true,
             report: CleaningReport { end_offset: end, segments: count, ..CleaningReport::default() },
         };
+
         let _running = log.compaction.enter()?;
         let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
         let mut pace = Pace { ask: &ask, spent: 0 };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
         for group in groups(&segments[..count], range, &config)? {
-            // Superseding records may be in any segment, including the active one.
+            // Pass all segments, because a superseding record may be in any of them, including the active one.
             round.clean_group(segments, group, now_ms, &mut pace)?;
         }
         Ok(round.finish())
@@ -156,9 +162,11 @@ impl Cleaner {
         let end = range.first_uncleanable_offset;
         let is_boundary = view.pinned_segments().iter().any(|segment| segment.base_offset() == end);
         if end > view.offsets().last_stable_offset || !is_boundary {
-            // The log was truncated after the range was chosen, and the new records may be truncated too.
+            // The log was truncated after the range was chosen. The records appended since may be truncated too, so they must not
+            // supersede anything.
             return Err(Error::Cancelled);
         }
+
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
         self.reader.limits = log.limits();
         let task = Task { log, view: &view, range, now_ms, is_plan };
@@ -166,9 +174,10 @@ impl Cleaner {
         let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
         let mut pace = Pace { ask: &ask, spent: 0 };
         if !is_plan {
-            // Its segments may be those of a swap that failed, so even a pass that changes nothing has not succeeded.
+            // A poisoned log may show the segments of a failed swap, so even a pass that changes nothing must fail.
             log.check_not_poisoned()?;
         }
+
         let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {
             // Newer records must be durable before the ones they supersede are deleted.
             if is_plan { Ok(dirty) } else { log.sync().map(|()| dirty) }
@@ -188,6 +197,7 @@ impl Cleaner {
         find_keys(task.view, task.range, &mut self.map, &mut self.reader, pace)
     }
 
+    /// Compacts each group of segments, up to the end of the keys that were mapped.
     fn sweep(
         &mut self,
         task: &Task<'_>,
@@ -205,6 +215,7 @@ impl Cleaner {
             invalid_records: dirty.invalid_records,
             ..CleaningReport::default()
         };
+
         let mut round = Round {
             log,
             config: &config,
@@ -266,6 +277,7 @@ fn groups(
 ) -> Result<Vec<Range<usize>>, Error> {
     let mut groups: Vec<Range<usize>> = Vec::new();
     let mut first = Offset(0);
+    // The group's bytes so far: of its batches, its offset indexes and its time indexes.
     let mut sums = [0; 3];
     for (number, segment) in segments.iter().enumerate() {
         let sizes = segment.index_sizes()?;
@@ -277,6 +289,7 @@ fn groups(
             let reason = Reason::OffsetGoesBack { expected: end, found: next };
             return Err(segment.corrupt(segment.size(), next, reason));
         }
+
         let together: [u64; 3] = std::array::from_fn(|kind| sums[kind] + sizes[kind]);
         let limits = [config.segment_bytes, config.segment_index_bytes, config.segment_index_bytes];
         let is_in_reach = segment.size() == 0 || next.0 - 1 - first.0 <= i64::from(i32::MAX);
@@ -293,7 +306,7 @@ fn groups(
     Ok(groups)
 }
 
-/// The sweep and replace steps of a pass.
+/// The state of a pass while it sweeps and replaces its groups of segments.
 struct Round<'a, L> {
     log: &'a Log,
     config: &'a LogConfig,
@@ -350,6 +363,7 @@ impl<L: Liveness> Round<'_, L> {
             last_records: self.log.last_records()?,
             drops_markers: self.log.reclaim().drops_markers,
         };
+
         let before: u64 = group.iter().map(|segment| segment.size()).sum();
         self.report.bytes_before += before;
         let mut output = Output::new(self.log, group, self.is_plan);
@@ -365,12 +379,14 @@ impl<L: Liveness> Round<'_, L> {
                 return Err(error);
             }
         }
+
         if self.is_plan {
             self.report.replaced += group.len();
             self.report.written += 1;
             self.report.bytes_after += output.bytes;
             return Ok(());
         }
+
         let new = output.sealed();
         match self.log.replace_segments(group, after, new, now_ms) {
             Ok(true) => {
@@ -385,7 +401,7 @@ impl<L: Liveness> Round<'_, L> {
                 Err(Error::Cancelled)
             }
             Err(error) => {
-                // A poisoned log may be in the middle of a swap, which startup recovers.
+                // A poisoned log may be in the middle of a swap. Keep the output, so that the next startup can complete the swap.
                 if !self.log.is_poisoned() {
                     output.discard();
                 }
@@ -410,6 +426,7 @@ impl<L: Liveness> Round<'_, L> {
             self.live.sweep(segment, rules, output, &mut self.report, pace)?;
         }
         pace.settle()?;
+
         if output.is_begun() && !self.is_plan {
             output.finish(pace)?;
             if self.is_checked

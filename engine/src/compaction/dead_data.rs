@@ -1,10 +1,15 @@
-//! Rolls a log for compaction once most of it is dead, so that its size follows its live data.
+//! Decides when a store's log is mostly *dead* (superseded records and expired tombstones), and then rolls it for a compaction
+//! pass. So the log's size follows its live data.
 //!
-//! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. This rule applies in addition.
+//! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. This rule applies in addition. It
+//! estimates the live bytes from a sample of the keys.
 //!
-//! With `L` live bytes and a pass at `k × L` dead ones, the cleaner writes `1 / k` bytes for each that is superseded. The disk
-//! holds at most `(2 + k) × L`, just before the old segments are freed, plus what is appended during the pass. Here `k` is 1,
-//! which is what Kafka's default ratio gives for a log of updates.
+//! A pass is due when the dead bytes exceed the `L` live bytes. The cleaner then writes at most one byte for each superseded byte,
+//! as with Kafka's default ratio on a log of updates. Just before the old segments are freed, the disk holds at most `3 × L`,
+//! plus what was appended during the pass.
+//!
+//! A pass also has a fixed cost, so it waits for a minimum of dead bytes. The store has one allowance of dead bytes, and each log
+//! that is large enough gets an equal *share* of it.
 //!
 //! A tombstone takes two passes: the first gives it a delete horizon, and the second removes it. It counts as dead once
 //! `delete.retention.ms` has passed since it was written, and again once its horizon has passed.
@@ -27,15 +32,15 @@ use crate::types::{Offset, TopicPartition};
 
 /// No pass runs for fewer dead bytes, and a smaller log is not even read.
 pub(super) const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);
-/// A pass takes over a dozen syncs, so it waits for more dead bytes where few logs are large enough to be watched: for
-/// `SHARED_MINIMUMS × BYTES_MIN`, divided by their number.
+/// The allowance of dead bytes that the logs share, as a multiple of `BYTES_MIN`. A pass takes over a dozen syncs, so a store
+/// with few large logs lets each collect more dead bytes. No share is below `BYTES_MIN`.
 const SHARED_MINIMUMS: Threshold<u64> = Threshold::new(16, &[1, 2]);
 /// This long after the last pass, `BYTES_MIN` of expired tombstones are enough for the next.
 const RARE_PASS_MS: i64 = 10_000;
 /// A log of the minimum size gets a sample of this many records.
 const SAMPLED_RECORDS_MIN: u64 = 256;
-/// The first estimate reads the whole log. It may read this many bytes for each one appended since the log was opened, or
-/// for each of `BYTES_MIN`, so that opening a large store does not read it.
+/// The first estimate reads the whole log. It starts only if the log is at most this many times as large as its growth in this
+/// run, or as `BYTES_MIN`. So opening a large store does not read its logs.
 const READ_PER_APPENDED: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A running store saves an estimate whenever it has read this multiple of `BYTES_MIN`.
 const SAVED_MINIMUMS: u64 = 8;
@@ -44,25 +49,26 @@ const SAVED_MINIMUMS: u64 = 8;
 #[derive(Debug, Default)]
 pub(super) struct DeadData {
     logs: Mutex<BTreeMap<TopicPartition, Arc<Watched>>>,
-    /// Set once the logs that earlier runs have left were counted as sharing.
+    /// Set once every large log has been given a share, including the logs that this run has not changed.
     has_counted: OnceLock<()>,
 }
 
+/// What the cleaner knows about one log.
 #[derive(Debug)]
 struct Watched {
     /// Tells a recreated partition from its predecessor.
     log: Weak<Log>,
-    /// The log's size at the first look.
+    /// The log's size when this run first examined it.
     first_bytes: u64,
     progress: Mutex<Progress>,
-    /// `None` until the file has been read. Held while the log is read.
+    /// `None` until the estimate's file has been read. The lock is held while the log is sampled.
     learned: Mutex<Option<Learned>>,
 }
 
 /// The state that metrics read, which must not wait for an estimate.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
-    /// The last stable offset at the latest look. `None` before the first.
+    /// The last stable offset when the log was last examined, or `None` if it never was.
     examined: Option<Offset>,
     rolled: Option<Roll>,
     /// Whether the log takes a share of `SHARED_MINIMUMS`.
@@ -78,6 +84,7 @@ struct Roll {
     truncations: u64,
 }
 
+/// A log's estimate, and how it differs from the estimate's file.
 #[derive(Debug)]
 struct Learned {
     state: CleanerState,
@@ -92,7 +99,7 @@ pub(super) enum Forecast {
     /// A Unix time in ms, which may have passed.
     From(i64),
     Never,
-    /// The log is too large to be read for the little that was appended.
+    /// There is no estimate: the log is too large to be read for the little that was appended.
     Unknown,
 }
 
@@ -109,8 +116,8 @@ impl DeadData {
             .retain(|_, watched| watched.log.upgrade().is_some_and(|log| !log.compaction.is_closed()));
     }
 
-    /// Gives a share to a log that the rule covers, and returns whether it had none. The first call also gives one to each such log
-    /// of `all_logs`, because a short run does not look at the logs that it has not changed.
+    /// Gives a share to a log that the rule covers, and returns whether it had none before. The first call also gives a share to each
+    /// covered log in `all_logs`, because a short run never examines the logs that it has not changed.
     pub(super) fn add_share(&self, log: &Arc<Log>, all_logs: impl FnOnce() -> Vec<Arc<Log>>) -> bool {
         let is_new = !std::mem::replace(&mut self.watch(log).progress.lock().is_sharing, true);
         if self.has_counted.set(()).is_ok() {
@@ -123,17 +130,18 @@ impl DeadData {
         is_new
     }
 
-    /// The logs whose pass may have waited only for a larger share than they have now. It does no I/O.
+    /// The logs that are larger than the current share, and whose pass may have been waiting for an earlier, larger share. It does no I/O.
     pub(super) fn larger_than_share(&self) -> Vec<Arc<Log>> {
-        // A larger log that is mostly dead exceeds any share.
+        // A log above this range that is mostly dead has more dead bytes than any share, so its pass has not waited.
         let sizes = self.dead_bytes_min()..2 * SHARED_MINIMUMS.get() * BYTES_MIN.get();
         let mut found = Vec::new();
         for watched in self.logs.lock().values().filter(|watched| watched.is_sharing()) {
             found.extend(watched.log.upgrade().map(|log| (written_bytes(&log.view()), log)));
         }
+
         found.retain(|(bytes, _)| sizes.contains(bytes));
         found.cold_sort_by(|one, other| other.0.cmp(&one.0));
-        // No more logs can have had more than the minimum.
+        // Only this many logs can have had a share above the minimum.
         found.into_iter().take(SHARED_MINIMUMS.get() as usize).map(|(_, log)| log).collect()
     }
 
@@ -144,7 +152,7 @@ impl DeadData {
         matches!(forecast, Forecast::From(from_ms) if from_ms <= now_ms)
     }
 
-    /// Reads the new records of a log that the rule covers.
+    /// Adds a covered log's new records to its estimate, and forecasts when it will be mostly dead.
     pub(super) fn examine(
         &self,
         log: &Arc<Log>,
@@ -158,6 +166,7 @@ impl DeadData {
         let stable = view.offsets().last_stable_offset;
         let mut progress = *watched.progress.lock();
         progress.rolled.take_if(|roll| roll.truncations != truncations);
+
         let forecast = if progress.rolled.is_some() {
             Forecast::From(i64::MIN)
         } else {
@@ -170,6 +179,7 @@ impl DeadData {
         Ok(forecast)
     }
 
+    /// Finds the first time at which a pass is due, by letting the sampled tombstones expire in order.
     fn forecast(&self, state: &CleanerState, retention_ms: i64) -> Forecast {
         let Some(estimate) = &state.estimate else { return Forecast::Unknown };
         let enough_bytes = self.dead_bytes_min();
@@ -202,7 +212,7 @@ impl DeadData {
         BYTES_MIN.get() * SHARED_MINIMUMS.get() / count as u64
     }
 
-    /// Rolls a log that is mostly dead, unless it waits for its pass already.
+    /// Rolls a log that is mostly dead, unless it was rolled already and waits for its pass.
     pub(super) fn roll(&self, log: &Arc<Log>, now_ms: i64) -> Result<(), Error> {
         let watched = self.watch(log);
         if watched.progress.lock().rolled.is_some() {
@@ -225,12 +235,14 @@ impl DeadData {
         self.watch(log).progress.lock().rolled.is_some_and(|roll| roll.end <= range.first_uncleanable_offset)
     }
 
-    /// Notes a pass that began at `started_ms`, after which the estimate has records that the log has not.
+    /// Records a pass that began at `started_ms`. The estimate is dropped, because it includes records that the pass has removed.
     pub(super) fn compacted(&self, log: &Arc<Log>, report: &CleaningReport, started_ms: i64) {
         let watched = self.watch(log);
         watched.progress.lock().rolled.take_if(|roll| roll.end <= report.end_offset);
-        // With a `delete.retention.ms` of 0, the tombstones that a pass has just given a horizon expire at its own time. If it
-        // changed nothing it gave none, so it has kept those too.
+
+        // A tombstone whose horizon is before `compacted_ms` counts as one that the pass had to keep. With a `delete.retention.ms` of 0,
+        // the horizons that the pass has just set equal its start time, and need another pass. A pass that changed nothing has set no
+        // horizon, so it had to keep the tombstones with that horizon too.
         let compacted_ms = started_ms.saturating_add((report.replaced == 0).into());
         let mut learned = watched.learned(log);
         learned.state = CleanerState { compacted_ms, ..CleanerState::default() };
@@ -239,7 +251,7 @@ impl DeadData {
         }
     }
 
-    /// The bytes of a log that wait for the cleaner: the dirty ones if a pass is due, or else those it has not examined.
+    /// The bytes of a log that wait for the cleaner: all dirty bytes if a pass is due, and otherwise the bytes not yet examined.
     pub(super) fn backlog_bytes(&self, log: &Arc<Log>, first_dirty: Offset) -> Result<u64, Error> {
         if !Self::covers(log) {
             return Ok(0);
@@ -255,7 +267,7 @@ impl DeadData {
 
     // ---- restarts ----
 
-    /// Writes a log's file, if that saves the next start enough reads.
+    /// Writes a log's estimate to its file, if that spares the next startup enough reads.
     pub(super) fn save_if_due(&self, log: &Arc<Log>, occasion: Occasion) {
         let watched = self.watch(log);
         let mut learned = watched.learned(log);
@@ -271,7 +283,7 @@ impl DeadData {
         self.watch(log).learned(log).state.neglected_bytes
     }
 
-    /// Stores whether the cleaner still has to deal with a log. It keeps the size from the first of several calls.
+    /// Stores whether a run has ended before the cleaner could deal with a log. Repeated calls keep the size from the first call.
     pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
         let watched = self.watch(log);
         let mut learned = watched.learned(log);
@@ -323,18 +335,20 @@ impl Learned {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
         let CleanerState { neglected_bytes, compacted_ms, estimate } = &mut self.state;
-        // After a pass or a truncation, the sample has records that the log has not.
+        // After a pass or a truncation, the sample has records that the log no longer has.
         let end = view.offsets().log_end_offset;
         estimate
             .take_if(|estimate| estimate.first_dirty != first_dirty || estimate.sample.next_offset() > end);
+
         if estimate.is_none() {
             let is_affordable = written_bytes(view) / READ_PER_APPENDED.get() <= growth.max(BYTES_MIN.get());
-            // A pass has just read the log, and neglect shows that earlier runs have appended to it.
+            // Read the log anyway if a pass has read it before, or if it is neglected, which means that earlier runs have appended.
             let is_needed = *compacted_ms > i64::MIN || neglected_bytes.is_some();
             if !is_affordable && !is_needed {
                 return Ok(());
             }
         }
+
         let sample = || LiveSample::new(BYTES_MIN.get() / SAMPLED_RECORDS_MIN);
         let estimate = estimate.get_or_insert_with(|| Estimate::new(first_dirty, sample()));
         let bytes_before = estimate.sampled_bytes;
@@ -345,7 +359,7 @@ impl Learned {
 
     /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
     fn save(&mut self, log: &Log) {
-        // The gate keeps a deletion from moving the directory. Its holder may be writing a large checkpoint.
+        // The gate keeps a deletion from moving the directory. Do not wait for it: its holder may be writing a large checkpoint.
         let Some(_gate) = log.compaction.try_enter() else { return };
         self.unsaved_bytes = 0;
         let has_contents = self.state.estimate.is_some() || self.state.neglected_bytes.is_some();

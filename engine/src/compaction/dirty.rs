@@ -1,4 +1,8 @@
-//! Scans the dirty range to build the key map and mark superseded records (Kafka's Cleaner.buildOffsetMap).
+//! The first step of a pass: scans the *dirty range*, which no pass has compacted yet, and builds the key map (Kafka's
+//! Cleaner.buildOffsetMap).
+//!
+//! The data records are numbered in log order. When a key is seen again, its earlier record is marked as superseded at once. The
+//! sweep then needs only these marks, and does not hash the dirty range's keys again.
 
 use std::ops::ControlFlow;
 
@@ -26,8 +30,8 @@ const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 pub(super) struct Dirty {
     /// Marks for data records, starting at the batch with the first dirty offset.
     pub(super) marks: Marks,
-    /// By record index, the sizes of the batches that the sweep need not read, and 0 for the others. Such a batch has one
-    /// record, which is no tombstone, and lies between two single-record batches in offset order.
+    /// The size of each record's batch, by record index, if the sweep can skip that batch without reading it. Otherwise 0. Such a
+    /// batch has one record, which is not a tombstone, and the batches before and after it are single-record batches too.
     pub(super) sizes: Vec<u16>,
     /// Each segment's base offset and the index of its first record.
     starts: Vec<(Offset, usize)>,
@@ -64,8 +68,9 @@ pub(super) fn find_keys(
         invalid_records: 0,
     };
     let mut transactions = CleanedTransactions::default();
-    // Records of the first batch below the first dirty offset supersede nothing.
+    // The first batch may start below the first dirty offset. Those records supersede nothing, but may be superseded.
     let mut early = Vec::new();
+
     let segments = log.pinned_segments();
     let mut is_full = false;
     for (number, segment) in segments.iter().enumerate() {
@@ -76,6 +81,7 @@ pub(super) fn find_keys(
         if segment.base_offset() >= first_uncleanable_offset || is_full {
             break;
         }
+
         dirty.starts.push((segment.base_offset(), dirty.marks.len()));
         transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
         segment.visit_runs_from(first_dirty_offset.max(segment.base_offset()), |found, after| {
@@ -110,6 +116,7 @@ pub(super) fn find_keys(
                 dirty.end_offset = dirty.end_offset.max(end);
                 dirty.known_end = dirty.marks.len();
             }
+
             if is_full {
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
@@ -123,12 +130,13 @@ pub(super) fn find_keys(
             dirty.end_offset = next.min(first_uncleanable_offset);
         }
     }
+
     map.finish_puts(&mut dirty.marks);
     for (key, number) in early {
         map.look_up(&key, number, &mut dirty.marks);
     }
     map.finish_look_ups(&mut dirty.marks);
-    // Keep keyless records after the end.
+    // The records after the point where the map became full are left to the next pass, even those without a key.
     dirty.marks.revive_from(dirty.known_end);
     Ok(dirty)
 }
@@ -154,6 +162,7 @@ impl Work for Run<'_> {
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
+
         while at < bytes.len().min(RUN.get()) {
             fault_ahead(bytes, at);
             let first = dirty.marks.len();
@@ -168,6 +177,7 @@ impl Work for Run<'_> {
                 let number = dirty.marks.push(false, value.is_none());
                 dirty.end_offset = Offset(offset).next();
                 keys[count] = (at + key.0, key.1);
+                // A batch's size is recorded only once the next batch has turned out to be a single-record batch too.
                 if previous_size > 0 && number <= SIZES_MAX.get() {
                     if dirty.sizes.len() < number - 1 {
                         dirty.sizes.resize(number - 1, 0);
@@ -178,6 +188,7 @@ impl Work for Run<'_> {
                 at += size;
                 count += 1;
             }
+
             if count == 0 {
                 break;
             }

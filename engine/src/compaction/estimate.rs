@@ -1,4 +1,4 @@
-//! What the cleaner has learned about one log, and the file in which that survives a restart.
+//! The cleaner's estimate of a log's live bytes, and the file that keeps it across restarts.
 //!
 //! ```text
 //! "RDRVCLNR" │ version u32 │ CRC-32C of the rest u32
@@ -6,7 +6,7 @@
 //! with an estimate: first dirty offset i64 │ sampled bytes of the log u64 │ has a correction u8 │ correction i64 │ sample
 //! ```
 //!
-//! The file is a cache that only decides when a pass runs, never what the pass keeps. So it is not synced, and one that is
+//! The file is a cache that only decides when a pass runs, never what the pass keeps. So it is not synced. A file that is
 //! damaged or does not match the log is ignored.
 
 use std::io;
@@ -32,20 +32,21 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 pub(super) struct CleanerState {
     /// The log's size when a run first ended before the cleaner had dealt with it.
     pub(super) neglected_bytes: Option<u64>,
-    /// The Unix time in ms of the last pass. The tombstones that had expired before it and are still there had to be kept.
+    /// The Unix time in ms of the last pass. A tombstone that had expired before then and still exists could not be removed.
     pub(super) compacted_ms: i64,
     pub(super) estimate: Option<Estimate>,
 }
 
-/// The live bytes of a log, from one pass to the next.
+/// An estimate of a log's live bytes. It is valid until the next pass.
 #[derive(Debug)]
 pub(super) struct Estimate {
     pub(super) first_dirty: Offset,
     pub(super) sample: LiveSample,
     /// The size of the batches that the sample has read.
     pub(super) sampled_bytes: u64,
-    /// The size of the clean part, minus the sample's figure for it. So what the last pass had to keep, such as unexpired
-    /// markers, never counts as dead and cannot cause another. `None` until the clean part has been read.
+    /// The real size of the compacted part of the log, minus the sample's figure for it. With this correction, data that the last
+    /// pass had to keep, such as unexpired markers, never counts as dead and cannot cause another pass. `None` until the compacted
+    /// part has been read.
     correction: Option<i64>,
 }
 
@@ -60,7 +61,7 @@ impl Estimate {
         Self { first_dirty, sample, sampled_bytes: 0, correction: None }
     }
 
-    /// Reads the stable batches that are new. After an error, a later call continues where this one has stopped.
+    /// Adds the new batches below the last stable offset. After an error, a later call continues where this call has stopped.
     pub(super) fn extend(&mut self, view: &LogView, now_ms: i64, pace: &mut Pace<'_>) -> Result<(), Error> {
         let extended = self.extend_sample(view, now_ms, pace);
         self.sampled_bytes = written_below(view, self.sample.next_offset())?;
@@ -143,11 +144,13 @@ impl CleanerState {
         if version != VERSION || crc != crc32c(body) {
             return None;
         }
+
         let neglected_bytes = Some(body.try_get_u64().ok()?).filter(|bytes| *bytes > 0);
         let compacted_ms = body.try_get_i64().ok()?;
         if body.is_empty() {
             return Some(Self { neglected_bytes, compacted_ms, estimate: None });
         }
+
         let first_dirty = Offset(body.try_get_i64().ok()?);
         let sampled_bytes = body.try_get_u64().ok()?;
         let has_correction = body.try_get_u8().ok()? != 0;

@@ -1,4 +1,8 @@
-//! Retention rules for batches (Kafka's Cleaner.cleanInto and MemoryRecords.filterTo; KIP-534).
+//! The rules that decide whether compaction keeps, drops, empties or rewrites a batch (Kafka's Cleaner.cleanInto and
+//! MemoryRecords.filterTo; KIP-534).
+//!
+//! A tombstone, or a marker whose transaction has no data left, is removed in two passes. The first pass gives its batch a
+//! *delete horizon*, and a pass after that time removes it.
 
 use std::ops::Range;
 
@@ -18,7 +22,7 @@ pub(super) struct Rules<'a> {
     pub(super) high_watermark: Offset,
     /// Each producer's last record.
     pub(super) last_records: LastRecords,
-    /// Whether a marker is removed with the last batch of its transaction, unless it is its producer's latest.
+    /// Whether a marker is removed at once with the last batch of its transaction, unless it is its producer's latest batch.
     pub(super) drops_markers: bool,
 }
 
@@ -38,7 +42,7 @@ pub(super) enum Verdict {
     },
 }
 
-/// The marks of the records of one batch.
+/// The marks of one batch's records, which say whether each is superseded or a tombstone.
 #[derive(Clone, Debug)]
 pub(super) struct BatchMarks<'a> {
     pub(super) marks: &'a Marks,
@@ -84,6 +88,7 @@ impl Rules<'_> {
                 })
             }
         };
+
         if kept == 0 {
             return match self.needs_header(frame) {
                 true if count == 0 && horizon_ms.is_none() => Verdict::Keep,
@@ -91,6 +96,7 @@ impl Rules<'_> {
                 false => Verdict::Drop,
             };
         }
+
         let needs_horizon = horizon_ms.is_none() && (has_tombstone || role == Role::MarkerOfNothing);
         if kept == count && !needs_horizon {
             return Verdict::Keep;
@@ -143,6 +149,7 @@ pub(super) fn rewrite<'r>(
     if let Some(horizon_ms) = delete_horizon_ms {
         builder.delete_horizon(horizon_ms);
     }
+
     let mut headers = Vec::new();
     let mut is_empty = true;
     for record in records {
@@ -152,6 +159,7 @@ pub(super) fn rewrite<'r>(
         builder.push_at(offset, &NewRecord { timestamp, key, value, headers: &headers })?;
         is_empty = false;
     }
+
     if is_empty {
         builder.max_timestamp(frame.max_timestamp());
     } else {

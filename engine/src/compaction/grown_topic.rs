@@ -1,7 +1,7 @@
-//! Which tombstones a pass keeps if its caller has not looked at the topic's other partitions.
+//! Decides whether a pass must keep a log's tombstones because partitions were added to its topic.
 //!
-//! When a store adds partitions, keys move. A tombstone in a key's new partition then hides the value in its old one, which
-//! would show again without it.
+//! When a store adds partitions, keys move. A tombstone in a key's new partition then hides the value in its old partition.
+//! Removing the tombstone would bring that value back.
 
 use std::io::ErrorKind;
 
@@ -12,7 +12,8 @@ use crate::log_dir::files::layout::PARTITIONS_ADDED;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
-/// Returns what the caller has found for this pass, or else keeps every tombstone of a topic that has grown.
+/// Returns the tombstones that the store has found to be needed, by reading the other partitions. Without that information,
+/// every tombstone of a topic that has grown is kept.
 pub(super) fn kept_tombstones(log: &Log) -> Result<KeptTombstones, Error> {
     if let Some(found) = log.compaction.kept_tombstones.lock().clone() {
         return Ok(found);
@@ -26,6 +27,7 @@ fn has_grown(log: &Log) -> Result<bool, Error> {
     if topic == TRANSACTION_STATE_TOPIC || topic == CONSUMER_OFFSETS_TOPIC {
         return Ok(false);
     }
+
     let storage = log.storage();
     let directory = log.directory();
     let Some(root) = directory.parent().filter(|root| !root.as_os_str().is_empty()) else { return Ok(false) };

@@ -1,4 +1,4 @@
-//! A key map with bounded memory (Kafka's SkimpyOffsetMap).
+//! The cleaner's map from each key to its latest record, in bounded memory (Kafka's SkimpyOffsetMap).
 //!
 //! A cache line holds three slots. Each has a 128-bit keyed hash and the index of the key's latest record. The
 //! collision probability is at most 2⁻¹²⁶ per pair, and each cleaner has a new hash key, so collisions cannot be
@@ -22,7 +22,7 @@ use super::marks::Marks;
 /// The hash, whose first half selects the line, and the record index plus one (0 if free).
 type Slot = ([u64; 2], u32);
 const FREE: Slot = ([0; 2], 0);
-/// Slots in a line: their hashes, then their numbers.
+/// The number of slots in a cache line. A line has their hashes first, and then their record indexes.
 const IN_LINE: usize = 3;
 const NUMBERS_AT: usize = 2 * IN_LINE;
 const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
@@ -30,7 +30,7 @@ const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
 pub(super) const RECORDS_MAX: usize = 1 << 27;
 /// Operations per prefetch batch.
 pub(super) const QUEUE: usize = 64;
-/// The distance in a typical log from the keys of one batch of operations to those of the next.
+/// The typical distance in bytes between a key and the key [`QUEUE`] records later.
 const NEXT_RUN: usize = 12 << 10;
 /// Initial table size.
 const SLOTS_MIN: Threshold<usize> = Threshold::new(4096, &[6]);
@@ -48,7 +48,7 @@ pub(super) struct KeyMap {
     lines: Lines,
     /// Current table size.
     slots: usize,
-    /// Slots reserved. `slots_max` is the configured limit.
+    /// The number of slots that `lines` has space for. `slots_max` is the configured limit.
     slots_there: usize,
     slots_max: usize,
     load_factor: f64,
@@ -139,6 +139,7 @@ impl KeyMap {
         self.resize(factor * self.slots);
         let lines = self.lines_used();
         let more = lines.len() * IN_LINE - before;
+
         // Set aside the entries whose probes wrapped around.
         let mut around = Vec::new();
         for at in (0..before).take_while(|at| slot(lines, *at) != FREE) {
@@ -148,8 +149,8 @@ impl KeyMap {
         }
         around.iter().for_each(|(at, _)| set(lines, *at, FREE));
 
-        // Shift all entries to the end, then reinsert them in order. An insert never reaches an unprocessed entry: a
-        // key moves by at most `more`, and only earlier keys can displace it.
+        // Shift all entries to the end of the table, and then reinsert them in order. An insert never reaches an entry that is still
+        // waiting: a key's slot moves by at most `more`, and only earlier keys can displace it.
         for at in (0..before).rev() {
             let own = slot(lines, at);
             set(lines, at, FREE);
@@ -196,7 +197,8 @@ impl KeyMap {
         self.usable.saturating_sub(self.len).min(QUEUE)
     }
 
-    /// Like `put` for the records from number `first` on, which have their marks. `cpu` must match [`cpu`](Self::cpu).
+    /// Like [`put`](Self::put), for consecutive records from index `first` on, whose marks have been pushed. `cpu` must match
+    /// [`cpu`](Self::cpu).
     #[inline(always)]
     pub(super) fn put_all(
         &mut self,
@@ -227,7 +229,7 @@ impl KeyMap {
                     // With the bytes after it, a key is hashed without a copy.
                     *hash = self.hasher.two_digests(cpu, &bytes[at..], len);
                     prefetch(lines, *hash);
-                    // The memory bus would be idle otherwise.
+                    // Hashing leaves the memory bus idle, so prefetch the log's next records.
                     prefetch_far(bytes, at + NEXT_RUN, 3);
                 }
                 hashes
@@ -235,6 +237,7 @@ impl KeyMap {
         )
     }
 
+    /// Queues an operation and prefetches its line. Returns whether the queue is full.
     #[inline(always)]
     fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
         prefetch(self.lines_used(), own);
@@ -242,6 +245,7 @@ impl KeyMap {
         self.queue.len() == QUEUE
     }
 
+    /// Applies the queued inserts, and grows the table if it is nearly full. Returns whether another key fits.
     #[cold]
     fn make_room(&mut self, marks: &mut Marks) -> bool {
         self.finish_puts(marks);
@@ -333,7 +337,7 @@ fn home(own: [u64; 2], lines: usize) -> usize {
     ((u128::from(own[0]) * lines as u128) >> 64) as usize
 }
 
-/// The number of the record, if there is one.
+/// The record index in a slot, or `None` if the slot is free.
 #[inline(always)]
 fn number_of(slot: Slot) -> Option<usize> {
     (slot.1 as usize).checked_sub(1)
@@ -373,7 +377,7 @@ mod tests {
         let mut expected = HashMap::new();
         let mut dead = Vec::new();
         for number in 0.. {
-            // Every third one is older.
+            // Every third key is a repeat.
             let key = if number % 3 == 2 { number / 2 } else { number }.to_string();
             marks.push(false, false);
             if !map.put(key.as_bytes(), number, &mut marks) {

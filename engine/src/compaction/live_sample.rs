@@ -23,7 +23,7 @@ use crate::types::Offset;
 
 /// The size of a full sample, whose standard error is 3%.
 const RECORDS_MAX: Threshold<usize> = Threshold::new(1500, &[8]);
-/// The size of a marker, which stays as long as its transaction's records.
+/// The size of a marker. It counts as live as long as its transaction's records are.
 const MARKER_BYTES: u64 = 78;
 /// The least size of a record without its key and value.
 const RECORD_OVERHEAD: usize = 7;
@@ -34,7 +34,7 @@ const STORED_BYTES_MAX: u64 = 1 << 44;
 #[derive(Debug)]
 pub(super) struct LiveSample {
     hasher: IdHasher,
-    /// By the hash of their keys.
+    /// The sampled records, by the hash of their keys.
     records: HashMap<u64, Sampled>,
     threshold: u64,
     /// The size of the largest record so far.
@@ -84,8 +84,9 @@ impl LiveSample {
         self.records.values().map(|record| self.threshold.max(record.bytes)).sum()
     }
 
-    /// When the tombstones need a pass, in ascending order, each with the bytes that it stands for. It omits those that the
-    /// last pass, up to `first_dirty` at `compacted_ms`, has had to keep.
+    /// The times at which the sampled tombstones need a pass, in ascending order, each with the bytes that it stands for.
+    ///
+    /// The last pass ran at `compacted_ms` and ended at `first_dirty`. The tombstones that it had to keep are omitted.
     pub(super) fn expiries(
         &self,
         retention_ms: i64,
@@ -108,8 +109,8 @@ impl LiveSample {
         expiries
     }
 
-    /// Adds the batches below `end`, which is at most the last stable offset. No record is deleted on the word of an
-    /// estimate, so this skips the CRCs and with them most bytes of large values.
+    /// Adds the batches below `end`, which is at most the last stable offset. An estimate never deletes a record, so the CRCs are
+    /// not checked, and most bytes of large values are never read.
     pub(super) fn extend(
         &mut self,
         view: &LogView,
@@ -118,8 +119,9 @@ impl LiveSample {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
         let segments = view.pinned_segments();
-        // Retention may have deleted some.
+        // Retention may have deleted sampled records.
         self.records.retain(|_, record| record.offset >= segments[0].base_offset());
+
         let mut reader = Reader::default();
         reader.limits = view.limits.clone();
         let mut keys = Vec::new();
@@ -129,6 +131,7 @@ impl LiveSample {
             if from >= to {
                 continue;
             }
+
             let mut transactions = CleanedTransactions::default();
             transactions.add_aborted(view.aborted_between(from, to)?);
             segment.visit_from(from, |found| {
@@ -169,9 +172,10 @@ impl LiveSample {
                 (None, Some(delete_horizon_ms)) => Kind::OldTombstone { delete_horizon_ms },
             };
             let len = RECORD_OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
-            // The rank is taken from the high bits, which the quick hash alone spreads too evenly over numbered keys.
+            // The rank comes from the high bits. For numbered keys, the quick hash spreads those too evenly to be random, so mix again.
             keys.push((mix(self.hasher.hash(key)), len, kind));
         })?;
+
         let has_marker = matches!(&batch.frame, Frame::Batch(frame) if frame.is_transactional());
         let stored_bytes = batch.frame.size() + if has_marker { MARKER_BYTES } else { 0 };
         let scale = stored_bytes as f64 / keys.iter().map(|(_, len, _)| len).sum::<usize>() as f64;
@@ -187,7 +191,7 @@ impl LiveSample {
         if is_sampled(hash, record.bytes, self.threshold) {
             self.records.insert(hash, record);
         } else if is_sampled(hash, self.bytes_max, self.threshold) {
-            // It may supersede a larger record.
+            // This record is too small for the sample, but it may supersede a larger record that is in it.
             self.records.remove(&hash);
         }
         while self.records.len() > RECORDS_MAX.get() {
@@ -205,6 +209,7 @@ impl LiveSample {
             out.put_u64(word);
         }
         out.put_i64(self.next_offset.0);
+
         let mut records = Vec::from_iter(&self.records);
         records.cold_sort_by(|one, other| one.0.cmp(other.0));
         for (hash, record) in records {
@@ -232,6 +237,7 @@ impl LiveSample {
             next_offset: Offset(bytes.try_get_i64().ok()?),
             records: HashMap::new(),
         };
+
         while !bytes.is_empty() {
             let hash = bytes.try_get_u64().ok()?;
             let record_bytes = size(bytes)?;

@@ -26,7 +26,7 @@ pub struct LogCleaner {
     shared: Arc<Shared>,
 }
 
-/// Makes the function for one pass.
+/// Creates the function that runs one pass.
 type MakeClean = dyn Fn() -> Result<Box<Clean<'static>>, Error> + Send + Sync;
 
 /// The only job of a cleaner's scheduler: one pass on the dirtiest log.
@@ -38,7 +38,7 @@ struct Shared {
     make: Arc<MakeClean>,
     /// Not started if there are no threads.
     scheduler: Scheduler<CleanNext>,
-    /// Held during selection, so that threads do not choose from the same snapshot.
+    /// Held while a thread selects a log, so that the next thread sees its claim.
     turns: Mutex<Turns>,
 }
 
@@ -192,7 +192,7 @@ impl Runner<CleanNext> for Shared {
         {
             return Ok(Some(Due::Now));
         }
-        // The logs' owner reports no changes, so they are looked at regularly, as in Kafka.
+        // The logs' owner reports no changes, so the logs are polled, as in Kafka.
         let backoff = Duration::from_millis(self.passes.config.backoff_ms.min(u32::MAX.into()));
         Ok(Some(Due::after(backoff)))
     }
@@ -205,7 +205,7 @@ impl Shared {
 
     fn clean_next(&self, clean: &mut Clean<'_>) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
         let outcome = self.choose().map(|Claim { root, log, truncations, range, busy }| {
-            // Another thread may find another log.
+            // Start another thread, which may find another log.
             self.wake();
             let chosen = Chosen { root: &root, log: &log, truncations, range, busy: &busy };
             (log.topic_partition().clone(), self.passes.clean(&chosen, clean))
@@ -249,6 +249,7 @@ impl Shared {
                 Err(error) => passes.fail(&log, &error),
             }
         }
+
         passes.retain_ratios(|partition| examined.contains(partition));
         // A log that is being deleted cancels each pass at once, so selecting it would make this thread spin.
         eligible.retain(|(_, log, _)| !log.compaction.is_closed());
@@ -259,8 +260,8 @@ impl Shared {
     fn claim(&self, root: Arc<LogManager>, log: Arc<Log>) -> Option<Claim<'_>> {
         let passes = &self.passes;
         let busy = passes.states.begin(log.topic_partition())?;
-        // Only the claim keeps other passes out. One on a caller's thread may have merged the segments of the range
-        // that made the log eligible, so the range is found again.
+        // Find the range again, now that the claim keeps other passes out. A pass on a caller's thread may have merged the
+        // segments of the range that made the log eligible.
         let found =
             cleanable_range(&root, &log, (passes.clock)()).inspect_err(|error| passes.fail(&log, error));
         let (truncations, found) = found.ok().flatten().filter(|(_, found)| found.is_eligible)?;

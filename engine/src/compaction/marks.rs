@@ -1,4 +1,5 @@
-//! Two bits of state per record.
+//! The *marks* of a compaction pass: two bits per record that say whether it is dead and whether it is a tombstone. The key scan
+//! sets them, and the sweep decides from them which records to keep.
 
 use std::ops::Range;
 
@@ -19,7 +20,7 @@ impl Marks {
         self.len
     }
 
-    /// Adds a record; its number is returned.
+    /// Adds a record, and returns its index.
     #[inline]
     pub(super) fn push(&mut self, is_dead: bool, is_tombstone: bool) -> usize {
         let number = self.len;

@@ -1,4 +1,7 @@
-//! Writes the segments that replace a group.
+//! Writes the output of a compaction pass: the `.cleaned` segments that will replace one group of old segments.
+//!
+//! [`Sweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those runs. No file is
+//! created for a single segment until one of its batches changes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use crate::types::Offset;
 
 /// Bytes per write.
 const PIECE: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
-/// Bytes per sync. A commit's sync queues behind the output that the disk has not taken yet, so that must stay small.
+/// Bytes per sync. A commit's sync has to wait for any output that is queued for the disk, so little may be queued.
 const SYNC_BYTES: Threshold<u64> = Threshold::new(4 << 20, &[1000]);
 
 /// Writes batches to a new segment, rolling when it is full.
@@ -120,13 +123,14 @@ impl<'a> Output<'a> {
                 }
                 Err(_) => 0,
             };
+
             batches = &batches[written..];
             write_back(writer, written as u64)?;
             if written < piece {
-                // Recompression can grow batches, and merged segments can overflow relative offsets.
+                // The segment is full, so roll. Recompression can grow batches, and merged segments can overflow relative offsets.
                 let base_offset = match BatchFrame::parse(batches) {
                     Ok((frame, _)) => frame.base_offset(),
-                    // Of a compressed message of magic 0 or 1 only the last offset is known.
+                    // A compressed message of magic 0 or 1 stores only its last offset.
                     Err(_) => writer.segment().next_offset()?,
                 };
                 self.seal(Some(base_offset))?;
@@ -260,7 +264,7 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     }
 }
 
-/// Passes the output on to the disk as it grows. Its last `written` bytes are new.
+/// Starts writeback or syncs whenever the segment's size crosses a multiple of the step. Its last `written` bytes are new.
 fn write_back(writer: &SegmentWriter, written: u64) -> Result<(), Error> {
     let has_crossed = |step: u64| writer.size() % step < written;
     if has_crossed(SYNC_BYTES.get()) {
@@ -287,7 +291,7 @@ pub(super) trait Liveness {
     /// Starts a group of segments.
     fn begin_group(&mut self) {}
 
-    /// Retention deleted the current group, possibly in the middle of its sweep.
+    /// Called if retention has deleted the current group, possibly in the middle of its sweep.
     fn deleted(&mut self) {}
 
     /// Writes the retained records of the next segment.

@@ -1,4 +1,5 @@
-//! Runs the passes of a background cleaner, and records their results.
+//! What both background cleaners share: runs a pass on a claimed log under the throttle, advances the log's cleaner checkpoint,
+//! and records the result for the backoff and the metrics.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -36,14 +37,14 @@ pub(super) struct Passes {
     before_pass: Option<BeforePass>,
     pub(super) states: States,
     pub(super) throttle: Throttle,
-    /// The partitions whose last pass was cancelled for no reason that could still be seen.
+    /// The partitions whose last pass was cancelled although no cause was visible afterwards.
     cancelled: Mutex<BTreeSet<TopicPartition>>,
     figures: Mutex<Figures>,
 }
 
 #[derive(Debug, Default)]
 struct Figures {
-    /// The dirty ratio and the compaction delay in ms of each log, when it was last looked at.
+    /// The dirty ratio and the compaction delay in ms of each log, when it was last examined.
     ratios: BTreeMap<TopicPartition, (f64, i64)>,
     /// Bytes before and after the latest passes.
     sizes: VecDeque<(u64, u64)>,
@@ -84,7 +85,7 @@ impl Passes {
         })
     }
 
-    /// Each pass gets a new one, so that an idle cleaner holds no buffers and a panic leaves none inconsistent.
+    /// Each pass gets a new cleaner, so that no buffers are held between passes, and a panic leaves none inconsistent.
     pub(super) fn new_cleaner(&self) -> Result<Cleaner, Error> {
         Cleaner::new(&self.config.cleaner)
     }
@@ -104,7 +105,7 @@ impl Passes {
             .find(|root| root.log(log.topic_partition()).is_some_and(|open| Arc::ptr_eq(&open, log)))
     }
 
-    /// Waits as long as the throttle asks, in steps, so that it does not hold up a deletion.
+    /// Waits as long as the throttle asks. It waits in short steps, so that it notices when the log is being deleted.
     pub(super) fn pace(&self, log: &Log, busy: &Busy<'_>, bytes: u64) -> ControlFlow<()> {
         const STEP: Duration = Duration::from_millis(50);
         let is_hurried = log.compaction.is_hurried();
@@ -128,6 +129,7 @@ impl Passes {
             log.mark_compacting(range.first_uncleanable_offset)?;
             clean(log, range, now_ms, &|bytes| self.pace(log, busy, bytes))
         });
+
         let result = result.and_then(|report| {
             // A pass for expired tombstones may have no dirty records.
             let has_dirty = range.first_dirty_offset < range.first_uncleanable_offset;
@@ -145,6 +147,7 @@ impl Passes {
             }
             Ok(report)
         });
+
         let was_cancelled = self.cancelled.lock().remove(log.topic_partition());
         match &result {
             Ok(report) => {
@@ -160,7 +163,8 @@ impl Passes {
                     || log.compaction.is_closed()
                     || log.truncations().ok() != Some(truncations)
                     || log.last_stable_offset() < range.first_uncleanable_offset => {}
-            // The high watermark may have risen again. A second time counts as a failure, so that this thread cannot spin.
+            // The high watermark may have been lowered and raised again. A second such cancellation is a failure, so that the
+            // thread cannot spin.
             Err(Error::Cancelled) if !was_cancelled => {
                 self.cancelled.lock().insert(log.topic_partition().clone());
             }
@@ -200,7 +204,7 @@ impl Passes {
         self.figures.lock().ratios.insert(log.topic_partition().clone(), ratios);
     }
 
-    /// Forgets the ratios of the partitions that are not selected.
+    /// Forgets the ratios of the partitions for which `is_kept` is false.
     pub(super) fn retain_ratios(&self, is_kept: impl Fn(&TopicPartition) -> bool) {
         self.figures.lock().ratios.retain(|partition, _| is_kept(partition));
     }
@@ -215,6 +219,7 @@ impl Passes {
             uncleanable_bytes += found.map_or_else(|_| log.size(), |found| found.cleanable_bytes);
             uncleanable.insert(log.topic_partition().clone(), why);
         }
+
         let in_progress = self.states.in_progress();
         let figures = self.figures.lock();
         let (before, after) = figures.sizes.iter().fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));

@@ -1,4 +1,4 @@
-//! Reads and rewrites the records of any message format.
+//! Gives compaction one view of the batches and records of every message format, and rebuilds a batch from its retained records.
 
 use std::ops::Range;
 
@@ -32,7 +32,7 @@ impl<'a> Batch<'a> {
         Self { segment, position: found.position, frame: found.frame }
     }
 
-    /// Its bytes in the segment.
+    /// The batch's byte range in its segment.
     pub(super) fn range(&self) -> Range<usize> {
         self.position as usize..(self.position + self.frame.size()) as usize
     }
@@ -84,7 +84,7 @@ pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, KeyAndValue<'_>)> {
     ))
 }
 
-/// Reads records, with a buffer for those that are compressed.
+/// Reads records. It owns the buffer for decompressing them.
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     decompressor: Decompressor,
@@ -92,7 +92,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Verifies the CRC. Otherwise a rewrite would give corrupt records a valid one.
+    /// Verifies a batch's CRC. Without this check, a rewrite would give corrupt records a valid CRC.
     pub(super) fn check<'a>(&self, segment: &'a Segment, found: &FrameAt<'a>) -> Result<Batch<'a>, Error> {
         let batch = Batch::checked(segment, found);
         let checked = match &found.frame {
@@ -210,7 +210,7 @@ fn not_built(batch: &Batch<'_>, fault: &BuildError) -> Error {
     batch.corrupt(Reason::Records(fault.to_string()))
 }
 
-/// A batch without its records.
+/// Encodes the batch's header without any records.
 pub(super) fn header(batch: &Batch<'_>, frame: &BatchFrame<'_>) -> Result<Vec<u8>, Error> {
     rewrite(frame, Compression::None, None, None, []).map_err(|fault| not_built(batch, &fault))
 }

@@ -1,4 +1,5 @@
-//! Tracks paused, busy and failed partitions (Kafka's LogCleanerManager).
+//! Tracks which partitions are paused, busy or backing off after a failure (Kafka's LogCleanerManager). A thread claims a partition
+//! here before it compacts it or applies retention, so the two never overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -26,7 +27,7 @@ pub struct Uncleanable {
     pub retry_ms: i64,
 }
 
-/// The states of all partitions; a partition without any is free.
+/// The states of all partitions. A partition without an entry is free.
 #[derive(Debug, Default)]
 pub(super) struct States {
     inner: Mutex<Inner>,
@@ -174,7 +175,7 @@ impl States {
         self.inner.lock().failures.remove(partition).is_some()
     }
 
-    /// The logs that failed and are still there.
+    /// The logs whose last pass has failed. Logs that no longer exist are forgotten.
     pub(super) fn failures(&self) -> Vec<(Arc<Log>, Uncleanable)> {
         let mut found = Vec::new();
         self.inner.lock().failures.retain(|_, (failed, uncleanable)| {
@@ -192,7 +193,7 @@ impl States {
         self.changed.wait_while(&mut self.inner.lock(), |inner| !inner.busy.is_empty());
     }
 
-    /// Rejects new claims, and tells the current ones to stop.
+    /// Rejects new claims, and tells the holders of the current claims to stop.
     pub(super) fn cancel(&self) {
         self.inner.lock().is_ending = true;
         self.changed.notify_all();

@@ -1,10 +1,14 @@
-//! The cleaner of a store, which looks at one log when the store asks it to.
+//! The cleaner of a store. It has no threads: the store calls [`StoreCleaner::step`] for a log that may need a pass.
 //!
 //! # Short runs
 //!
-//! A program may always exit before a pass could finish. So a close runs the passes that are due and short, and marks the other
-//! logs as *neglected*, as does a start after a crash. The cleaner clears the mark as soon as it has dealt with the log. Once a
-//! neglected log has grown by half, the next close or start waits for its pass. Waiting thus costs a constant per byte written.
+//! A program may exit every time before a pass can finish, and its logs would then grow without bound. So:
+//!
+//! 1. Closing the store runs the passes that are due and short, and marks the other logs as *neglected*. A startup after a crash
+//!    marks all large logs.
+//! 2. The cleaner clears the mark as soon as it has dealt with the log.
+//! 3. Once a neglected log has grown by half, the next close or startup waits for its pass. That wait costs a constant time per
+//!    byte written.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -29,13 +33,13 @@ use crate::threshold::Threshold;
 #[cfg(test)]
 mod tests;
 
-/// The size of the logs that a close compacts although none is neglected. That takes about a tenth of a second.
+/// The total size of the logs that a close compacts unless they are overdue. That takes about a tenth of a second.
 const QUICK_PASS_BYTES: Threshold<u64> = Threshold::new(32 << 20, &[0, 2000]);
-/// The same for the number of passes, each of which takes over a dozen syncs.
+/// The number of passes that such a close runs. Each takes over a dozen syncs.
 const QUICK_PASSES: u32 = 4;
-/// The same for the bytes that estimates read.
+/// The bytes that such a close reads for estimates.
 const QUICK_READ_BYTES: u64 = 64 << 20;
-/// A start after a crash ignores a log below this multiple of the minimum size for a pass.
+/// A startup after a crash ignores the logs below this multiple of `BYTES_MIN`.
 const CRASHED_MINIMUMS: u64 = 4;
 
 pub(crate) struct StoreCleaner {
@@ -48,7 +52,7 @@ pub(crate) struct StoreCleaner {
     have_shares_shrunk: AtomicBool,
 }
 
-/// The result of looking at a log.
+/// The result of examining a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// A pass has run, and another may be due.
@@ -61,12 +65,13 @@ pub(crate) enum Step {
     Postponed,
 }
 
-/// What the cleaner has to look at in a log.
+/// Which rules can make a pass due for a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Interest {
     None,
     /// Only Kafka's rules can make a pass due.
     SealedSegments,
+    /// The rule for dead data applies too.
     DeadData,
 }
 
@@ -82,7 +87,7 @@ impl Allowance {
         Self { read_bytes: read_bytes.into(), pass_bytes: pass_bytes.into(), passes: passes.into() }
     }
 
-    /// The number of passes is still bounded, because a broker's clients may keep appending.
+    /// No limit on bytes. The number of passes is still bounded, because a broker's clients may keep appending.
     fn unlimited() -> Self {
         Self::new(u64::MAX, u64::MAX, 64)
     }
@@ -124,7 +129,7 @@ impl StoreCleaner {
         self.passes.roots.lock().push(root);
     }
 
-    /// What the cleaner has to look at in a log whose policy is to compact. It does no I/O.
+    /// Which rules apply to a log whose policy is to compact. It does no I/O.
     pub(crate) fn interest(&self, log: &Log) -> Interest {
         if self.passes.config.threads == 0 {
             Interest::None
@@ -137,7 +142,7 @@ impl StoreCleaner {
         }
     }
 
-    /// Looks at a log, and runs one pass if that is due.
+    /// Examines a log, and runs one pass if that is due.
     pub(crate) fn step(&self, log: &Arc<Log>) -> Step {
         if self.awaits_catch_up.load(Ordering::Acquire) {
             return Step::Blocked;
@@ -192,6 +197,7 @@ impl StoreCleaner {
         let is_mostly_dead = matches!(forecast, Forecast::From(from_ms) if from_ms <= now_ms);
         let Some((_, found)) = cleanable_range(root, log, now_ms)? else { return Ok(Step::Idle(None)) };
         self.passes.note_ratios(log, &found);
+
         if !is_mostly_dead && !found.is_eligible {
             // An earlier failure no longer matters.
             self.passes.states.succeed(log.topic_partition());
@@ -204,12 +210,15 @@ impl StoreCleaner {
             let lag_ms = next_lag_ms(&log.view(), &log.config(), found.range, now_ms)?;
             return Ok(Step::Idle(dead_ms.into_iter().chain(lag_ms).min()));
         }
+
         if !allowance.take_pass(log.size()) {
             return Ok(Step::Postponed);
         }
         if is_mostly_dead {
             self.dead_data.roll(log, now_ms)?;
         }
+
+        // Find the range again, because the roll has extended it.
         match cleanable_range(root, log, now_ms)? {
             Some((truncations, found)) if found.is_eligible || self.dead_data.is_ready(log, found.range) => {
                 // A pass records its own failure, which the next step finds.
@@ -261,7 +270,7 @@ impl StoreCleaner {
         let passes = &self.passes;
         log.roll((passes.clock)())?;
         let end = log.log_end_offset();
-        // One pass ends where the key map is full.
+        // A pass ends where the key map is full, so several passes may be needed.
         loop {
             let busy = passes.states.begin_when_idle(log.topic_partition()).ok_or(Error::Cancelled)?;
             let root = passes.root_of(log).ok_or(Error::Cancelled)?;
@@ -297,14 +306,16 @@ impl StoreCleaner {
         self.passes.states.reopen();
     }
 
-    /// Does the quick work on the logs that this run has changed, and all work on those that were neglected for too long.
+    /// Runs the short passes on `logs`, which this run has changed, and all passes on those that were neglected for too long.
     pub(crate) fn before_close(&self, mut logs: Vec<Arc<Log>>) {
         // A throttle must not make the close slow.
         let throttled_bytes = (self.passes.config.io_max_bytes_per_second / 10.0) as u64;
         let pass_bytes = QUICK_PASS_BYTES.get().min(throttled_bytes);
         let quick = Allowance::new(QUICK_READ_BYTES.min(throttled_bytes), pass_bytes, QUICK_PASSES);
+
         logs.retain(|log| self.has_work(log));
         logs.iter().filter(|log| DeadData::covers(log)).for_each(|log| self.add_share(log));
+
         // The changed logs may have reduced the shares of the others.
         for other in self.dead_data.larger_than_share() {
             let is_listed = logs.iter().any(|log| Arc::ptr_eq(log, &other));
@@ -315,26 +326,27 @@ impl StoreCleaner {
                 logs.push(other);
             }
         }
-        // Large logs come first, so that many small ones take turns.
+
+        // Take the largest logs first. A small log that is left out grows, and so gets its turn at a later close.
         let mut logs = Vec::from_iter(logs.into_iter().map(|log| (Reverse(log.size()), log)));
         logs.cold_sort_by(|one, other| one.0.cmp(&other.0));
         for (_, log) in &logs {
             let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
-                // Without the mark the disk is not bounded, so a close waits for a checkpoint that has the gate.
+                // Only the mark bounds the disk usage, so it must be written. Wait for the log's gate, which a checkpoint may hold.
                 let _gate = log.compaction.hurry(|| log.compaction.enter());
                 self.set_neglected(log, true);
             }
         }
     }
 
-    /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. That would have to wait for a step,
-    /// which may be throttled.
+    /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. Otherwise `after_crash` could have to wait
+    /// for a throttled step.
     pub(crate) fn expect_catch_up(&self) {
         self.awaits_catch_up.store(true, Ordering::Release);
     }
 
-    /// Marks the large logs as neglected, because the previous run could not, and compacts those that were for too long.
+    /// Marks the large logs as neglected, because the crashed run could not. First compacts the logs that were neglected for too long.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
             if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.has_work(log) {
@@ -353,7 +365,7 @@ impl StoreCleaner {
         self.interest(log) != Interest::None && log.config().cleanup_policy.compact
     }
 
-    /// Whether a neglected log has grown so much that a close or a start waits for its pass.
+    /// Whether a neglected log has grown so much that a close or a startup waits for its pass.
     pub(crate) fn is_overdue(&self, log: &Arc<Log>) -> bool {
         let size = log.size();
         size >= BYTES_MIN.get()
@@ -368,7 +380,8 @@ impl StoreCleaner {
         self.run_passes(log, &Allowance::unlimited())
     }
 
-    /// Only the allowance limits the passes, because the throttle may be owed minutes for a pass that was cancelled.
+    /// Runs passes until none is due or the allowance is spent. The throttle is lifted, because a cancelled pass may have left it
+    /// with minutes to wait.
     fn run_passes(&self, log: &Arc<Log>, allowance: &Allowance) -> Step {
         log.compaction.hurry(|| {
             loop {
@@ -380,7 +393,7 @@ impl StoreCleaner {
         })
     }
 
-    /// A smaller log needs no mark, and so no file: it gets one when it has grown.
+    /// Sets or clears the mark. A log below `BYTES_MIN` needs no mark, and so no file.
     fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
         if log.size() >= BYTES_MIN.get() {
             self.dead_data.set_neglected(log, is_neglected);

@@ -1,4 +1,5 @@
-//! An order-independent digest of records.
+//! An order-independent digest of records. Before a swap, the digest of the new segments must equal the digest of the records
+//! that the pass should have retained.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::segment::Consumed;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
-/// Records, and the sum of their hashes.
+/// A number of records, and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sum {
     records: u64,

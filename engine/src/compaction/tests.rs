@@ -37,14 +37,14 @@ fn compacted() -> LogConfig {
     }
 }
 
-/// A segment of so many records, and an empty one.
+/// Appends `records` records, and rolls the log.
 fn append(log: &Log, records: usize) {
     log.append_as_coordinator(vec![RECORD; records], 0, NOW).expect("an append");
     log.roll(NOW).expect("rolled");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
 
-/// A log directory with so many dirty logs.
+/// A log directory with `logs` dirty logs.
 fn root(logs: i32) -> Arc<LogManager> {
     let memory = MemoryStorage::new();
     memory.create_directory("/root");
@@ -79,7 +79,7 @@ fn start(
         .expect("a service")
 }
 
-/// One whose work a test does itself.
+/// A service without threads, whose passes the test runs itself.
 fn driven(root: &Arc<LogManager>) -> LogCleaner {
     start(root, threads(0), |_, range, _| Ok(cleaned(range)))
 }
@@ -147,7 +147,7 @@ fn a_pass_that_overlaps_a_truncation_is_discarded() {
         let root = root(1);
         let service = driven(&root);
         let outcome = service.clean_next_with(&mut |log, range, _, _| {
-            // All is other data by the time it ends.
+            // By the time the pass ends, the log has other records at these offsets.
             log.truncate_to(Offset(5), NOW).expect("truncated");
             append(log, 10);
             if is_noticed { Err(Error::Cancelled) } else { Ok(cleaned(range)) }
@@ -244,7 +244,7 @@ fn stopping_cancels_the_pass_and_releases_the_log_manager() {
 
 #[test]
 fn a_throttled_thread_waits_at_most_one_turn_of_each_other_thread() {
-    // Two get dirty again at once, and more so than the third.
+    // Two logs are dirty again after each pass, and dirtier than the third.
     let logs = [(partition(0), 0.9), (partition(1), 0.8), (partition(2), 0.1)];
     let mut turns = Turns::default();
     let mut order = Vec::new();

@@ -1,4 +1,5 @@
-//! Tracks transactions during a scan (Kafka's CleanedTransactionMetadata).
+//! Tracks the open transactions during a compaction scan (Kafka's CleanedTransactionMetadata). The scan needs to know whether a
+//! batch's data was aborted, and whether a marker's transaction has any data left.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -14,7 +15,7 @@ type Entry = Reverse<(Offset, Offset, ProducerId, Offset)>;
 /// The transactions open at the scan position. All of them end later in the log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CleanedTransactions {
-    /// Aborted ones whose first offset was not reached yet.
+    /// The aborted transactions whose first offset the scan has not reached yet.
     ahead: BinaryHeap<Entry>,
     /// Open aborted transactions, and the number of their batches.
     aborted: HashMap<ProducerId, (AbortedTransaction, u64)>,
@@ -66,7 +67,8 @@ impl CleanedTransactions {
         }
     }
 
-    /// Discounts the batch that was observed last, because this pass deletes it. Kafka leaves that to the next pass.
+    /// Stops counting the batch that was observed last, because this pass deletes it. Its marker can then be removed in the same
+    /// pass, whereas Kafka waits for the next.
     pub(super) fn discount(&mut self, frame: &BatchFrame<'_>) {
         if frame.is_transactional() && !frame.is_control() {
             let aborted = self.aborted.get_mut(&frame.producer_id()).map(|(_, batches)| batches);
@@ -75,6 +77,7 @@ impl CleanedTransactions {
         }
     }
 
+    /// Opens the aborted transactions that start at or before `offset`.
     fn reach(&mut self, offset: Offset) {
         while let Some(&Reverse((first_offset, last_offset, producer_id, last_stable_offset))) =
             self.ahead.peek()
@@ -91,7 +94,7 @@ impl CleanedTransactions {
         let batch = frame.without_crc_check();
         let mut records = batch.records(&mut decompressor, &Limits::default()).map_err(Reason::records)?;
         let Some(record) = records.next() else {
-            // Its record was removed before.
+            // An earlier pass has removed the marker's record.
             return Ok(Role::MarkerOfNothing);
         };
         let record = record.map_err(|fault| Reason::Records(fault.to_string()))?;

@@ -11,7 +11,7 @@ use crate::types::TopicPartition;
 
 const NOW: i64 = 1_700_000_000_000;
 
-/// Two segments with a newer and an older record of each key, and one that has no other.
+/// A log of two segments. Two keys have a record in both segments, and each segment has a key of its own.
 fn log(topic: &str) -> Log {
     let storage = Arc::new(MemoryStorage::new());
     storage.create_directory("/r");
@@ -66,7 +66,7 @@ fn a_cleaner_bug_is_detected_before_any_segment_is_replaced() {
         // The newest record of a key is lost.
         |dirty| dirty.marks.kill(2),
         |dirty| dirty.marks.kill(5),
-        // The older ones stay, too; the last one is deleted, so that there is something to replace.
+        // The superseded records are kept. One is still deleted, so that the segment is replaced.
         |dirty| {
             dirty.marks.revive_from(0);
             dirty.marks.kill(0);

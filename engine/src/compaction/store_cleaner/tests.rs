@@ -1,3 +1,5 @@
+//! Tests that a store's logs are compacted even if every run of the program is short.
+
 use std::num::NonZero;
 use std::path::Path;
 use std::thread;
@@ -58,7 +60,7 @@ impl Run {
         self.log.update_high_watermark(self.log.log_end_offset()).expect("an offset");
     }
 
-    /// Writes so many MB to the same two keys.
+    /// Writes `megabytes` MB of updates to the same two keys.
     fn update(&self, megabytes: u8) {
         (0..megabytes).for_each(|number| self.append(&[number % 2], Some(&vec![0; MB as usize])));
     }
