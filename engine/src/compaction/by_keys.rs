@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use super::check::Check;
 use super::dirty::Dirty;
-use super::filter::{BatchMarks, Rules, Verdict};
+use super::filter::{BatchMarks, BatchVerdict, Rules};
 use super::key_map::KeyMap;
 use super::marks::Marks;
-use super::output::{Liveness, Output, Sweep};
-use super::records::{AHEAD, Batch, KeyAndValue, Reader};
+use super::output::{Liveness, Output, SegmentSweep};
+use super::records::{AHEAD, RecordFields, RecordReader, SegmentBatch};
 use super::sum::Sum;
-use super::transactions::{CleanedTransactions, Role};
+use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, CleaningReport, Pace};
 use crate::batch::single_header;
 use crate::error::Error;
@@ -32,7 +32,7 @@ pub(super) struct ByKeys<'a> {
     range: CleaningRange,
     dirty: &'a Dirty,
     map: &'a mut KeyMap,
-    reader: &'a mut Reader,
+    reader: &'a mut RecordReader,
     transactions: CleanedTransactions,
     /// The transaction state at the start of the current group of segments, from which the check before the swap starts.
     transactions_before: CleanedTransactions,
@@ -43,7 +43,7 @@ pub(super) struct ByKeys<'a> {
 
 /// Totals for a run of single-record batches.
 #[derive(Default)]
-struct Singles {
+struct SingleBatchTotals {
     bytes: usize,
     records: usize,
     /// Records retained.
@@ -57,7 +57,7 @@ impl<'a> ByKeys<'a> {
         dirty: &'a Dirty,
         config: &'a LogConfig,
         map: &'a mut KeyMap,
-        reader: &'a mut Reader,
+        reader: &'a mut RecordReader,
     ) -> Result<Self, Error> {
         Ok(Self {
             view,
@@ -85,7 +85,7 @@ impl<'a> ByKeys<'a> {
             pace.spend(found.size)?;
             let batch = self.reader.check(segment, found)?;
             if !batch.is_control() {
-                self.reader.each(&batch, |KeyAndValue { key, value, .. }| {
+                self.reader.each(&batch, |RecordFields { key, value, .. }| {
                     let number = marks.push(key.is_none(), value.is_none());
                     if let Some(key) = key {
                         self.map.look_up(key, number, &mut marks);
@@ -102,15 +102,15 @@ impl<'a> ByKeys<'a> {
     /// and stops at a live tombstone or any other batch. `number` is the first record's index in the dirty range.
     fn sweep_singles(
         &mut self,
-        sweep: &mut Sweep<'_, '_, '_>,
+        sweep: &mut SegmentSweep<'_, '_, '_>,
         position: usize,
         number: usize,
         rules: &Rules<'_>,
         pace: &mut Pace<'_>,
-    ) -> Result<Singles, Error> {
+    ) -> Result<SingleBatchTotals, Error> {
         let Dirty { marks, known_end, .. } = self.dirty;
         let bytes = &sweep.bytes[position..];
-        let mut singles = Singles::default();
+        let mut singles = SingleBatchTotals::default();
         while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
             let number = number + singles.records;
             let is_new = offset >= self.range.first_dirty_offset.0 && number < *known_end;
@@ -140,7 +140,7 @@ impl<'a> ByKeys<'a> {
 
     /// Extends `singles` over the following batches without reading them, as far as the key scan has recorded their sizes.
     /// `number` is the next record's index. The live batches are prefetched and added to `live_ranges`.
-    fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut Singles) {
+    fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut SingleBatchTotals) {
         let Dirty { marks, sizes, .. } = self.dirty;
         let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
         for (size, number) in sizes.zip(number..) {
@@ -148,9 +148,9 @@ impl<'a> ByKeys<'a> {
             let size = usize::from(*size);
             if !marks.is_dead(number) {
                 singles.left += 1;
-                match self.live_ranges.last_mut().filter(|last| last.end == start) {
-                    Some(last) => last.end += size,
-                    None => {
+                match self.live_ranges.last_mut() {
+                    Some(last) if last.end == start => last.end += size,
+                    _ => {
                         prefetch_ahead(bytes, start);
                         self.live_ranges.push(start..start + size);
                     }
@@ -189,9 +189,9 @@ impl Liveness for ByKeys<'_> {
         let mut number = self.dirty.first_number(base_offset);
 
         let bytes = segment.bytes()?;
-        let mut sweep = Sweep::new(base_offset, &bytes, output);
+        let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
         segment.visit_runs_from(Offset(0), |found, _| {
-            let batch = Batch::checked(segment, found);
+            let batch = SegmentBatch::checked(segment, found);
             sweep.reach(&batch)?;
             let role = batch.role(&mut self.transactions)?;
             let count = match (&batch.frame, role) {
@@ -199,7 +199,7 @@ impl Liveness for ByKeys<'_> {
                 (Frame::Legacy(_), _) => self.reader.count(&batch)?,
             };
 
-            let is_data = matches!(role, Role::Data | Role::AbortedData);
+            let is_data = matches!(role, BatchRole::Data | BatchRole::AbortedData);
             let records = if batch.last_offset() < self.range.first_dirty_offset {
                 let from = old_number;
                 old_number += if is_data { count } else { 0 };
@@ -218,14 +218,14 @@ impl Liveness for ByKeys<'_> {
             let left = match &batch.frame {
                 Frame::Batch(frame) => {
                     let verdict = rules.decide(frame, role, &records);
-                    if let (Verdict::Keep, Role::Marker(Some(aborted))) = (verdict, role) {
+                    if let (BatchVerdict::Keep, BatchRole::Marker(Some(aborted))) = (verdict, role) {
                         sweep.output.add_aborted(aborted);
                     }
-                    if verdict == Verdict::Drop && rules.drops_markers {
+                    if verdict == BatchVerdict::Drop && rules.drops_markers {
                         self.transactions.discount(frame);
                     }
                     let is_due = rules.is_due(frame);
-                    let stays = |index| role != Role::Data || records.survives(index, is_due);
+                    let stays = |index| role != BatchRole::Data || records.survives(index, is_due);
                     sweep.apply(verdict, &batch, frame, stays, (self.reader, rules.config), pace)?
                 }
                 Frame::Legacy(message) => {
@@ -265,7 +265,7 @@ impl Liveness for ByKeys<'_> {
         Ok(sum)
     }
 
-    fn reader(&mut self) -> &mut Reader {
+    fn reader(&mut self) -> &mut RecordReader {
         self.reader
     }
 }

@@ -4,12 +4,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::filter::{BatchMarks, Rules, Verdict};
+use super::filter::{BatchMarks, BatchVerdict, Rules};
 use super::marks::Marks;
-use super::output::{Liveness, Output, Sweep};
-use super::records::{Reader, header, read_single};
+use super::output::{Liveness, Output, SegmentSweep};
+use super::records::{RecordReader, header, read_single};
 use super::sum::Sum;
-use super::transactions::Role;
+use super::transactions::BatchRole;
 use super::types::{LivePosition, Moved};
 use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
@@ -26,18 +26,18 @@ const AHEAD: usize = 16;
 pub(super) struct ByPositions<'a> {
     /// In ascending order.
     pub(super) live: &'a [LivePosition],
-    pub(super) reader: &'a mut Reader,
+    pub(super) reader: &'a mut RecordReader,
     /// Called after a group's swap, for each range of batches that has moved.
     pub(super) moved: &'a mut dyn FnMut(Moved),
     /// Digest of the current group's live records.
     pub(super) expected: Sum,
     /// The group's retained ranges, in order.
-    pub(super) spans: Vec<Span>,
+    pub(super) spans: Vec<RetainedSpan>,
 }
 
 /// Where retained batches came from and where they were written: a run of copied batches, or one rewritten batch.
 #[derive(Debug)]
-pub(super) struct Span {
+pub(super) struct RetainedSpan {
     /// Base offset of their segment.
     base_offset: Offset,
     /// Their byte range in that segment.
@@ -64,10 +64,10 @@ impl<'a> ByPositions<'a> {
         segment: &Segment,
         live: &[LivePosition],
         rules: &Rules<'_>,
-        sweep: &mut Sweep<'_, '_, '_>,
+        sweep: &mut SegmentSweep<'_, '_, '_>,
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
-    ) -> Result<Span, Error> {
+    ) -> Result<RetainedSpan, Error> {
         let base_offset = segment.base_offset();
         let position = u64::from(live[0].position);
         let (frame, _) = BatchFrame::parse(sweep.bytes.get(position as usize..).unwrap_or_default())
@@ -93,13 +93,13 @@ impl<'a> ByPositions<'a> {
 
         let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), known_end: usize::MAX };
         let written = sweep.position();
-        let verdict = rules.decide(&frame, Role::Data, &records);
+        let verdict = rules.decide(&frame, BatchRole::Data, &records);
         let stays = |index| records.survives(index, is_due);
         let left = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
         report.records_before += marks.len() as u64;
         report.records_after += left as u64;
-        let is_copied = verdict == Verdict::Keep;
-        Ok(Span {
+        let is_copied = verdict == BatchVerdict::Keep;
+        Ok(RetainedSpan {
             base_offset,
             range: batch.range(),
             written,
@@ -110,9 +110,9 @@ impl<'a> ByPositions<'a> {
 
     /// Records a retained batch, and merges adjacent copies.
     #[inline]
-    fn add_span(&mut self, span: Span) {
+    fn add_span(&mut self, span: RetainedSpan) {
         let is_adjacent =
-            |last: &Span| (last.base_offset, last.range.end) == (span.base_offset, span.range.start);
+            |last: &RetainedSpan| (last.base_offset, last.range.end) == (span.base_offset, span.range.start);
         match self.spans.last_mut() {
             Some(last) if last.is_copied && span.is_copied && is_adjacent(last) => {
                 last.range.end = span.range.end
@@ -139,7 +139,7 @@ impl Liveness for ByPositions<'_> {
         let bytes = segment.bytes()?;
         let live = self.in_segment(segment);
         let base_offset = segment.base_offset();
-        let mut sweep = Sweep::new(base_offset, &bytes, output);
+        let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
 
         let mut at = 0;
         let mut end = 0;
@@ -164,7 +164,7 @@ impl Liveness for ByPositions<'_> {
                 sweep.keep(range.clone(), pace)?;
                 report.records_before += 1;
                 report.records_after += 1;
-                Span { base_offset, range, written, is_copied: true, drops_tombstones: false }
+                RetainedSpan { base_offset, range, written, is_copied: true, drops_tombstones: false }
             } else {
                 self.filter_batch(segment, of_batch, rules, &mut sweep, report, pace)?
             };
@@ -199,7 +199,7 @@ impl Liveness for ByPositions<'_> {
         Ok(self.expected)
     }
 
-    fn reader(&mut self) -> &mut Reader {
+    fn reader(&mut self) -> &mut RecordReader {
         self.reader
     }
 
@@ -207,7 +207,7 @@ impl Liveness for ByPositions<'_> {
         let mut new = new.iter().peekable();
         // The position of the current output segment in the group's whole output.
         let mut start = 0;
-        for Span { base_offset, range, written, is_copied, drops_tombstones } in &self.spans {
+        for RetainedSpan { base_offset, range, written, is_copied, drops_tombstones } in &self.spans {
             let mut done = 0;
             let len = range.len() as u64;
             while done < len {

@@ -8,9 +8,9 @@ use std::ops::ControlFlow;
 
 use super::dirty::Dirty;
 use super::key_map::{KeyMap, QUEUE};
-use super::records::{AHEAD, Batch, KeyAndValue, Reader};
+use super::records::{AHEAD, RecordFields, RecordReader, SegmentBatch};
 use super::sum::Sum;
-use super::transactions::{CleanedTransactions, Role};
+use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, Pace};
 use crate::batch::{BatchFrame, Record, Records, single_header_on};
 use crate::error::Error;
@@ -35,7 +35,7 @@ impl Check<'_> {
         &self,
         segment: &Segment,
         transactions: &mut CleanedTransactions,
-        reader: &mut Reader,
+        reader: &mut RecordReader,
         sum: &mut Sum,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
@@ -43,7 +43,7 @@ impl Check<'_> {
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
         segment.visit_runs_from(Offset(0), |at, rest| {
             pace.spend(at.size)?;
-            let batch = Batch::checked(segment, at);
+            let batch = SegmentBatch::checked(segment, at);
             let is_due = match &batch.frame {
                 Frame::Batch(frame) => frame.delete_horizon_ms().is_some_and(|ms| ms <= self.now_ms),
                 Frame::Legacy(_) => !is_modified_late,
@@ -55,19 +55,19 @@ impl Check<'_> {
 
             let is_old = batch.last_offset() < self.range.first_dirty_offset;
             reader.each(&batch, |record| {
-                let own = Some(number).filter(|_| !is_old);
+                let own = (!is_old).then_some(number);
                 number += usize::from(!is_old);
                 let is_newest = |key| is_newest(own, self.map.newest(key));
                 let stays = self.is_unmapped(own)
                     || record.key.is_some_and(is_newest) && !(record.value.is_none() && is_due);
-                if stays && role == Role::Data {
+                if stays && role == BatchRole::Data {
                     sum.add(&record);
                 }
             })?;
 
             let mut consumed = 0;
             loop {
-                let run = Singles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
+                let run = CheckSingles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
                 match self.map.cpu().run(run) {
                     0 => return Ok(ControlFlow::Continue(Consumed::unchecked(consumed))),
                     bytes => consumed += pace.spend(bytes as u64).map(|()| bytes)?,
@@ -92,14 +92,14 @@ fn is_newest(own: Option<usize>, newest: Option<usize>) -> bool {
 
 /// Fast path: checks up to [`QUEUE`] single-record batches with prefetched lookups, and returns their size. Such a batch
 /// has no producer, compression or delete horizon.
-struct Singles<'a> {
+struct CheckSingles<'a> {
     check: &'a Check<'a>,
     bytes: &'a [u8],
     number: &'a mut usize,
     sum: &'a mut Sum,
 }
 
-impl Work for Singles<'_> {
+impl Work for CheckSingles<'_> {
     type Output = usize;
     type Loop = loops::CheckCleanedBatches;
 
@@ -139,7 +139,7 @@ impl Work for Singles<'_> {
                 && let Some(Ok(Record { offset, timestamp, key, value, .. })) =
                     records(&bytes[starts[index]..starts[index + 1]]).next()
             {
-                sum.add(&KeyAndValue { offset, timestamp, key, value });
+                sum.add(&RecordFields { offset, timestamp, key, value });
             }
         }
         *number += len - old;

@@ -13,7 +13,7 @@ use super::filter::Rules;
 use super::grown_topic::kept_tombstones;
 use super::key_map::KeyMap;
 use super::output::{Liveness, Output};
-use super::records::Reader;
+use super::records::RecordReader;
 use super::sum::Sum;
 use super::types::{LivePosition, Moved};
 use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
@@ -34,7 +34,7 @@ const MAP_BYTES_MAX: Threshold<usize> = Threshold::new(usize::MAX, &[128, 512]);
 #[derive(Debug)]
 pub struct Cleaner {
     map: KeyMap,
-    reader: Reader,
+    reader: RecordReader,
     checks_all: bool,
 }
 
@@ -45,7 +45,7 @@ impl Cleaner {
     /// [`Error::Config`] if the key map could not hold one key.
     pub fn new(config: &CleanerConfig) -> Result<Self, Error> {
         let map = KeyMap::new(config.dedupe_buffer_bytes.min(MAP_BYTES_MAX.get()), config.load_factor)?;
-        Ok(Self { map, reader: Reader::default(), checks_all: config.checks_all })
+        Ok(Self { map, reader: RecordReader::default(), checks_all: config.checks_all })
     }
 
     /// Compacts a log, concurrently with appends and reads. Only one cleaner may work on a log. `pace` is called with
@@ -169,7 +169,7 @@ impl Cleaner {
 
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
         self.reader.limits = log.limits();
-        let task = Task { log, view: &view, range, now_ms, is_plan };
+        let task = PassInput { log, view: &view, range, now_ms, is_plan };
         let _running = log.compaction.enter()?;
         let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
         let mut pace = Pace { ask: &ask, spent: 0 };
@@ -188,7 +188,7 @@ impl Cleaner {
     }
 
     /// Builds the key map for the dirty range.
-    fn find_keys(&mut self, task: &Task<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
+    fn find_keys(&mut self, task: &PassInput<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
         self.map.clear(keys_max(task.view, task.range)).map_err(|source| Error::Io {
             operation: "allocate the key map for",
             path: task.log.directory(),
@@ -200,11 +200,11 @@ impl Cleaner {
     /// Compacts each group of segments, up to the end of the keys that were mapped.
     fn sweep(
         &mut self,
-        task: &Task<'_>,
+        task: &PassInput<'_>,
         dirty: &Dirty,
         pace: &mut Pace<'_>,
     ) -> Result<CleaningReport, Error> {
-        let Task { log, view, range, now_ms, is_plan } = *task;
+        let PassInput { log, view, range, now_ms, is_plan } = *task;
         let config = log.config();
         let segments = view.pinned_segments();
         let count = segments.partition_point(|segment| segment.base_offset() < dirty.end_offset);
@@ -252,7 +252,7 @@ fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) 
 }
 
 /// The parameters of a pass.
-struct Task<'a> {
+struct PassInput<'a> {
     log: &'a Log,
     view: &'a LogView,
     range: CleaningRange,
@@ -294,9 +294,12 @@ fn groups(
         let limits = [config.segment_bytes, config.segment_index_bytes, config.segment_index_bytes];
         let is_in_reach = segment.size() == 0 || next.0 - 1 - first.0 <= i64::from(i32::MAX);
         let fits = is_in_reach && together.iter().zip(limits).all(|(sum, limit)| *sum <= limit.into());
-        match groups.last_mut().filter(|_| fits) {
-            Some(group) => (group.end, sums) = (number + 1, together),
-            None => {
+        match groups.last_mut() {
+            Some(group) if fits => {
+                group.end = number + 1;
+                sums = together;
+            }
+            _ => {
                 groups.push(number..number + 1);
                 first = segment.base_offset();
                 sums = sizes;

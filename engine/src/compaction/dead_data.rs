@@ -60,14 +60,14 @@ struct Watched {
     log: Weak<Log>,
     /// The log's size when this run first examined it.
     first_bytes: u64,
-    progress: Mutex<Progress>,
+    progress: Mutex<EstimateProgress>,
     /// `None` until the estimate's file has been read. The lock is held while the log is sampled.
     learned: Mutex<Option<Learned>>,
 }
 
 /// The state that metrics read, which must not wait for an estimate.
 #[derive(Clone, Copy, Debug, Default)]
-struct Progress {
+struct EstimateProgress {
     /// The last stable offset when the log was last examined, or `None` if it never was.
     examined: Option<Offset>,
     rolled: Option<Roll>,
@@ -175,7 +175,7 @@ impl DeadData {
             learned.extend(&view, checkpoint.unwrap_or(Offset(0)), growth, now_ms, pace)?;
             self.forecast(&learned.state, log.config().delete_retention_ms)
         };
-        *watched.progress.lock() = Progress { examined: Some(stable), ..progress };
+        *watched.progress.lock() = EstimateProgress { examined: Some(stable), ..progress };
         Ok(forecast)
     }
 

@@ -8,8 +8,8 @@ use std::ops::ControlFlow;
 
 use super::key_map::{KeyMap, QUEUE, RECORDS_MAX};
 use super::marks::Marks;
-use super::records::{AHEAD, KeyAndValue, Reader};
-use super::transactions::{CleanedTransactions, Role};
+use super::records::{AHEAD, RecordFields, RecordReader};
+use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, Pace};
 use crate::batch::{SingleRecord, single_header_on, single_record};
 use crate::error::Error;
@@ -55,7 +55,7 @@ pub(super) fn find_keys(
     log: &LogView,
     range: CleaningRange,
     map: &mut KeyMap,
-    reader: &mut Reader,
+    reader: &mut RecordReader,
     pace: &mut Pace<'_>,
 ) -> Result<Dirty, Error> {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
@@ -89,12 +89,12 @@ pub(super) fn find_keys(
             let batch = reader.check(segment, found)?;
             let role = batch.role(&mut transactions)?;
             match role {
-                Role::Marker(_) | Role::MarkerOfNothing => {}
+                BatchRole::Marker(_) | BatchRole::MarkerOfNothing => {}
                 // Count the actual records, because the header's count is not trusted.
-                Role::AbortedData => reader.each(&batch, |_| {
+                BatchRole::AbortedData => reader.each(&batch, |_| {
                     dirty.marks.push(false, false);
                 })?,
-                Role::Data => reader.each(&batch, |KeyAndValue { offset, key, value, .. }| {
+                BatchRole::Data => reader.each(&batch, |RecordFields { offset, key, value, .. }| {
                     let number = dirty.marks.push(key.is_none() && !is_full, value.is_none());
                     let Some(key) = key else {
                         dirty.invalid_records += 1;
@@ -121,7 +121,7 @@ pub(super) fn find_keys(
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
             let cpu = map.cpu();
-            let run = cpu.run(Run { bytes: after, map, dirty: &mut dirty });
+            let run = cpu.run(ScanSingles { bytes: after, map, dirty: &mut dirty });
             pace.spend(run as u64)?;
             Ok(ControlFlow::Continue(Consumed { bytes: run, end_offset: Some(dirty.end_offset) }))
         })?;
@@ -143,13 +143,13 @@ pub(super) fn find_keys(
 
 /// Fast path for single-record batches. Stops at any other batch or when the map is full, and returns the bytes
 /// consumed.
-struct Run<'a> {
+struct ScanSingles<'a> {
     bytes: &'a [u8],
     map: &'a mut KeyMap,
     dirty: &'a mut Dirty,
 }
 
-impl Work for Run<'_> {
+impl Work for ScanSingles<'_> {
     type Output = usize;
     type Loop = loops::ReadDirtyRecords;
 

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use super::marks::Marks;
-use super::transactions::Role;
+use super::transactions::BatchRole;
 use crate::batch::legacy::LegacyRecord;
 use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
 use crate::log::{KeptTombstones, LastRecords, LogConfig};
@@ -28,7 +28,7 @@ pub(super) struct Rules<'a> {
 
 /// The action for a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum BatchVerdict {
     /// Copy it unchanged.
     Keep,
     /// Delete it.
@@ -72,16 +72,23 @@ impl Rules<'_> {
             && !self.kept_tombstones.has(frame)
     }
 
-    pub(super) fn decide(&self, frame: &BatchFrame<'_>, role: Role, records: &BatchMarks<'_>) -> Verdict {
+    pub(super) fn decide(
+        &self,
+        frame: &BatchFrame<'_>,
+        role: BatchRole,
+        records: &BatchMarks<'_>,
+    ) -> BatchVerdict {
         let count = records.numbers.len();
         let is_due = self.is_due(frame);
         let horizon_ms = frame.delete_horizon_ms();
         let (kept, has_tombstone) = match role {
-            Role::AbortedData => (0, false),
-            Role::MarkerOfNothing if is_due || self.drops_markers && self.is_superseded(frame) => (0, false),
-            Role::Marker(_) | Role::MarkerOfNothing => (count, false),
-            Role::Data if records.marks.are_plain(records.numbers.clone()) => (count, false),
-            Role::Data => {
+            BatchRole::AbortedData => (0, false),
+            BatchRole::MarkerOfNothing if is_due || self.drops_markers && self.is_superseded(frame) => {
+                (0, false)
+            }
+            BatchRole::Marker(_) | BatchRole::MarkerOfNothing => (count, false),
+            BatchRole::Data if records.marks.are_plain(records.numbers.clone()) => (count, false),
+            BatchRole::Data => {
                 let survivors = (0..count).filter(|index| records.survives(*index, is_due));
                 survivors.fold((0, false), |(kept, has_tombstone), index| {
                     (kept + 1, has_tombstone | records.is_tombstone(index))
@@ -91,18 +98,18 @@ impl Rules<'_> {
 
         if kept == 0 {
             return match self.needs_header(frame) {
-                true if count == 0 && horizon_ms.is_none() => Verdict::Keep,
-                true => Verdict::Empty,
-                false => Verdict::Drop,
+                true if count == 0 && horizon_ms.is_none() => BatchVerdict::Keep,
+                true => BatchVerdict::Empty,
+                false => BatchVerdict::Drop,
             };
         }
 
-        let needs_horizon = horizon_ms.is_none() && (has_tombstone || role == Role::MarkerOfNothing);
+        let needs_horizon = horizon_ms.is_none() && (has_tombstone || role == BatchRole::MarkerOfNothing);
         if kept == count && !needs_horizon {
-            return Verdict::Keep;
+            return BatchVerdict::Keep;
         }
         let new_ms = || self.now_ms.saturating_add(self.config.delete_retention_ms);
-        Verdict::Rewrite { delete_horizon_ms: horizon_ms.or_else(|| needs_horizon.then(new_ms)) }
+        BatchVerdict::Rewrite { delete_horizon_ms: horizon_ms.or_else(|| needs_horizon.then(new_ms)) }
     }
 
     /// Whether a marker's producer has written since, so that a rebuild of its state does not need the marker.

@@ -20,8 +20,8 @@ use crate::threshold::Threshold;
 use super::marks::Marks;
 
 /// The hash, whose first half selects the line, and the record index plus one (0 if free).
-type Slot = ([u64; 2], u32);
-const FREE: Slot = ([0; 2], 0);
+type KeySlot = ([u64; 2], u32);
+const FREE: KeySlot = ([0; 2], 0);
 /// The number of slots in a cache line. A line has their hashes first, and then their record indexes.
 const IN_LINE: usize = 3;
 const NUMBERS_AT: usize = 2 * IN_LINE;
@@ -49,7 +49,7 @@ pub(super) struct KeyMap {
     /// Current table size.
     slots: usize,
     /// The number of slots that `lines` has space for. `slots_max` is the configured limit.
-    slots_there: usize,
+    slots_reserved: usize,
     slots_max: usize,
     load_factor: f64,
     /// Key capacity at the current size.
@@ -68,7 +68,7 @@ impl KeyMap {
             cpu,
             lines: Lines::default(),
             slots: 0,
-            slots_there: 0,
+            slots_reserved: 0,
             slots_max: bytes / size_of::<Line>() * IN_LINE
                 + bytes % size_of::<Line>() * IN_LINE / size_of::<Line>(),
             load_factor,
@@ -105,15 +105,15 @@ impl KeyMap {
                 Err(e) => return Err(e),
             }
         };
-        self.slots_there = slots;
+        self.slots_reserved = slots;
         self.resize(SLOTS_MIN.get());
         Ok(())
     }
 
     fn resize(&mut self, slots: usize) {
-        self.slots = slots.min(self.slots_there);
+        self.slots = slots.min(self.slots_reserved);
         self.usable = self.keys_in(self.slots);
-        if self.slots < self.slots_there {
+        if self.slots < self.slots_reserved {
             self.usable = self.usable.min((self.slots as f64 * GROWTH_LOAD) as usize);
         }
     }
@@ -127,7 +127,7 @@ impl KeyMap {
     pub(super) fn release(&mut self) {
         self.lines = Lines::default();
         self.slots = 0;
-        self.slots_there = 0;
+        self.slots_reserved = 0;
         self.usable = 0;
         self.len = 0;
         self.queue.clear();
@@ -183,7 +183,7 @@ impl KeyMap {
         if self.len + self.queue.len() >= self.usable && !self.make_room(marks) {
             return false;
         }
-        if self.ask(self.hasher.two_digests_of(key), number) {
+        if self.enqueue(self.hasher.two_digests_of(key), number) {
             self.finish_puts(marks);
         }
         true
@@ -239,7 +239,7 @@ impl KeyMap {
 
     /// Queues an operation and prefetches its line. Returns whether the queue is full.
     #[inline(always)]
-    fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
+    fn enqueue(&mut self, own: [u64; 2], number: usize) -> bool {
         prefetch(self.lines_used(), own);
         self.queue.push((own, number));
         self.queue.len() == QUEUE
@@ -249,7 +249,7 @@ impl KeyMap {
     #[cold]
     fn make_room(&mut self, marks: &mut Marks) -> bool {
         self.finish_puts(marks);
-        if self.len + QUEUE > self.usable && self.slots < self.slots_there {
+        if self.len + QUEUE > self.usable && self.slots < self.slots_reserved {
             // While nearly every key is new, small steps would mostly move entries.
             self.grow(if self.len >= marks.len() / 16 * 15 { 8 } else { 2 });
         }
@@ -265,7 +265,7 @@ impl KeyMap {
     /// Marks a record dead if the map has its key.
     #[inline]
     pub(super) fn look_up(&mut self, key: &[u8], number: usize, marks: &mut Marks) {
-        if self.ask(self.hasher.two_digests_of(key), number) {
+        if self.enqueue(self.hasher.two_digests_of(key), number) {
             self.finish_look_ups(marks);
         }
     }
@@ -339,12 +339,12 @@ fn home(own: [u64; 2], lines: usize) -> usize {
 
 /// The record index in a slot, or `None` if the slot is free.
 #[inline(always)]
-fn number_of(slot: Slot) -> Option<usize> {
+fn number_of(slot: KeySlot) -> Option<usize> {
     (slot.1 as usize).checked_sub(1)
 }
 
 #[inline(always)]
-fn slot(lines: &[Line], at: usize) -> Slot {
+fn slot(lines: &[Line], at: usize) -> KeySlot {
     let line = &lines[at / IN_LINE].0;
     let at = at % IN_LINE;
     let numbers = line[NUMBERS_AT + at / 2].load(Relaxed);
@@ -352,7 +352,7 @@ fn slot(lines: &[Line], at: usize) -> Slot {
 }
 
 #[inline(always)]
-fn set(lines: &[Line], at: usize, (hash, number): Slot) {
+fn set(lines: &[Line], at: usize, (hash, number): KeySlot) {
     let line = &lines[at / IN_LINE].0;
     let at = at % IN_LINE;
     line[2 * at].store(hash[0], Relaxed);

@@ -10,8 +10,8 @@ use std::ops::ControlFlow;
 use bytes::{Buf, BufMut};
 
 use super::Pace;
-use super::records::{Batch, KeyAndValue, Reader};
-use super::transactions::{CleanedTransactions, Role};
+use super::records::{RecordFields, RecordReader, SegmentBatch};
+use super::transactions::{BatchRole, CleanedTransactions};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::{IdHasher, Seed, mix};
@@ -47,12 +47,12 @@ pub(super) struct LiveSample {
 struct Sampled {
     bytes: u64,
     offset: Offset,
-    kind: Kind,
+    kind: SampledKind,
 }
 
 /// What a record is. Times are Unix time in ms.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum SampledKind {
     Value,
     /// A tombstone that no pass has seen.
     NewTombstone {
@@ -97,8 +97,12 @@ impl LiveSample {
         for record in self.records.values() {
             let is_dirty = record.offset >= first_dirty;
             let due_ms = match record.kind {
-                Kind::NewTombstone { written_ms } if is_dirty => written_ms.saturating_add(retention_ms),
-                Kind::OldTombstone { delete_horizon_ms } if is_dirty || delete_horizon_ms >= compacted_ms => {
+                SampledKind::NewTombstone { written_ms } if is_dirty => {
+                    written_ms.saturating_add(retention_ms)
+                }
+                SampledKind::OldTombstone { delete_horizon_ms }
+                    if is_dirty || delete_horizon_ms >= compacted_ms =>
+                {
                     delete_horizon_ms
                 }
                 _ => continue,
@@ -122,7 +126,7 @@ impl LiveSample {
         // Retention may have deleted sampled records.
         self.records.retain(|_, record| record.offset >= segments[0].base_offset());
 
-        let mut reader = Reader::default();
+        let mut reader = RecordReader::default();
         reader.limits = view.limits.clone();
         let mut keys = Vec::new();
         for (number, segment) in segments.iter().enumerate() {
@@ -135,12 +139,12 @@ impl LiveSample {
             let mut transactions = CleanedTransactions::default();
             transactions.add_aborted(view.aborted_between(from, to)?);
             segment.visit_from(from, |found| {
-                let batch = Batch::checked(segment, found);
+                let batch = SegmentBatch::checked(segment, found);
                 if batch.last_offset() >= to {
                     return Ok(ControlFlow::Break(()));
                 }
                 pace.spend(found.size)?;
-                if batch.role(&mut transactions)? == Role::Data {
+                if batch.role(&mut transactions)? == BatchRole::Data {
                     self.add_batch(&batch, now_ms, &mut reader, &mut keys)?;
                 }
                 self.next_offset = batch.last_offset().next();
@@ -153,23 +157,23 @@ impl LiveSample {
     /// Divides the batch's stored size among its records, by their lengths. `keys` is scratch space.
     fn add_batch(
         &mut self,
-        batch: &Batch<'_>,
+        batch: &SegmentBatch<'_>,
         now_ms: i64,
-        reader: &mut Reader,
-        keys: &mut Vec<(u64, usize, Kind)>,
+        reader: &mut RecordReader,
+        keys: &mut Vec<(u64, usize, SampledKind)>,
     ) -> Result<(), Error> {
         let horizon_ms = match &batch.frame {
             Frame::Batch(frame) => frame.delete_horizon_ms(),
             Frame::Legacy(_) => None,
         };
         keys.clear();
-        reader.each(batch, |KeyAndValue { key, value, timestamp, .. }| {
+        reader.each(batch, |RecordFields { key, value, timestamp, .. }| {
             let Some(key) = key else { return };
             let kind = match (value, horizon_ms) {
-                (Some(_), _) => Kind::Value,
+                (Some(_), _) => SampledKind::Value,
                 // A user's timestamp may be far in the future.
-                (None, None) => Kind::NewTombstone { written_ms: timestamp.min(now_ms) },
-                (None, Some(delete_horizon_ms)) => Kind::OldTombstone { delete_horizon_ms },
+                (None, None) => SampledKind::NewTombstone { written_ms: timestamp.min(now_ms) },
+                (None, Some(delete_horizon_ms)) => SampledKind::OldTombstone { delete_horizon_ms },
             };
             let len = RECORD_OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
             // The rank comes from the high bits. For numbered keys, the quick hash spreads those too evenly to be random, so mix again.
@@ -214,9 +218,9 @@ impl LiveSample {
         records.cold_sort_by(|one, other| one.0.cmp(other.0));
         for (hash, record) in records {
             let (code, time_ms) = match record.kind {
-                Kind::Value => (0, 0),
-                Kind::NewTombstone { written_ms } => (1, written_ms),
-                Kind::OldTombstone { delete_horizon_ms } => (2, delete_horizon_ms),
+                SampledKind::Value => (0, 0),
+                SampledKind::NewTombstone { written_ms } => (1, written_ms),
+                SampledKind::OldTombstone { delete_horizon_ms } => (2, delete_horizon_ms),
             };
             out.put_u64(*hash);
             out.put_u64(record.bytes);
@@ -243,9 +247,9 @@ impl LiveSample {
             let record_bytes = size(bytes)?;
             let offset = Offset(bytes.try_get_i64().ok()?);
             let kind = match (bytes.try_get_u8().ok()?, bytes.try_get_i64().ok()?) {
-                (0, _) => Kind::Value,
-                (1, written_ms) => Kind::NewTombstone { written_ms },
-                (2, delete_horizon_ms) => Kind::OldTombstone { delete_horizon_ms },
+                (0, _) => SampledKind::Value,
+                (1, written_ms) => SampledKind::NewTombstone { written_ms },
+                (2, delete_horizon_ms) => SampledKind::OldTombstone { delete_horizon_ms },
                 _ => return None,
             };
             sample.records.insert(hash, Sampled { bytes: record_bytes, offset, kind });

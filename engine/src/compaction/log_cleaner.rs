@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::choice::Turns;
-use super::passes::{Chosen, Clean, Method, Passes, cleanable_range};
+use super::passes::{Chosen, Clean, CleanMethod, PassRunner, cleanable_range};
 use super::states::Busy;
 use super::types::{CleanerMetrics, LogCleanerConfig};
 use super::{Cleaner, CleaningRange, CleaningReport};
@@ -23,7 +23,7 @@ use crate::types::TopicPartition;
 /// After each pass or idle check, the cleaner applies retention to compacted logs. The caller applies it to all other
 /// logs.
 pub struct LogCleaner {
-    shared: Arc<Shared>,
+    shared: Arc<CleanerShared>,
 }
 
 /// Creates the function that runs one pass.
@@ -33,8 +33,8 @@ type MakeClean = dyn Fn() -> Result<Box<Clean<'static>>, Error> + Send + Sync;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct CleanNext;
 
-struct Shared {
-    passes: Passes,
+struct CleanerShared {
+    passes: PassRunner,
     make: Arc<MakeClean>,
     /// Not started if there are no threads.
     scheduler: Scheduler<CleanNext>,
@@ -43,7 +43,7 @@ struct Shared {
 }
 
 /// The log selected for compaction.
-struct Claim<'s> {
+struct ClaimedLog<'s> {
     root: Arc<LogManager>,
     log: Arc<Log>,
     truncations: u64,
@@ -74,7 +74,7 @@ impl LogCleaner {
         roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
-        method: Method,
+        method: CleanMethod,
     ) -> Result<Self, Error> {
         let settings = config.cleaner;
         let make = move || {
@@ -100,8 +100,8 @@ impl LogCleaner {
             role: Role::Queue,
             interval_ms: None,
         };
-        let shared = Arc::new(Shared {
-            passes: Passes::new(roots, config, clock, None)?,
+        let shared = Arc::new(CleanerShared {
+            passes: PassRunner::new(roots, config, clock, None)?,
             make,
             scheduler: Scheduler::new(move |_| policy, WallClock::system()),
             turns: Mutex::default(),
@@ -186,7 +186,7 @@ impl Drop for LogCleaner {
     }
 }
 
-impl Runner<CleanNext> for Shared {
+impl Runner<CleanNext> for CleanerShared {
     fn run(&self, _: &CleanNext, _: Occasion) -> Result<Option<Due>, Failure> {
         if self.clean_next(&mut |log, range, now_ms, pace| (self.make)()?(log, range, now_ms, pace)).is_some()
         {
@@ -198,13 +198,13 @@ impl Runner<CleanNext> for Shared {
     }
 }
 
-impl Shared {
+impl CleanerShared {
     fn wake(&self) {
         self.scheduler.schedule(&CleanNext, Due::Now);
     }
 
     fn clean_next(&self, clean: &mut Clean<'_>) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
-        let outcome = self.choose().map(|Claim { root, log, truncations, range, busy }| {
+        let outcome = self.choose().map(|ClaimedLog { root, log, truncations, range, busy }| {
             // Start another thread, which may find another log.
             self.wake();
             let chosen = Chosen { root: &root, log: &log, truncations, range, busy: &busy };
@@ -215,7 +215,7 @@ impl Shared {
     }
 
     /// Selects and claims the next log.
-    fn choose(&self) -> Option<Claim<'_>> {
+    fn choose(&self) -> Option<ClaimedLog<'_>> {
         let mut turns = self.turns.lock();
         let mut eligible = self.eligible_logs();
         turns.sort(&mut eligible, |(_, log, dirty_ratio)| (log.topic_partition(), *dirty_ratio));
@@ -257,15 +257,21 @@ impl Shared {
     }
 
     /// Claims a log that was eligible, unless it has been paused or compacted since.
-    fn claim(&self, root: Arc<LogManager>, log: Arc<Log>) -> Option<Claim<'_>> {
+    fn claim(&self, root: Arc<LogManager>, log: Arc<Log>) -> Option<ClaimedLog<'_>> {
         let passes = &self.passes;
         let busy = passes.states.begin(log.topic_partition())?;
         // Find the range again, now that the claim keeps other passes out. A pass on a caller's thread may have merged the
         // segments of the range that made the log eligible.
-        let found =
-            cleanable_range(&root, &log, (passes.clock)()).inspect_err(|error| passes.fail(&log, error));
-        let (truncations, found) = found.ok().flatten().filter(|(_, found)| found.is_eligible)?;
-        Some(Claim { root, log, truncations, range: found.range, busy })
+        match cleanable_range(&root, &log, (passes.clock)()) {
+            Ok(Some((truncations, found))) if found.is_eligible => {
+                Some(ClaimedLog { root, log, truncations, range: found.range, busy })
+            }
+            Ok(_) => None,
+            Err(error) => {
+                passes.fail(&log, &error);
+                None
+            }
+        }
     }
 
     /// Applies retention to compacted logs. The cleaner does this because it must not overlap with compaction.

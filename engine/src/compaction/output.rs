@@ -1,13 +1,13 @@
 //! Writes the output of a compaction pass: the `.cleaned` segments that will replace one group of old segments.
 //!
-//! [`Sweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those runs. No file is
+//! [`SegmentSweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those runs. No file is
 //! created for a single segment until one of its batches changes.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::filter::{Rules, Verdict};
-use super::records::{Batch, Reader, header};
+use super::filter::{BatchVerdict, Rules};
+use super::records::{RecordReader, SegmentBatch, header};
 use super::sum::Sum;
 use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
@@ -111,7 +111,9 @@ impl<'a> Output<'a> {
     }
 
     fn write(&mut self, mut batches: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
-        while let Some(writer) = self.writer.as_mut().filter(|_| !batches.is_empty()) {
+        while !batches.is_empty()
+            && let Some(writer) = &mut self.writer
+        {
             let piece = whole_batches(batches);
             pace.spend(piece as u64)?;
             let written = match writer.append_some(&batches[..piece], &mut self.facts) {
@@ -177,7 +179,7 @@ impl<'a> Output<'a> {
 }
 
 /// Passes a segment's retained batches to the output in contiguous runs. Writes nothing if the segment is unchanged.
-pub(super) struct Sweep<'s, 'o, 'l> {
+pub(super) struct SegmentSweep<'s, 'o, 'l> {
     pub(super) bytes: &'s [u8],
     /// The retained run that is not yet written.
     kept: Range<usize>,
@@ -186,7 +188,7 @@ pub(super) struct Sweep<'s, 'o, 'l> {
     pub(super) output: &'o mut Output<'l>,
 }
 
-impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
+impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
     pub(super) fn new(base_offset: Offset, bytes: &'s [u8], output: &'o mut Output<'l>) -> Self {
         Self { bytes, kept: 0..0, next_offset: base_offset, output }
     }
@@ -196,7 +198,7 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     ///
     /// # Errors
     /// [`Error::Corrupt`] if it overlaps the previous batch.
-    pub(super) fn reach(&mut self, batch: &Batch<'_>) -> Result<(), Error> {
+    pub(super) fn reach(&mut self, batch: &SegmentBatch<'_>) -> Result<(), Error> {
         let expected = self.next_offset;
         let found = batch.frame.base_offset();
         if found < expected {
@@ -232,19 +234,19 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     /// Applies a verdict and returns the number of records retained. `stays` takes a record's index in the batch.
     pub(super) fn apply(
         &mut self,
-        verdict: Verdict,
-        batch: &Batch<'_>,
+        verdict: BatchVerdict,
+        batch: &SegmentBatch<'_>,
         frame: &BatchFrame<'_>,
         stays: impl Fn(usize) -> bool,
-        (reader, config): (&mut Reader, &LogConfig),
+        (reader, config): (&mut RecordReader, &LogConfig),
         pace: &mut Pace<'_>,
     ) -> Result<usize, Error> {
         let count = frame.records_count() as usize;
         match verdict {
-            Verdict::Keep => self.keep(batch.range(), pace).map(|()| count),
-            Verdict::Drop => Ok(0),
-            Verdict::Empty => self.put(batch.range(), &header(batch, frame)?, pace).map(|()| 0),
-            Verdict::Rewrite { delete_horizon_ms } => {
+            BatchVerdict::Keep => self.keep(batch.range(), pace).map(|()| count),
+            BatchVerdict::Drop => Ok(0),
+            BatchVerdict::Empty => self.put(batch.range(), &header(batch, frame)?, pace).map(|()| 0),
+            BatchVerdict::Rewrite { delete_horizon_ms } => {
                 let new = reader.rewrite(batch, frame, config, delete_horizon_ms, &stays)?;
                 self.put(batch.range(), &new, pace)?;
                 Ok((0..count).filter(|index| stays(*index)).count())
@@ -312,5 +314,5 @@ pub(super) trait Liveness {
     /// Returns the digest that the group's output must have.
     fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error>;
 
-    fn reader(&mut self) -> &mut Reader;
+    fn reader(&mut self) -> &mut RecordReader;
 }

@@ -24,12 +24,12 @@ pub(crate) type Throttling<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
 pub(super) type Clean<'c> =
     dyn FnMut(&Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error> + 'c;
 /// A method of [`Cleaner`] that runs one pass.
-pub(crate) type Method =
+pub(crate) type CleanMethod =
     fn(&mut Cleaner, &Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error>;
 /// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
 pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 
-pub(super) struct Passes {
+pub(super) struct PassRunner {
     /// Empty after `stop`.
     pub(super) roots: Mutex<Vec<Arc<LogManager>>>,
     pub(super) config: LogCleanerConfig,
@@ -61,7 +61,7 @@ pub(super) struct Chosen<'a> {
     pub(super) busy: &'a Busy<'a>,
 }
 
-impl Passes {
+impl PassRunner {
     pub(super) fn new(
         roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
@@ -125,7 +125,9 @@ impl Passes {
         let Chosen { root, log, truncations, range, busy } = *chosen;
         let result = catch_panic(log, || {
             let now_ms = (self.clock)();
-            self.before_pass.iter().for_each(|before_pass| before_pass(log, now_ms));
+            if let Some(before_pass) = &self.before_pass {
+                before_pass(log, now_ms);
+            }
             log.mark_compacting(range.first_uncleanable_offset)?;
             clean(log, range, now_ms, &|bytes| self.pace(log, busy, bytes))
         });

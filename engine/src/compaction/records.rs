@@ -13,20 +13,20 @@ use crate::segment::{Frame, FrameAt};
 use crate::types::Offset;
 
 use super::filter::{rewrite, rewrite_legacy};
-use super::transactions::{CleanedTransactions, Role};
+use super::transactions::{BatchRole, CleanedTransactions};
 
 /// Prefetch distance in bytes.
 pub(super) const AHEAD: usize = 2048;
 
 /// A batch with a verified CRC, and its position.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Batch<'a> {
+pub(super) struct SegmentBatch<'a> {
     segment: &'a Segment,
     position: u64,
     pub(super) frame: Frame<'a>,
 }
 
-impl<'a> Batch<'a> {
+impl<'a> SegmentBatch<'a> {
     /// Wraps a batch that was verified earlier.
     pub(super) fn checked(segment: &'a Segment, found: &FrameAt<'a>) -> Self {
         Self { segment, position: found.position, frame: found.frame }
@@ -46,11 +46,11 @@ impl<'a> Batch<'a> {
     }
 
     /// Classifies the batch within its transaction.
-    pub(super) fn role(&self, transactions: &mut CleanedTransactions) -> Result<Role, Error> {
+    pub(super) fn role(&self, transactions: &mut CleanedTransactions) -> Result<BatchRole, Error> {
         match &self.frame {
             Frame::Batch(frame) => transactions.observe(frame).map_err(|reason| self.corrupt(reason)),
             // Legacy formats have no transactions.
-            Frame::Legacy(_) => Ok(Role::Data),
+            Frame::Legacy(_) => Ok(BatchRole::Data),
         }
     }
 
@@ -61,7 +61,7 @@ impl<'a> Batch<'a> {
 
 /// The record fields that compaction uses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct KeyAndValue<'a> {
+pub(super) struct RecordFields<'a> {
     pub(super) offset: Offset,
     pub(super) timestamp: i64,
     pub(super) key: Option<&'a [u8]>,
@@ -71,7 +71,7 @@ pub(super) struct KeyAndValue<'a> {
 /// Fast path: verifies the single-record batch at the front of `bytes`, and returns its size and record. `None` means
 /// that the slow path must decide.
 #[inline]
-pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, KeyAndValue<'_>)> {
+pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, RecordFields<'_>)> {
     let (size, offset) = single_header(bytes)?;
     let (key, value) = only_record(&bytes[..size])?;
     let (frame, _) = BatchFrame::parse(bytes).ok()?;
@@ -80,21 +80,25 @@ pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, KeyAndValue<'_>)> {
     let part = |(at, len): (usize, usize)| &bytes[at..at + len];
     Some((
         size,
-        KeyAndValue { offset: Offset(offset), timestamp, key: Some(part(key)), value: value.map(part) },
+        RecordFields { offset: Offset(offset), timestamp, key: Some(part(key)), value: value.map(part) },
     ))
 }
 
 /// Reads records. It owns the buffer for decompressing them.
 #[derive(Debug, Default)]
-pub(super) struct Reader {
+pub(super) struct RecordReader {
     decompressor: Decompressor,
     pub(super) limits: Limits,
 }
 
-impl Reader {
+impl RecordReader {
     /// Verifies a batch's CRC. Without this check, a rewrite would give corrupt records a valid CRC.
-    pub(super) fn check<'a>(&self, segment: &'a Segment, found: &FrameAt<'a>) -> Result<Batch<'a>, Error> {
-        let batch = Batch::checked(segment, found);
+    pub(super) fn check<'a>(
+        &self,
+        segment: &'a Segment,
+        found: &FrameAt<'a>,
+    ) -> Result<SegmentBatch<'a>, Error> {
+        let batch = SegmentBatch::checked(segment, found);
         let checked = match &found.frame {
             Frame::Batch(frame) => frame.verify().map(drop),
             Frame::Legacy(message) => message.verify(),
@@ -106,7 +110,7 @@ impl Reader {
     }
 
     /// Returns the batch's record count.
-    pub(super) fn count(&mut self, batch: &Batch<'_>) -> Result<usize, Error> {
+    pub(super) fn count(&mut self, batch: &SegmentBatch<'_>) -> Result<usize, Error> {
         match &batch.frame {
             Frame::Batch(frame) => Ok(frame.records_count() as usize),
             Frame::Legacy(message) => Ok(self.legacy(batch, message)?.len()),
@@ -116,22 +120,22 @@ impl Reader {
     /// Calls `see` with each record.
     pub(super) fn each(
         &mut self,
-        batch: &Batch<'_>,
-        mut see: impl FnMut(KeyAndValue<'_>),
+        batch: &SegmentBatch<'_>,
+        mut see: impl FnMut(RecordFields<'_>),
     ) -> Result<(), Error> {
         match &batch.frame {
             Frame::Batch(frame) => self.with_records(batch, frame, |records| {
                 for record in records {
                     let record = record.map_err(|fault| batch.corrupt(Reason::Record(fault)))?;
                     let Record { offset, timestamp, key, value, .. } = record;
-                    see(KeyAndValue { offset, timestamp, key, value });
+                    see(RecordFields { offset, timestamp, key, value });
                 }
                 Ok(())
             }),
             Frame::Legacy(message) => {
                 let records = self.legacy(batch, message)?;
                 for LegacyRecord { offset, timestamp, key, value, .. } in records {
-                    see(KeyAndValue { offset, timestamp, key, value });
+                    see(RecordFields { offset, timestamp, key, value });
                 }
                 Ok(())
             }
@@ -141,7 +145,7 @@ impl Reader {
     /// Calls `read` with the records of a batch of magic 2.
     pub(super) fn with_records<T>(
         &mut self,
-        batch: &Batch<'_>,
+        batch: &SegmentBatch<'_>,
         frame: &BatchFrame<'_>,
         read: impl FnOnce(crate::batch::Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -152,7 +156,7 @@ impl Reader {
     /// The records of a message of magic 0 or 1.
     pub(super) fn legacy<'b>(
         &'b mut self,
-        batch: &Batch<'_>,
+        batch: &SegmentBatch<'_>,
         message: &LegacyMessage<'b>,
     ) -> Result<Vec<LegacyRecord<'b>>, Error> {
         let records = message.records(&mut self.decompressor, &self.limits);
@@ -162,7 +166,7 @@ impl Reader {
     /// Rebuilds the batch with its retained records.
     pub(super) fn rewrite(
         &mut self,
-        batch: &Batch<'_>,
+        batch: &SegmentBatch<'_>,
         frame: &BatchFrame<'_>,
         config: &LogConfig,
         delete_horizon_ms: Option<i64>,
@@ -185,7 +189,7 @@ impl Reader {
     /// Like `rewrite`, for magic 0 and 1. Returns `None` if all records are retained.
     pub(super) fn rewrite_legacy(
         &mut self,
-        batch: &Batch<'_>,
+        batch: &SegmentBatch<'_>,
         message: &LegacyMessage<'_>,
         stays: impl Fn(usize) -> bool,
     ) -> Result<Option<(Vec<u8>, usize)>, Error> {
@@ -206,11 +210,11 @@ impl Reader {
     }
 }
 
-fn not_built(batch: &Batch<'_>, fault: &BuildError) -> Error {
+fn not_built(batch: &SegmentBatch<'_>, fault: &BuildError) -> Error {
     batch.corrupt(Reason::Records(fault.to_string()))
 }
 
 /// Encodes the batch's header without any records.
-pub(super) fn header(batch: &Batch<'_>, frame: &BatchFrame<'_>) -> Result<Vec<u8>, Error> {
+pub(super) fn header(batch: &SegmentBatch<'_>, frame: &BatchFrame<'_>) -> Result<Vec<u8>, Error> {
     rewrite(frame, Compression::None, None, None, []).map_err(|fault| not_built(batch, &fault))
 }

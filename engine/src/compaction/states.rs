@@ -30,13 +30,13 @@ pub struct Uncleanable {
 /// The states of all partitions. A partition without an entry is free.
 #[derive(Debug, Default)]
 pub(super) struct States {
-    inner: Mutex<Inner>,
+    inner: Mutex<PartitionStates>,
     /// Notified of every change that a thread may wait for.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct PartitionStates {
     pauses: BTreeMap<TopicPartition, u32>,
     busy: BTreeSet<TopicPartition>,
     /// Includes the log, so that a recreated partition does not inherit the failure.
@@ -44,7 +44,7 @@ struct Inner {
     is_ending: bool,
 }
 
-impl Inner {
+impl PartitionStates {
     fn may_work(&self, partition: &TopicPartition) -> bool {
         !self.is_ending && !self.pauses.contains_key(partition)
     }
@@ -78,7 +78,7 @@ impl Busy<'_> {
 }
 
 impl States {
-    fn wait_while(&self, time: Duration, holds: impl Fn(&Inner) -> bool) {
+    fn wait_while(&self, time: Duration, holds: impl Fn(&PartitionStates) -> bool) {
         if !time.is_zero() {
             self.changed.wait_while_for(&mut self.inner.lock(), |inner| holds(inner), time);
         }
@@ -88,7 +88,7 @@ impl States {
     pub(super) fn pause(&self, partition: &TopicPartition) {
         *self.inner.lock().pauses.entry(partition.clone()).or_default() += 1;
         self.changed.notify_all();
-        let is_busy = |inner: &mut Inner| inner.busy.contains(partition);
+        let is_busy = |inner: &mut PartitionStates| inner.busy.contains(partition);
         self.changed.wait_while(&mut self.inner.lock(), is_busy);
     }
 

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use super::Pace;
 use super::choice::next_lag_ms;
 use super::dead_data::{BYTES_MIN, DeadData, Forecast};
-use super::passes::{BeforePass, Chosen, Method, Passes, catch_panic, cleanable_range};
+use super::passes::{BeforePass, Chosen, CleanMethod, PassRunner, catch_panic, cleanable_range};
 use super::states::Busy;
 use super::types::{CleanerMetrics, LogCleanerConfig};
 use crate::cold::ColdSort;
@@ -43,8 +43,8 @@ const QUICK_READ_BYTES: u64 = 64 << 20;
 const CRASHED_MINIMUMS: u64 = 4;
 
 pub(crate) struct StoreCleaner {
-    passes: Passes,
-    method: Method,
+    passes: PassRunner,
+    method: CleanMethod,
     dead_data: DeadData,
     /// Whether [`after_crash`](Self::after_crash) has yet to run.
     awaits_catch_up: AtomicBool,
@@ -112,10 +112,10 @@ impl StoreCleaner {
     pub(crate) fn new(
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
-        method: Method,
+        method: CleanMethod,
         before_pass: BeforePass,
     ) -> Result<Self, Error> {
-        let passes = Passes::new(Vec::new(), config, clock, Some(before_pass))?;
+        let passes = PassRunner::new(Vec::new(), config, clock, Some(before_pass))?;
         Ok(Self {
             passes,
             method,
@@ -167,9 +167,10 @@ impl StoreCleaner {
 
     fn step_within(&self, log: &Arc<Log>, allowance: &Allowance, occasion: Occasion) -> Step {
         let passes = &self.passes;
-        let Some(root) = passes.root_of(log).filter(|_| !log.compaction.is_closed()) else {
+        let Some(root) = passes.root_of(log) else { return Step::Idle(None) };
+        if log.compaction.is_closed() {
             return Step::Idle(None);
-        };
+        }
         if let Some(retry_ms) = passes.states.retry_at_ms(log, (passes.clock)()) {
             return Step::Idle(Some(retry_ms));
         }
@@ -255,7 +256,7 @@ impl StoreCleaner {
         }
     }
 
-    fn clean(&self, chosen: &Chosen<'_>, method: Method) -> Result<(), Error> {
+    fn clean(&self, chosen: &Chosen<'_>, method: CleanMethod) -> Result<(), Error> {
         let started_ms = Cell::new(0);
         let report = self.passes.clean(chosen, &mut |log, range, now_ms, pace| {
             started_ms.set(now_ms);

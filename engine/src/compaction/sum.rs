@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::Pace;
-use super::records::{AHEAD, KeyAndValue, Reader, read_single};
+use super::records::{AHEAD, RecordFields, RecordReader, read_single};
 use crate::error::Error;
 use crate::hash::mix;
 use crate::machine::crc::crc32c;
@@ -25,7 +25,7 @@ impl Sum {
     /// Digests the data records of segments, read from their files.
     pub(super) fn of(
         segments: &[Arc<Segment>],
-        reader: &mut Reader,
+        reader: &mut RecordReader,
         pace: &mut Pace<'_>,
     ) -> Result<Self, Error> {
         let mut sum = Self::default();
@@ -59,8 +59,8 @@ impl Sum {
     }
 
     #[inline]
-    pub(super) fn add(&mut self, record: &KeyAndValue<'_>) {
-        let KeyAndValue { offset, timestamp, key, value } = *record;
+    pub(super) fn add(&mut self, record: &RecordFields<'_>) {
+        let RecordFields { offset, timestamp, key, value } = *record;
         let digest =
             |bytes: Option<&[u8]>| bytes.map_or(u64::MAX, |b| u64::from(crc32c(b)) << 32 | b.len() as u64);
         let fields = [offset.0.cast_unsigned(), timestamp.cast_unsigned(), digest(key), digest(value)];

@@ -10,13 +10,13 @@ use crate::producer_state::AbortedTransaction;
 use crate::types::{Offset, ProducerId};
 
 /// First offset, marker offset, producer id and last stable offset, in scan order.
-type Entry = Reverse<(Offset, Offset, ProducerId, Offset)>;
+type AbortedAhead = Reverse<(Offset, Offset, ProducerId, Offset)>;
 
 /// The transactions open at the scan position. All of them end later in the log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CleanedTransactions {
     /// The aborted transactions whose first offset the scan has not reached yet.
-    ahead: BinaryHeap<Entry>,
+    ahead: BinaryHeap<AbortedAhead>,
     /// Open aborted transactions, and the number of their batches.
     aborted: HashMap<ProducerId, (AbortedTransaction, u64)>,
     /// Producers with data in an open transaction that commits, and the number of its batches.
@@ -25,7 +25,7 @@ pub(super) struct CleanedTransactions {
 
 /// A batch's role in its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum BatchRole {
     /// Committed or non-transactional data.
     Data,
     /// Aborted data, which is deleted.
@@ -47,22 +47,22 @@ impl CleanedTransactions {
     }
 
     /// Classifies the next batch. Fails if a control batch cannot be read.
-    pub(super) fn observe(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
+    pub(super) fn observe(&mut self, frame: &BatchFrame<'_>) -> Result<BatchRole, Reason> {
         self.reach(frame.last_offset());
         if frame.is_control() {
             return self.see_control(frame);
         }
         if !frame.is_transactional() {
-            return Ok(Role::Data);
+            return Ok(BatchRole::Data);
         }
         match self.aborted.get_mut(&frame.producer_id()) {
             Some((_, batches)) => {
                 *batches += 1;
-                Ok(Role::AbortedData)
+                Ok(BatchRole::AbortedData)
             }
             None => {
                 *self.committed.entry(frame.producer_id()).or_default() += 1;
-                Ok(Role::Data)
+                Ok(BatchRole::Data)
             }
         }
     }
@@ -89,27 +89,27 @@ impl CleanedTransactions {
         }
     }
 
-    fn see_control(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
+    fn see_control(&mut self, frame: &BatchFrame<'_>) -> Result<BatchRole, Reason> {
         let mut decompressor = Decompressor::new();
         let batch = frame.without_crc_check();
         let mut records = batch.records(&mut decompressor, &Limits::default()).map_err(Reason::records)?;
         let Some(record) = records.next() else {
             // An earlier pass has removed the marker's record.
-            return Ok(Role::MarkerOfNothing);
+            return Ok(BatchRole::MarkerOfNothing);
         };
         let record = record.map_err(|fault| Reason::Records(fault.to_string()))?;
         let control = ControlRecord::parse(&record).map_err(|fault| Reason::Records(fault.to_string()))?;
         let producer_id = frame.producer_id();
         Ok(match control.kind {
             ControlRecordType::Abort => match self.aborted.remove(&producer_id) {
-                Some((aborted, 1..)) => Role::Marker(Some(aborted)),
-                _ => Role::MarkerOfNothing,
+                Some((aborted, 1..)) => BatchRole::Marker(Some(aborted)),
+                _ => BatchRole::MarkerOfNothing,
             },
             ControlRecordType::Commit => match self.committed.remove(&producer_id) {
-                Some(1..) => Role::Marker(None),
-                _ => Role::MarkerOfNothing,
+                Some(1..) => BatchRole::Marker(None),
+                _ => BatchRole::MarkerOfNothing,
             },
-            ControlRecordType::Kraft(_) | ControlRecordType::Unknown(_) => Role::Marker(None),
+            ControlRecordType::Kraft(_) | ControlRecordType::Unknown(_) => BatchRole::Marker(None),
         })
     }
 }

@@ -20,13 +20,13 @@ const NOW: i64 = 1_700_000_000_000;
 const MB: u64 = 1_000_000;
 
 /// One run of a program, without background jobs.
-struct Run {
+struct ProgramRun {
     root: Arc<LogManager>,
     log: Arc<Log>,
     cleaner: StoreCleaner,
 }
 
-impl Run {
+impl ProgramRun {
     /// A close may compact 10 MB.
     fn start(storage: &Arc<dyn Storage>, now_ms: i64) -> Self {
         let config = LogConfig {
@@ -88,7 +88,7 @@ fn storage() -> Arc<dyn Storage> {
 fn a_close_leaves_a_long_pass_to_later_runs_until_the_log_has_grown_by_half() {
     let storage = storage();
     let sizes = [18, 8, 2, 2].map(|megabytes| {
-        let run = Run::start(&storage, NOW);
+        let run = ProgramRun::start(&storage, NOW);
         run.update(megabytes);
         run.close()
     });
@@ -98,7 +98,7 @@ fn a_close_leaves_a_long_pass_to_later_runs_until_the_log_has_grown_by_half() {
 #[test]
 fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
     let storage = storage();
-    let run = Run::start(&storage, NOW);
+    let run = ProgramRun::start(&storage, NOW);
     run.update(18);
     let gate = run.log.compaction.enter().expect("an open log");
     thread::scope(|scope| {
@@ -109,13 +109,13 @@ fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
     });
     run.end();
 
-    let run = Run::start(&storage, NOW);
+    let run = ProgramRun::start(&storage, NOW);
     assert_eq!(run.cleaner.dead_data.neglected_bytes(&run.log), Some(run.log.size()));
 }
 
 #[test]
 fn a_close_does_not_pay_the_throttle_for_a_pass_that_it_has_cancelled() {
-    let run = Run::start(&storage(), NOW);
+    let run = ProgramRun::start(&storage(), NOW);
     run.update(6);
     let debt = run.cleaner.passes.throttle.wait_after(1_000_000 * MB, Instant::now());
     assert!(debt >= Duration::from_secs(600), "{debt:?}");
@@ -128,7 +128,7 @@ fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_si
     for (has_time, expected) in [(false, [6, 12, 18, 24, 30, 8]), (true, [6, 12, 18, 24, 30, 36])] {
         let storage = storage();
         let sizes = [0, 1, 2, 3, 4, 5].map(|number| {
-            let run = Run::start(&storage, NOW);
+            let run = ProgramRun::start(&storage, NOW);
             run.cleaner.after_crash(&[Arc::clone(&run.log)]);
             if has_time && number == 3 {
                 // Nothing is due yet, so this only clears the mark.
@@ -143,7 +143,7 @@ fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_si
 
 #[test]
 fn the_background_leaves_a_log_alone_until_a_start_after_a_crash_has_caught_up() {
-    let run = Run::start(&storage(), NOW);
+    let run = ProgramRun::start(&storage(), NOW);
     run.update(20);
     run.cleaner.expect_catch_up();
     assert_eq!(run.cleaner.step(&run.log), Step::Blocked);
@@ -154,13 +154,13 @@ fn the_background_leaves_a_log_alone_until_a_start_after_a_crash_has_caught_up()
 #[test]
 fn tombstones_that_a_pass_has_had_to_keep_cause_no_further_pass() {
     let storage = storage();
-    let run = Run::start(&storage, NOW);
+    let run = ProgramRun::start(&storage, NOW);
     (0..18).for_each(|number| run.append(&vec![number; MB as usize], None));
     *run.log.compaction.kept_tombstones.lock() = Some(KeptTombstones::All);
     let steps = [(); 3].map(|()| run.cleaner.step(&run.log));
     assert_eq!(steps, [Step::Compacted, Step::Compacted, Step::Idle(None)]);
     assert_eq!(run.close(), 18);
 
-    let run = Run::start(&storage, NOW + 60_000);
+    let run = ProgramRun::start(&storage, NOW + 60_000);
     assert_eq!(run.cleaner.step(&run.log), Step::Idle(None));
 }
