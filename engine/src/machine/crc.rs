@@ -1,21 +1,22 @@
 //! CRC-32C kernels: carry-less multiplication, CRC instructions, or the portable crate.
 //!
-//! Typical messages have 100 to 400 bytes and are already in the cache, so the fixed costs of a kernel matter most. Each
-//! takes the odd bytes in one masked step, and branches only on the number of whole blocks.
+//! Typical messages have 100 to 400 bytes and are already in the cache, so the fixed costs of a kernel matter most. Each kernel
+//! handles the *odd bytes*, which do not fill a whole block, in one masked step. It branches only on the number of whole blocks.
 //!
 //! # Arithmetic
 //!
 //! Bytes are a polynomial over GF(2) whose highest power is the lowest bit of the first byte, so that a register
 //! loaded in little-endian order holds x^127 in bit 0 and x^0 in bit 127. Modulo the polynomial P of CRC-32C:
 //!
-//! 1. `crc(M) = !(M · x^32 + ones · x^(8n))`, with n bytes and the start value `ones` = 0xFFFFFFFF. The second term
-//!    depends on n alone: a table for short messages ([`START`]).
-//! 2. Zeroes before a message do not change M. So blocks are counted from its end, and the odd bytes are at its
-//!    start, in a block filled up with zeroes on the left.
-//! 3. A block may be replaced by any other that is congruent. `H · x^64 + L`, moved D bits to the left, is congruent
-//!    to `H · (x^(64 + D) mod P) + L · (x^D mod P)`: two multiplications, of at most 96 bits each (`fold_by`).
-//! 4. A carry-less product of two reflected registers has its bits one position too low, so each factor is a power less.
-//! 5. Everything is moved onto one last 128-bit lane; two `crc32` instructions there give `lane · x^32 mod P`.
+//! 1. For a message M of n bytes, `crc(M) = !(M · x^32 + ones · x^(8n))`, where `ones` is the start value 0xFFFFFFFF. The
+//!    second term depends only on n, so short messages take it from a table, [`START`].
+//! 2. Zeros before a message do not change M. So blocks are counted from the message's end, and the odd bytes at its start are
+//!    padded on the left with zeros to a whole block.
+//! 3. A 128-bit lane `H · x^64 + L`, moved D bits to the left, is congruent to `H · (x^(64 + D) mod P) + L · (x^D mod P)`. So
+//!    two multiplications, with results of at most 96 bits, *fold* it onto a later lane (`fold_by`).
+//! 4. A carry-less product of two bit-reflected registers comes out one position too low. To make up for that, each factor is
+//!    divided by x.
+//! 5. All lanes are folded onto the last. Two `crc32` instructions then give `lane · x^32 mod P`.
 #![expect(unsafe_code, reason = "CPU instructions that the build's baseline lacks, and loads from pointers")]
 
 use std::sync::OnceLock;
@@ -139,8 +140,8 @@ const fn x_to(n: u32) -> u32 {
     result
 }
 
-/// The factors that move a 128-bit lane `bits` to the left: for its first and its last eight bytes, each as the upper
-/// half of a reflected 64-bit register, and a power less (see 3 and 4 above).
+/// The two factors that move a 128-bit lane `bits` to the left: one for its first eight bytes, and one for its last eight. Each is
+/// divided by x, and stored in the upper half of a reflected 64-bit register (points 3 and 4 of the module's description).
 #[cfg(target_arch = "x86_64")]
 const fn fold_by(bits: u32) -> [u64; 2] {
     let last = over_x(x_to(bits));
@@ -150,8 +151,8 @@ const fn fold_by(bits: u32) -> [u64; 2] {
 /// The longest input for which each block has its own factors.
 const SHORT_MAX: usize = 511;
 
-/// `START[n]` is `ones · x^(8n - 32) mod P`: what the start value adds to the *block* that ends after n bytes; and
-/// `START[n + 4]` what it adds to the *sum* after n bytes.
+/// `START[n]` is `ones · x^(8n - 32) mod P`. The start value adds `START[n]` to a *block* that ends after n bytes, or equivalently
+/// `START[n + 4]` to the *CRC* of n bytes.
 static START: [u32; SHORT_MAX + 6] = {
     let mut table = [0; SHORT_MAX + 6];
     let mut value = u32::MAX;
@@ -160,6 +161,7 @@ static START: [u32; SHORT_MAX + 6] = {
         value = over_x(value);
         step += 1;
     }
+
     let mut n = 0;
     while n < table.len() {
         table[n] = value;
@@ -257,7 +259,7 @@ pub(super) mod x86 {
         }
     }
 
-    /// The first `odd` < 64 bytes from `start`, at the end of a block that begins with zeroes.
+    /// Loads the `odd` < 64 bytes at `start` into the end of a block that begins with zeros.
     ///
     /// # Safety
     /// `odd` bytes from `start` are readable.
@@ -271,6 +273,8 @@ pub(super) mod x86 {
         unsafe { _mm512_maskz_loadu_epi8(present, start.wrapping_add(odd).wrapping_sub(64).cast()) }
     }
 
+    /// The CRC of a long message. Four accumulators each fold every fourth block, so that their multiplications overlap.
+    ///
     /// # Safety
     /// `length` >= 256 bytes from `start` are readable.
     #[inline]
@@ -280,21 +284,24 @@ pub(super) mod x86 {
         const BY_2048: [u64; 2] = fold_by(2048);
         let by_512 = broadcast(BY_512);
         let by_2048 = broadcast(BY_2048);
-        // SAFETY: `next` reads the 64 bytes at `at`. First the odd bytes are read, then the whole blocks in order, of
-        // which there are length / 64 >= 4: `single` of them, the remainder by four, so that what is left is a
-        // multiple of four and not zero; four; and four per turn of the loop, while `at` has not reached `end`.
+        // SAFETY: `next` reads the 64 bytes at `at`. After the odd bytes, the message has length / 64 >= 4 whole blocks, which are
+        // read in order. The first loop takes `single` blocks, which leaves a non-zero multiple of four. The rest is read four at a
+        // time, until `at` reaches `end`.
         unsafe {
+
             let odd = length % 64;
             let end = start.add(length);
             let start_value = _mm512_maskz_set1_epi32(1 << 15, START[odd].cast_signed());
             let mut first = _mm512_xor_si512(head(start, odd), start_value);
             let mut at = start.add(odd);
             let next = |at: *const u8| _mm512_loadu_si512(at.cast());
+
             let single = length / 64 % 4;
             for _ in 0..single {
                 first = fold(first, by_512, next(at));
                 at = at.add(64);
             }
+
             let mut a = fold(first, by_512, next(at));
             let mut b = next(at.add(64));
             let mut c = next(at.add(128));
@@ -307,6 +314,7 @@ pub(super) mod x86 {
                 d = fold(d, by_2048, next(at.add(192)));
                 at = at.add(256);
             }
+
             let sum = add(multiply(a, &LAST[3]), multiply(b, &LAST[2]), multiply(c, &LAST[1]));
             !(finish(_mm512_xor_si512(sum, multiply(d, &LAST[0]))) as u32)
         }
@@ -347,7 +355,7 @@ pub(super) mod x86 {
         )
     }
 
-    /// The sum of four lanes that all stand for the last one, times x^32, mod P; in the lower half.
+    /// Adds four lanes that have been folded onto the last lane's position, and returns the sum times x^32, mod P, in the low 32 bits.
     #[inline]
     #[target_feature(enable = "avx512f,sse4.2")]
     fn finish(lanes: __m512i) -> u64 {
@@ -417,7 +425,7 @@ pub(super) mod scalar {
         }
     }
 
-    /// The sum of the bytes before the whole 16-byte blocks of a message, which has at least one; and those blocks.
+    /// Sums the bytes before a message's whole 16-byte blocks, and returns that sum and the blocks. There must be at least one block.
     ///
     /// # Safety
     /// The CPU has CRC instructions.
@@ -429,7 +437,7 @@ pub(super) mod scalar {
         let second = word(head[odd..].as_chunks().0[0]);
         // SAFETY: guaranteed by the caller.
         unsafe {
-            // The odd bytes, zero-padded in front and with the start value added; then the odd word.
+            // First the odd bytes, zero-padded in front and with the start value added. Then a whole word, if one is left over.
             let sum = step(0, first.wrapping_mul(PAD[odd][0]) ^ PAD[odd][1]);
             (select_unpredictable(bytes.len() & 8 != 0, step(sum, second), sum), bytes.as_rchunks().1)
         }
@@ -443,7 +451,8 @@ pub(super) mod scalar {
         unsafe { step(step(sum, word(block.as_chunks().0[0])), word(block.as_chunks().0[1])) }
     }
 
-    /// Returns `sum`. The compiler keeps these calls in order; without them it finishes one message before it starts the next.
+    /// Returns `sum` unchanged. The compiler cannot reorder these calls, which stops it from finishing one message before it starts
+    /// the next.
     #[inline(always)]
     fn in_order(sum: u64) -> u64 {
         #[cfg(not(miri))]
@@ -462,7 +471,7 @@ pub(super) mod scalar {
     /// The CPU has CRC instructions.
     #[inline(always)]
     pub(crate) unsafe fn padded<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
-        /// By padding: the masks of the first four words, and what the start value adds after them.
+        /// For each length of padding: the masks of the first four words, and then what the start value adds after those words.
         static FIRST: [[u64; 8]; 32] = {
             let mut table = [[0; 8]; 32];
             let mut at = 0;
@@ -475,6 +484,7 @@ pub(super) mod scalar {
             }
             table
         };
+
         let mut sums = [0; N];
         let firsts = messages.map(|message| &FIRST[message.padding]);
         for at in 0..4 {
@@ -483,10 +493,12 @@ pub(super) mod scalar {
                 *sum = in_order(unsafe { step(*sum, word(message.bytes.as_chunks().0[at]) & masks[at]) });
             }
         }
+
         // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
         for (sum, first) in sums.iter_mut().zip(firsts) {
             *sum ^= first[4];
         }
+
         for block in 1..blocks.min(16) {
             for at in 4 * block..4 * block + 4 {
                 for (sum, message) in sums.iter_mut().zip(&messages) {

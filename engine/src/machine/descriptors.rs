@@ -1,4 +1,4 @@
-//! The process's table of file descriptors.
+//! Grows the process's table of file descriptors in one step, before many files are opened on several threads.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -10,7 +10,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 /// The table doubles whenever it is full. In a process with several threads, each doubling waits for an RCU grace period of 10 to 20 ms,
 /// and so does every thread that opens a file in that time.
 pub(crate) fn reserve_descriptors(count: usize) {
-    // Closing a descriptor releases the process's POSIX locks on its file, and no program locks this one.
+    // Closing a descriptor releases the process's POSIX locks on its file, so use a file that no program locks.
     let Ok(lowest) = File::open("/dev/null") else { return };
     let highest = lowest.as_raw_fd().saturating_add(count.try_into().unwrap_or(i32::MAX));
     if let Ok(duplicate) = fcntl(&lowest, FcntlArg::F_DUPFD_CLOEXEC(highest)) {

@@ -1,7 +1,7 @@
 //! Detecting that this process is the child of a `fork`.
 //!
-//! A child shares its parent's descriptors and file locks. It has none of the parent's other threads, so the locks that
-//! those held stay locked. A value that it has inherited must therefore neither write, nor wait, nor clean up.
+//! A child shares its parent's descriptors and file locks. It has none of the parent's other threads, so any mutex that those
+//! threads held stays locked. A value that the child has inherited must therefore not write, wait or clean up.
 //!
 //! The C library reports each `fork`. It does not report a raw `clone` system call.
 #![expect(unsafe_code, reason = "pthread_atfork and a conditional drop have no safe form")]
@@ -55,7 +55,7 @@ impl Process {
     }
 }
 
-/// A value that only the process which created it drops. A child leaks its copy.
+/// A value that is dropped only in the process that created it. A child leaks its copy.
 pub(crate) struct ProcessBound<T> {
     value: ManuallyDrop<T>,
     process: Process,

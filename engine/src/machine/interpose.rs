@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use nix::libc::{self, clockid_t, cpu_set_t, pid_t, pthread_attr_t, pthread_t, timespec};
 
-/// One thread's view of a simulated kernel. The methods themselves use the real one.
+/// One thread's view of a simulated kernel. Calls that these methods make themselves go to the real kernel.
 pub(crate) trait Kernel: Send + Sync {
     /// Blocks until [`wake`](Self::wake) is called for `address`. Returns false if `timeout` came first.
     fn wait(&self, address: usize, timeout: Option<Timeout>) -> bool;

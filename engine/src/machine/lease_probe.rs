@@ -11,7 +11,7 @@ use nix::libc;
 /// The command that chooses the signal for a lease break.
 const F_SETSIG: libc::c_int = 10;
 
-/// Calls `work` while a read lease is held on a file. The lease is given up once an open has asked for that.
+/// Calls `work` while a read lease is held on a file. The lease is released once an open of the file is waiting for it.
 pub(crate) fn with_read_lease<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> T {
     let file = File::open(path).expect("the file");
     // SAFETY: the descriptor is open, and these commands take and return only integers.

@@ -1,8 +1,8 @@
 //! Memory-mapped files whose borrowed bytes cannot be changed through this crate.
 //!
-//! All handles to a file share one [`Inode`], whatever path they were opened by. A handle records the range that it has
-//! lent out in a [`Lease`], and a write or truncation that would touch a leased range fails. The table of inodes is
-//! process-wide because the aliasing is: any code can open any path.
+//! Rust requires that bytes behind a `&[u8]` never change. To ensure that, all handles to a file share one [`Inode`], whatever
+//! path they were opened by. A handle records the range that it has lent out in a [`Lease`], and a write or truncation that would
+//! touch a leased range fails. The table of inodes is process-wide, because any code in the process can open any path.
 //!
 //! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
 //!
@@ -35,7 +35,7 @@ static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// The number of mappings.
 static MAPPINGS: AtomicU64 = AtomicU64::new(0);
-/// With fewer mappings, the kernel's limit is not worth reading.
+/// Below this many mappings, the kernel's limit is not read.
 const MAPPINGS_UNCHECKED: u64 = 1024;
 
 /// The number of mappings for lookups.
@@ -43,7 +43,7 @@ static LOOKUP_MAPPINGS: AtomicU64 = AtomicU64::new(0);
 /// A sixteenth of Linux's default `vm.max_map_count`. Beyond it, lookups share the mappings of scans, and their read-ahead.
 const LOOKUP_MAPPINGS_MAX: u64 = 4096;
 
-/// Shorter mappings are not worth the system call.
+/// The minimum length of a mapping, so that a small, growing file is not mapped again and again.
 const LEN_MIN: u64 = 64 << 10;
 /// From this length, a mapping drops its pages before it is unmapped.
 const DROP_PAGES_FROM: u64 = 1 << 20;
@@ -113,7 +113,7 @@ struct Inode {
     process: Process,
 }
 
-/// Tells whether this process still has a file open or mapped, without keeping it so.
+/// Tells whether this process still has a file open or mapped, without keeping the file open.
 #[derive(Debug)]
 pub(crate) struct InodeWatch(Weak<Inode>);
 
@@ -129,7 +129,7 @@ impl InodeWatch {
 }
 
 impl MappedFile {
-    /// Also returns the file's metadata.
+    /// Wraps an open file, and also returns its metadata.
     pub(crate) fn new(file: File) -> io::Result<(Self, Metadata)> {
         let metadata = file.metadata()?;
         let inode = Inode::get((metadata.dev(), metadata.ino()));
@@ -217,7 +217,8 @@ impl MappedFile {
         }
     }
 
-    /// Like [`advise`](Self::advise), for a lasting hint. On a part, it would split the mapping in two for `vm.max_map_count`.
+    /// Like [`advise`](Self::advise), for the whole mapping. A lasting hint for only a range would split the mapping in two, and
+    /// both halves would count towards `vm.max_map_count`.
     pub(crate) fn advise_all(&self, advice: Advice) {
         if let Some(map) = self.map.load_full() {
             let _ = map.raw.advise(advice);
@@ -236,7 +237,8 @@ impl MappedFile {
                 .or_else(|_| self.mapping(range.end, Pattern::Scan))?,
             _ => self.mapping(range.end, Pattern::Scan)?,
         };
-        // The part is counted before the lease is read; `Lease::try_release` does the reverse.
+
+        // Count the part before reading the lease. `Lease::try_release` does the reverse, so one of the two sees the other.
         let Lease { start, end, parts, .. } = &*self.lease;
         parts.fetch_add(1, Ordering::SeqCst);
         let part = MappedPart { mapping, range: range.start as usize..range.end as usize };
@@ -256,22 +258,26 @@ impl MappedFile {
             Some(mapping) if end <= mapping.len() => return Ok(mapping),
             outgrown => outgrown.map_or(0, |mapping| mapping.len()),
         };
+
         let len_max = self.expected_len.get().copied().filter(|len| end <= *len).unwrap_or(u64::MAX);
         let len = outgrown.saturating_mul(2).min(len_max).max(end).max(LEN_MIN);
+
         if pattern == Pattern::Lookup && LOOKUP_MAPPINGS.load(Ordering::Relaxed) >= LOOKUP_MAPPINGS_MAX {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         check_mapping_count()?;
         let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
+
         MAPPED_BYTES.fetch_add(len, Ordering::Relaxed);
         MAPPINGS.fetch_add(1, Ordering::Relaxed);
         if pattern == Pattern::Lookup {
             LOOKUP_MAPPINGS.fetch_add(1, Ordering::Relaxed);
             let _ = raw.advise(Advice::Random);
         }
+
         let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern });
         push_weak(&mut self.lease.inode.mappings.lock(), &mapping);
-        // If this replaces a larger one from another thread, the next reader maps the file again.
+        // This may replace a larger mapping from another thread. The next reader then maps the file again.
         current.store(Some(Arc::clone(&mapping)));
         Ok(mapping)
     }
@@ -309,7 +315,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // `munmap` would do this under a lock that every other `mmap` and `munmap` of the process waits for.
+        // Otherwise `munmap` would drop the pages, under a lock that every other `mmap` and `munmap` of the process waits for.
         if self.len() >= DROP_PAGES_FROM {
             self.drop_pages();
         }
@@ -397,7 +403,7 @@ impl Drop for Inode {
     }
 }
 
-/// Adds a reference to a list. Dead ones are removed only when the list is full, so that a file with many handles takes linear time.
+/// Adds a weak reference to a list. Dead references are removed only when the list is full, so that the total time stays linear.
 fn push_weak<T>(list: &mut Vec<Weak<T>>, item: &Arc<T>) {
     if list.len() == list.capacity() {
         list.retain(|other| other.strong_count() > 0);
@@ -415,7 +421,7 @@ fn check_mapping_count() -> io::Result<()> {
     if count < ALLOWED.load(Ordering::Relaxed) {
         return Ok(());
     }
-    // It is read again at each refusal, so raising it takes effect without a restart.
+    // The limit is read again at each refusal, so raising it takes effect without a restart.
     let text = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     let limit: u64 = text.trim().parse().unwrap_or(u64::MAX);
     let allowed = limit / 8 * 7;
@@ -434,7 +440,7 @@ pub(crate) fn mapped_bytes() -> u64 {
     MAPPED_BYTES.load(Ordering::Relaxed)
 }
 
-/// Evicts the clean pages of a file from the page cache, as memory pressure would: also those that this crate has mapped.
+/// Evicts the clean pages of a file from the page cache, as memory pressure would. That includes pages that this crate has mapped.
 ///
 /// # Errors
 /// Any I/O error.
@@ -447,7 +453,7 @@ pub fn evict_file(file: &File) -> io::Result<()> {
     Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
-/// Starts to read the pages of mapped bytes that are not in the page cache, and no others, without waiting for them.
+/// Asks the kernel to read the uncached pages of these mapped bytes, without read-ahead, and does not wait.
 ///
 /// Cost: a system call for each 128 KiB, also if they are cached. It has no effect on bytes that are not from a file.
 pub(crate) fn prefetch_pages(bytes: &[u8]) {

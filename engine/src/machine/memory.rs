@@ -1,14 +1,16 @@
-//! The memory that is free in this process's container.
+//! Finds how much memory is free in this process's container (cgroup), so that a load can refuse to exceed it instead of being
+//! killed.
 
 use std::fs;
 use std::path::Path;
 
 use super::memory_bound::memory_headroom;
 
-/// The minimum reserve for everything except the maps.
+/// The minimum memory that is reserved for everything except a load's maps.
 const RESERVE_MIN: u64 = 128 << 20;
 
-/// The key in version 1's `memory.stat` of the lowest limit of a group and its ancestors, which a container may not see.
+/// The key in cgroup version 1's `memory.stat` that gives the lowest limit of a group and its ancestors. A container may be unable
+/// to see the ancestors themselves.
 const INHERITED_LIMIT: &str = "hierarchical_memory_limit";
 
 /// The files of a cgroup's memory controller.
@@ -53,12 +55,12 @@ fn without_reserve(free: u64) -> u64 {
     free - (free / 8).max(RESERVE_MIN).min(free / 2)
 }
 
-/// The least free memory of the groups that a process is in, as `/proc/self/cgroup` lists them.
+/// The smallest free memory among the process's cgroups and their ancestors. `groups` is the text of `/proc/self/cgroup`.
 fn free_in_groups(groups: &str, mount: &Path) -> Option<u64> {
     let free = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
-        // Version 2 has one hierarchy without a name; version 1 one for memory.
+        // Version 2 has a single, unnamed hierarchy. Version 1 has a separate hierarchy for memory.
         let (root, controller) = if controllers.is_empty() {
             (mount.to_path_buf(), VERSION_2)
         } else if controllers.split(',').any(|name| name == "memory") {
@@ -74,16 +76,18 @@ fn free_in_groups(groups: &str, mount: &Path) -> Option<u64> {
 }
 
 impl Controller {
-    /// `None` if the group has no limit.
+    /// The group's limit minus its unreclaimable usage, or `None` if it has no limit.
     fn free(&self, group: &Path) -> Option<u64> {
         let number = |file| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
         let statistics = fs::read_to_string(group.join("memory.stat")).unwrap_or_default();
         let statistic = |key: &str| {
             statistics.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse::<u64>().ok())
         };
+
         let limits = self.limits.iter().copied().filter_map(number).chain(statistic(INHERITED_LIMIT));
         // No limit is "max" in version 2, and a huge number in version 1.
         let limit = limits.min().filter(|limit| *limit < 1 << 60)?;
+
         let reclaimable = self.reclaimable.iter().copied().filter_map(statistic).fold(0, u64::saturating_add);
         let used = number(self.usage).unwrap_or(0).saturating_sub(reclaimable);
         Some(limit.saturating_sub(used))

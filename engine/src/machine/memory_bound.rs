@@ -4,7 +4,8 @@
 //! allocations of C libraries, so no code has to account for anything. It counts reserved pages, which are never fewer
 //! than the resident ones. Mapped files are not counted, because the kernel can evict them.
 //!
-//! Rust aborts when an allocation fails. [`BoundedAllocator`] lets the program clean up and explain itself instead.
+//! Rust aborts when an allocation fails. [`BoundedAllocator`] calls a function of the program instead, the *refusal*, which
+//! cleans up, explains the failure and exits.
 #![expect(unsafe_code, reason = "an allocator and a hook between fork and exec cannot be written without it")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -44,8 +45,8 @@ struct Bound {
 /// Keeps the anonymous memory of this process within `bytes`, from Linux 4.7 on.
 ///
 /// With [`BoundedAllocator`] as the global allocator, the first allocation that does not fit calls `refuse`, which must
-/// end the process. It may allocate a little. Other threads stop at their next allocation with their locks held, so it
-/// must not wait for a lock indefinitely. Anonymous mappings and new threads fail with ordinary errors.
+/// end the process. `refuse` may allocate a little. Other threads stop at their next allocation with their locks held, so
+/// `refuse` must not wait for a lock indefinitely. Anonymous mappings and new threads fail with ordinary errors.
 ///
 /// # Errors
 /// The process already has a bound, or may not change its limits.
@@ -95,7 +96,8 @@ pub fn refuse_if_bounded() {
     (bound.refuse)()
 }
 
-/// Keeps other threads from using up the refusal's memory, and from creating files while it deletes them.
+/// Blocks every thread but the refusing one forever. The others must not use up the refusal's memory, or create files while it
+/// deletes them.
 #[cold]
 fn stop_unless_refusing() {
     while !IS_REFUSING.get() {

@@ -1,4 +1,4 @@
-//! Prefetch hints. They affect only timing.
+//! Hints that ask the CPU to load memory before a loop needs it. They never change a result, and never fault.
 #![cfg_attr(not(miri), expect(unsafe_code, reason = "the instructions are intrinsics that take pointers"))]
 
 /// Prefetches the cache line of `address`.
@@ -13,7 +13,7 @@ pub(crate) fn prefetch_at<T>(slice: &[T], at: usize) {
     hint::<false>(slice.as_ptr().wrapping_add(at).cast());
 }
 
-/// Like [`prefetch_at`], for a line that will be written. If another core has it, this saves a second request.
+/// Like [`prefetch_at`], for a line that will be written. If another core holds the line, this saves a second request for ownership.
 #[inline(always)]
 pub(crate) fn prefetch_for_write<T>(slice: &[T], at: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -42,12 +42,12 @@ pub(crate) fn prefetch_far(bytes: &[u8], ahead: usize, lines: usize) {
     }
 }
 
-/// Takes the page faults of a mapped file ahead of byte `at`, because a prefetch of an unmapped page is dropped. Call it at
-/// least every 64 KiB, which is the least that one fault maps.
+/// Touches a mapped file ahead of byte `at` to take its page faults early, because the CPU drops a prefetch of an unmapped page.
+/// Call it at least every 64 KiB, which is the least that one fault maps.
 #[inline(always)]
 pub(crate) fn fault_ahead(bytes: &[u8], at: usize) {
     const FAULT_BYTES: usize = 64 << 10;
-    // The same byte for a whole block, so that it misses the cache at most once.
+    // Touch the same byte for all positions in a 64 KiB block, so that the touch misses the cache at most once.
     let start = bytes.as_ptr().addr();
     let ahead = (start + at + 2 * FAULT_BYTES).next_multiple_of(FAULT_BYTES) - start;
     std::hint::black_box(bytes.get(ahead).copied());

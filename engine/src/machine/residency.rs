@@ -1,7 +1,7 @@
-//! Sampling the page cache residency of a file.
+//! Samples which pages of a file are in the page cache, so that a load can choose between mapping and direct I/O.
 //!
 //! `mincore` answers without changing the cache. But systemd's `SystemCallFilter=@system-service` kills a process that calls
-//! it, and a process cannot ask what its filter allows. So a thread with any seccomp filter tries reads that may not wait.
+//! it, and a process cannot ask what its filter allows. So a thread with any seccomp filter uses non-blocking reads instead.
 #![expect(unsafe_code, reason = "these system calls have no safe form here")]
 
 use std::collections::hash_map::RandomState;
@@ -63,7 +63,7 @@ fn has_seccomp_filter() -> bool {
     unsafe { libc::prctl(libc::PR_GET_SECCOMP) > 0 }
 }
 
-/// The numbers of cached and sampled pages, according to reads with `RWF_NOWAIT`. Some file systems refuse those.
+/// The numbers of cached and sampled pages, according to reads with `RWF_NOWAIT`. Some file systems refuse such reads.
 fn readable_at_once(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     let page_bytes = page_bytes()? as u64;
     let pages = sampled(len.div_ceil(page_bytes), samples);
@@ -86,13 +86,14 @@ fn readable_at_once(file: &File, len: u64, samples: u64) -> io::Result<(usize, u
 
 /// The numbers of cached and sampled pages, according to `mincore`.
 fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
-    // A caller that neither owns the file nor may write it sees every page as cached. That depends on capabilities
-    // and user namespaces, so ask about a page that cannot be cached: one far past the end.
+    // The kernel reports every page as cached to a caller that neither owns the file nor may write it. Capabilities and user
+    // namespaces make that hard to predict, so first ask about a page that cannot be cached: one far past the end.
     let file_len = file.metadata()?.len();
     let past_end = (file_len + (1 << 30)).next_multiple_of(1 << 30);
     if count_present(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0..1)? > 0 {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
+
     let mapping = MmapOptions::new().map_raw_read_only(file)?;
     if (mapping.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -101,6 +102,7 @@ fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     if samples >= all {
         return Ok((count_present(&mapping, 0..all as usize)?, all as usize));
     }
+
     let pages = sampled(all, samples);
     let mut present = 0;
     for &page in &pages {

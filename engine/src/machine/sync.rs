@@ -1,8 +1,8 @@
 //! Locks, atomics and other shared cells at which the simulation can switch threads.
 //!
-//! Each type dereferences to the one that it is named after. With debug assertions, it first calls the simulation's hook, if
-//! there is one. Without them, it compiles to the plain type. Releasing a lock needs no hook, because other threads cannot
-//! tell how far a thread has come between two uses of shared state.
+//! Each type wraps the standard or `parking_lot` type of the same name, and dereferences to it. With debug assertions, each
+//! dereference first calls the simulation's hook, if one is set. Without them, the wrapper compiles to the plain type. Releasing a
+//! lock needs no hook, because other threads cannot observe a thread's progress between two uses of shared state.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -25,9 +25,9 @@ pub(crate) type SegQueue<T> = Preemptible<crossbeam::queue::SegQueue<T>>;
 
 static HOOK: std::sync::OnceLock<fn(&'static Location<'static>)> = std::sync::OnceLock::new();
 
-/// Has every thread call `hook` with its place in the source before it uses shared state.
+/// Makes every thread call `hook` with its source location before it uses shared state.
 ///
-/// Only the first call has an effect, and none without debug assertions.
+/// Only the first call has an effect, and only with debug assertions.
 pub fn set_preemption_hook(hook: fn(&'static Location<'static>)) {
     let _ = HOOK.set(hook);
 }
@@ -82,8 +82,8 @@ macro_rules! atomics {
                 Self(atomic::$name::new(value))
             }
 
-            /// A receiver is dereferenced before the arguments are evaluated. Without this method, no preemption point would
-            /// be between the two accesses of `count.store(count.load() + 1)`.
+            /// Puts the preemption point after the evaluation of `value`. Through `Deref` it would come before, and the simulation
+            /// could never switch threads between the two accesses of `count.store(count.load() + 1)`.
             #[inline(always)]
             #[cfg_attr(debug_assertions, track_caller)]
             pub(crate) fn store(&self, value: $value, order: Ordering) {
@@ -107,7 +107,7 @@ impl<T: RefCnt> Preemptible<ArcSwapAny<T>> {
         Self(ArcSwapAny::new(value))
     }
 
-    /// Like that of an atomic, its preemption point follows the evaluation of `value`.
+    /// Puts the preemption point after the evaluation of `value`, like the `store` of an atomic.
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn store(&self, value: T) {
         self.deref().store(value);

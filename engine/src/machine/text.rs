@@ -1,4 +1,4 @@
-//! The conversion of short ASCII text.
+//! A fast conversion of short ASCII byte strings, such as ids, to `&str`.
 #![expect(unsafe_code, reason = "the standard library has no stable conversion from ASCII")]
 
 /// The bytes as text, if they are ASCII. Unlike `str::from_utf8`, it does not step through the unaligned ends byte by byte.

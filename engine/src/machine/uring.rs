@@ -90,8 +90,8 @@ pub(crate) struct DirectFile {
 const BUFFER_ALIGNMENT: usize = 4096;
 
 impl DirectFile {
-    /// Opens a file for reading with `O_DIRECT` and asks for the alignment that this needs (`statx`, Linux 6.1; before
-    /// that and for file systems that do not say, 4096 bytes, which is enough for all common ones).
+    /// Opens a file for reading with `O_DIRECT`, and asks `statx` which alignment the reads need. Before Linux 6.1, and on file
+    /// systems that do not say, it assumes 4096 bytes, which is enough for all common file systems.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -104,6 +104,7 @@ impl DirectFile {
                     OpenError::Io(error)
                 }
             })?;
+
         // SAFETY: the structure is integers, for which zeroes are values; the empty path is a C string; the
         // descriptor is open; and the structure is of the size that the kernel writes.
         let (status, facts) = unsafe {
@@ -112,6 +113,7 @@ impl DirectFile {
             let mask = libc::STATX_DIOALIGN;
             (libc::statx(file.as_raw_fd(), empty, libc::AT_EMPTY_PATH, mask, &raw mut facts), facts)
         };
+
         let known = status == 0 && facts.stx_mask & libc::STATX_DIOALIGN != 0;
         let (memory, offset) =
             if known { (facts.stx_dio_mem_align, facts.stx_dio_offset_align) } else { (4096, 4096) };
@@ -155,8 +157,8 @@ pub(crate) struct Block<'a> {
     pub(crate) position: u64,
     /// The bytes kept from the previous block, then the new ones.
     pub(crate) bytes: &'a [u8],
-    /// Whether these are the last bytes of the file's range. Every file has exactly one such block, which is empty where
-    /// the range is; nothing can be kept of it.
+    /// Whether these are the last bytes of the file's range. Every file has exactly one last block, which is empty if the range
+    /// is empty. No bytes can be kept from a last block.
     pub(crate) last: bool,
 }
 
@@ -168,9 +170,9 @@ pub(crate) struct DirectReader {
     slots: Vec<Slot>,
     /// The unfinished files, in order.
     sources: VecDeque<Source>,
-    /// The number of the first of them.
+    /// The file number of the first element of `sources`.
     first_source: usize,
-    /// Numbers of blocks returned and requested.
+    /// The numbers of blocks that were returned to the caller, and that were requested from the kernel.
     given: usize,
     asked: usize,
     /// Buffers whose read must be submitted or resubmitted.
@@ -183,12 +185,13 @@ pub(crate) struct DirectReader {
     spill: Vec<u8>,
 }
 
+/// A file and the part of its range that has not been requested yet.
 struct Source {
     direct: DirectFile,
     end: u64,
     /// Bytes before the range that alignment makes us read.
     skip: usize,
-    /// Where the next block is to be read; `None` when all have been.
+    /// The position of the next block to request, or `None` if all blocks have been requested.
     next: Option<u64>,
 }
 
@@ -202,6 +205,7 @@ enum ReadState {
     Failed(Option<i32>),
 }
 
+/// The read that fills one buffer.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     file: usize,
@@ -217,6 +221,7 @@ struct Slot {
     state: ReadState,
 }
 
+/// The block that the caller currently borrows.
 struct Lent {
     /// The buffer that holds it; `None` for `spill`.
     buffer: Option<usize>,
@@ -246,6 +251,7 @@ impl DirectReader {
         {
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         let count = depth + 1;
         let idle = Slot {
             file: 0,
@@ -283,7 +289,7 @@ impl DirectReader {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let next = Some(range.start - skip);
-        // Less than the alignment, which divides the bytes of a block.
+        // The cast is safe: `skip` is below the alignment, which divides the block size.
         let skip = skip as usize;
         self.sources.push_back(Source { direct, end: range.end, skip, next });
         Ok(self.first_source + self.sources.len() - 1)
@@ -302,6 +308,7 @@ impl DirectReader {
             let source = io::ErrorKind::InvalidInput.into();
             return Err(ReadError { file: self.first_source, position, source });
         }
+
         let index = self.given % self.slots.len();
         self.keep(keep, index);
         self.fill();
@@ -318,7 +325,7 @@ impl DirectReader {
             self.spill.extend_from_slice(self.buffers.bytes(index, block));
             (None, 0..self.spill.len())
         };
-        // Bytes are kept within a file only, and `skip` is 0 after its first block: this is not negative.
+        // This cannot underflow: bytes are kept only within a file, and `skip` is 0 after a file's first block.
         let position = position + skip as u64 - keep as u64;
         self.given += 1;
         self.lent = Some(Lent { buffer, bytes, position, last });
@@ -371,12 +378,14 @@ impl DirectReader {
                 source = sources.next();
                 continue;
             };
+
             let index = self.asked % self.slots.len();
-            // At most the bytes of a block.
+            // The cast is safe, because the result is at most the block size.
             let needed = (*end - position).min(self.buffers.block_bytes() as u64) as usize;
             let last = position + needed as u64 == *end;
             let state = if needed == *skip { ReadState::Ready } else { ReadState::Reading };
             let skip = std::mem::take(skip);
+
             self.slots[index] =
                 Slot { file: *file, position, skip, needed, present: 0, last, retries: 0, state };
             *next = if last { None } else { Some(position + needed as u64) };
@@ -392,7 +401,7 @@ impl DirectReader {
         while let Some(index) = self.to_read.pop_front() {
             let slot = self.slots[index];
             let direct = &self.sources[slot.file - self.first_source].direct;
-            // The alignment divides the bytes of a block, of which `present` ones end at a multiple of it.
+            // The rounded length fits the buffer, because both the block size and `present` are multiples of the alignment.
             let length = (slot.needed - slot.present).next_multiple_of(direct.alignment as usize);
             let descriptor = types::Fd(direct.file.as_raw_fd());
             let (to, length) = self.buffers.lend(index, slot.present, length);
@@ -400,9 +409,8 @@ impl DirectReader {
                 .offset(slot.position + slot.present as u64)
                 .build()
                 .user_data(index as u64);
-            // SAFETY: the memory is the kernel's until the read completes: `lend` says so to `buffers`, which
-            // gives it to no other read and is not freed before. The descriptor is open: its source is dropped after
-            // the last of its blocks was given to the caller, and with the reader.
+            // SAFETY: `lend` has marked the memory as the kernel's, so `buffers` neither reuses nor frees it until the read
+            // completes. The descriptor stays open: its source is dropped only after its last block was returned, or with the reader.
             let pushed = unsafe { self.ring.submission().push(&read) };
             // There are as many entries as buffers, and each buffer has one read at most.
             pushed.expect("an entry for every buffer");
@@ -436,7 +444,7 @@ impl DirectReader {
     /// Reaps completions.
     fn take_answers(&mut self) {
         while let Some(answer) = self.ring.completion().next() {
-            // It is an index that `push_pending` gave.
+            // `push_pending` has stored the buffer's index here.
             let index = answer.user_data() as usize;
             self.in_flight -= 1;
             // SAFETY: this completes the only read of that buffer.
@@ -461,7 +469,7 @@ impl fmt::Debug for DirectReader {
 }
 
 impl Drop for DirectReader {
-    /// Waits for the reads in flight, some milliseconds: the kernel writes into our memory until they are done.
+    /// Waits a few milliseconds for the reads in flight, because the kernel writes into the buffers until they are done.
     fn drop(&mut self) {
         while self.in_flight > 0 {
             if enter(&self.ring, 1).is_err() {
@@ -499,7 +507,7 @@ impl Slot {
     }
 }
 
-/// Submits the queued reads and waits for this many completions.
+/// Submits the queued reads and waits for `answers` completions.
 fn enter(ring: &IoUring, answers: usize) -> io::Result<()> {
     let mut retries = 0;
     loop {

@@ -1,4 +1,4 @@
-//! Choosing a CPU path and running a loop on it.
+//! Detects which *CPU paths* (instruction sets) this machine supports, and runs a loop in the version that was compiled for one.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,10 +1,11 @@
 //! The names of the loops that are compiled for each CPU path.
 //!
-//! A profiler names a sample after the function that holds the loop, and a symbol omits the type arguments of that function. So
-//! each loop has functions of its own, such as `<loops::CheckCrcs as Loop>::avx2`.
+//! A profiler names a sample after the function that holds the loop, and a symbol omits that function's type arguments. With one
+//! generic function, all loops would have the same name. So each loop gets functions of its own, such as
+//! `<loops::CheckCrcs as Loop>::avx2`.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
-/// The functions that run one loop, which must be `#[inline(always)]`, with the instructions of each path.
+/// Runs a loop with the instructions of each CPU path enabled. The loop, `inner`, must be `#[inline(always)]`.
 pub(crate) trait Loop: Default {
     /// # Safety
     /// `Avx512::detect` must have succeeded.

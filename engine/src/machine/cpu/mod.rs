@@ -2,6 +2,8 @@
 //!
 //! A release runs on any CPU of its architecture. Hot loops are written once, as [`Work`] over the [`Cpu`] trait, and
 //! compiled again for each instruction set. [`CpuKind`] selects the version to run.
+//!
+//! Read `ops` for the traits, `portable` for their simplest implementation, and then `dispatch`.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -13,6 +15,7 @@ pub(crate) mod loops;
 mod neon;
 mod ops;
 mod portable;
+
 /// Marks the calling branch as unlikely. `std::hint::cold_path` needs Rust 1.95.
 #[cold]
 #[inline(always)]

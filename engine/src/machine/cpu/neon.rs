@@ -1,4 +1,4 @@
-//! The path for AArch64 with the CRC and PMULL extensions.
+//! The [`Cpu`] operations for AArch64 with the CRC and PMULL extensions. `ops.rs` says what each operation does.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
 use std::arch::aarch64::*;

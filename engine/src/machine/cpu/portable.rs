@@ -1,4 +1,4 @@
-//! The path for any CPU: plain Rust, and an indirect call for the CRC.
+//! The [`Cpu`] operations for any CPU: plain Rust, and an indirect call for the CRC. `ops.rs` says what each operation does.
 
 use super::loops::Loop;
 use super::ops::{BLOCK, Cpu, words};

@@ -1,4 +1,4 @@
-//! Every supported path against byte-by-byte reference models.
+//! Compares the operations of every supported CPU path with byte-by-byte reference models.
 
 use super::*;
 use crate::machine::crc::Padded;
@@ -36,15 +36,18 @@ impl Work for CheckBytes {
         let one: Vec<u8> = (0..530).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
         for len in (0..=260_usize).filter(|len| !cfg!(miri) || [0, 9, 40, 64, 65, 257].contains(len)) {
             assert_eq!(cpu.crc32c(&one[..len]), crc32c::crc32c(&one[..len]), "{len} bytes");
+
             let blocks = 1 + len / 17;
             let messages = [0, 5, 18]
                 .map(|at| Padded { bytes: one[at..].first_chunk().unwrap(), padding: (len + at) % 32 });
             let sums = messages.map(|Padded { bytes, padding }| crc32c::crc32c(&bytes[padding..32 * blocks]));
             assert_eq!(cpu.crc32c_padded(messages, blocks), sums, "{blocks} blocks");
+
             #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
             let shared =
                 std::array::from_fn(|word| u64::from_ne_bytes(one[len..].as_chunks().0[word]).into());
             assert_eq!(cpu.load_shared(&shared), one[len..][..BLOCK]);
+
             for changed in [0, len / 2, len.saturating_sub(1), len, 63] {
                 let what = format!("{}, {len} bytes, byte {changed} changed", self.0);
                 let mut other = one.clone();
@@ -72,7 +75,7 @@ impl Work for CheckProbe {
     type Loop = loops::Test;
 
     fn run<C: Cpu>(self, cpu: C) {
-        // Every line of words that are equal (0), zero (1) or different (2).
+        // Try every combination of eight words that each match (0), are zero (1) or differ (2).
         for line in (0..3_usize.pow(8)).step_by(if cfg!(miri) { 401 } else { 1 }) {
             let kind = |at: usize| line / 3_usize.pow(at as u32) % 3;
             let words = std::array::from_fn(|at| [0x1_8000_0042, 0x42 << 32, 0x42_0000_0100][kind(at)]);

@@ -1,4 +1,5 @@
-//! Read buffers, and their ownership between the kernel and the reader.
+//! The buffers of the io_uring reader. While a read is in flight, the kernel owns its buffer, and Rust code must not reference it.
+//! This file tracks that ownership, and panics on a violation.
 #![expect(unsafe_code, reason = "the kernel writes into this memory, which references cannot express")]
 
 use std::mem::ManuallyDrop;
@@ -24,8 +25,8 @@ pub(super) struct Buffers {
     away: Vec<bool>,
 }
 
-/// Asks for huge pages where they are worth their size. A read of 1 MiB into small pages is a list of up to 256 pieces, which the
-/// kernel pins one by one, and which a virtual disk may serve at a third of its speed.
+/// Allocates memory, on huge pages if it fills one. A read of 1 MiB into small pages is a list of up to 256 pieces. The kernel
+/// pins these one by one, and a virtual disk may serve them at a third of its speed.
 fn allocate(bytes: usize) -> io::Result<MmapMut> {
     if bytes < HUGE_PAGE_BYTES {
         return MmapMut::map_anon(bytes);
@@ -51,11 +52,11 @@ impl Buffers {
         self.block_bytes
     }
 
-    /// The address of a byte of a buffer, whose block begins at [`HEADROOM`]; the end is allowed.
+    /// The address of byte `byte` of buffer `index`, counted from the start of its headroom. It may be the buffer's end.
     fn at(&self, index: usize, byte: usize) -> *mut u8 {
         let stride = HEADROOM + self.block_bytes;
         assert!(index < self.away.len() && byte <= stride, "byte {byte} of a stride of {stride}");
-        // SAFETY: within the memory, or at its end: it has a stride for every element of `away`.
+        // SAFETY: the address is within the memory or at its end, because the memory has a stride for every element of `away`.
         unsafe { self.base.add(index * stride + byte) }
     }
 
@@ -64,9 +65,9 @@ impl Buffers {
         assert!(!self.away[index], "the kernel owns the block");
         assert!(range.start <= range.end);
         self.at(index, range.end);
-        // SAFETY: in bounds of one buffer, as `at` checked; initialised, since a new mapping is zeroes. Nothing writes
-        // into it for the life of the reference: the kernel has not got it, and to give it to the kernel, like our own
-        // writing, takes `&mut self`.
+        // SAFETY: `at` has checked that the range is within one buffer. The bytes are initialised, since a new mapping is zeroed.
+        // Nothing writes to them while the reference lives: the kernel does not own them now, and both lending them to the kernel
+        // and writing to them need `&mut self`.
         unsafe { slice::from_raw_parts(self.at(index, range.start), range.len()) }
     }
 
@@ -75,8 +76,8 @@ impl Buffers {
         assert!(from != to && range.len() <= HEADROOM);
         let to = self.at(to, HEADROOM - range.len());
         let bytes = self.bytes(from, range);
-        // SAFETY: the target is the end of the other buffer's headroom, `bytes.len()` bytes, into which the kernel never
-        // writes and to which there is no reference: that would borrow `self`. Different buffers do not overlap.
+        // SAFETY: the target is the last `bytes.len()` bytes of the other buffer's headroom. The kernel never writes there, and any
+        // reference to them would borrow `self`. Different buffers do not overlap.
         unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
     }
 
@@ -107,7 +108,7 @@ impl Buffers {
     /// Frees the memory.
     ///
     /// # Safety
-    /// The kernel has none of it, and this is the last use of the buffers.
+    /// The kernel owns none of the memory, and the buffers are not used again.
     pub(super) unsafe fn free(&mut self) {
         // SAFETY: the caller's promise; references into the memory borrow `self`, so there are none.
         unsafe { ManuallyDrop::drop(&mut self.memory) };
@@ -124,9 +125,9 @@ mod tests {
         for (index, text) in [b"first", b"other"].into_iter().enumerate() {
             let (to, length) = buffers.lend(index, 3, text.len());
             assert_eq!(length, 5);
-            // SAFETY: the test is the kernel here: it writes as much as it was given.
+            // SAFETY: the test plays the kernel, and writes only the bytes that it was lent.
             unsafe { to.copy_from_nonoverlapping(text.as_ptr(), text.len()) };
-            // SAFETY: and does so no more.
+            // SAFETY: the write has completed.
             unsafe { buffers.take_back(index) };
         }
         buffers.carry(0, HEADROOM + 5..HEADROOM + 8, 1);

@@ -1,3 +1,5 @@
+//! Compares the direct reader with plain reads, and tests its errors and its drop.
+
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
@@ -45,7 +47,7 @@ impl Noise {
     }
 }
 
-/// Reads all that was pushed, keeps what `keep` says of each block's bytes, and compares with what the ranges hold.
+/// Reads every pushed range and compares it with `expected`. Given a block's length, `keep` returns how many bytes to keep.
 fn compare(
     reader: &mut DirectReader,
     expected: &[&[u8]],
@@ -227,7 +229,7 @@ fn invalid_requests_are_refused_and_change_nothing() {
 #[test]
 #[cfg_attr(miri, ignore = "no such files there")]
 fn unsupported_direct_io_is_distinguished_from_a_failed_open() {
-    // Files of procfs are made while they are read. This one an emulator of another CPU leaves as it is.
+    // procfs has no direct I/O. Unlike some of its files, this one is not replaced when qemu emulates another CPU.
     assert!(matches!(DirectFile::open(Path::new("/proc/version")), Err(OpenError::Refused)));
     let missing = DirectFile::open(Path::new("/proc/self/no such file"));
     assert!(matches!(missing, Err(OpenError::Io(error)) if error.kind() == io::ErrorKind::NotFound));
@@ -245,6 +247,7 @@ fn a_completion_fills_retries_or_fails_its_slot() {
         retries: 0,
         state: ReadState::Reading,
     };
+
     let cases = [
         (8192, 12_288, ReadState::Ready),
         (4904, 9000, ReadState::Ready),
@@ -256,11 +259,13 @@ fn a_completion_fills_retries_or_fails_its_slot() {
         (-libc::EINTR, 4096, ReadState::Reading),
         (-libc::EAGAIN, 4096, ReadState::Reading),
     ];
+
     for (result, present, state) in cases {
         let mut slot = reading;
         slot.answered(result, 512);
         assert_eq!((slot.present, slot.state), (present, state), "{result}");
     }
+
     let mut slot = reading;
     for _ in 0..RETRIES_MAX {
         slot.answered(-libc::EAGAIN, 512);
