@@ -183,12 +183,12 @@ pub(super) mod x86 {
 
     /// Factors for the four lanes of a block.
     #[repr(align(64))]
-    struct Block([[u64; 2]; 4]);
+    struct LaneFactors([[u64; 2]; 4]);
 
     /// `LAST[k]` folds each lane of the block that is followed by k blocks onto the last lane. That lane is multiplied
     /// too (by x^0), so that all are treated alike.
-    static LAST: [Block; SHORT_MAX.div_ceil(64)] = {
-        let mut blocks = [const { Block([[0; 2]; 4]) }; _];
+    static LAST: [LaneFactors; SHORT_MAX.div_ceil(64)] = {
+        let mut blocks = [const { LaneFactors([[0; 2]; 4]) }; _];
         let mut k = 0;
         while k < SHORT_MAX.div_ceil(16) {
             blocks[k / 4].0[k % 4] = fold_by(128 * (k as u32 / 4 * 4 + 3 - k as u32 % 4));
@@ -288,7 +288,6 @@ pub(super) mod x86 {
         // read in order. The first loop takes `single` blocks, which leaves a non-zero multiple of four. The rest is read four at a
         // time, until `at` reaches `end`.
         unsafe {
-
             let odd = length % 64;
             let end = start.add(length);
             let start_value = _mm512_maskz_set1_epi32(1 << 15, START[odd].cast_signed());
@@ -336,8 +335,8 @@ pub(super) mod x86 {
     /// Moves each lane by its own factors.
     #[inline]
     #[target_feature(enable = "avx512f,vpclmulqdq")]
-    fn multiply(block: __m512i, factors: &Block) -> __m512i {
-        // SAFETY: a `Block` is 64 bytes, aligned to 64.
+    fn multiply(block: __m512i, factors: &LaneFactors) -> __m512i {
+        // SAFETY: a `LaneFactors` is 64 bytes, aligned to 64.
         let factors = unsafe { _mm512_load_si512((&raw const *factors).cast()) };
         _mm512_xor_si512(
             _mm512_clmulepi64_epi128::<0x00>(block, factors),

@@ -251,7 +251,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: c_uint) -> is
 
 type StartRoutine = extern "C" fn(*mut c_void) -> *mut c_void;
 
-struct Start {
+struct ThreadStart {
     kernel: Arc<dyn Kernel>,
     routine: StartRoutine,
     argument: *mut c_void,
@@ -259,8 +259,8 @@ struct Start {
 
 extern "C" fn start_thread(start: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` below has leaked this box for this thread alone.
-    let start = unsafe { Box::from_raw(start.cast::<Start>()) };
-    let Start { kernel, routine, argument } = *start;
+    let start = unsafe { Box::from_raw(start.cast::<ThreadStart>()) };
+    let ThreadStart { kernel, routine, argument } = *start;
     run_under(kernel, || routine(argument))
 }
 
@@ -280,7 +280,7 @@ unsafe extern "C" fn pthread_create(
         let Some(kernel) = with_kernel(|kernel| kernel.spawn()) else {
             return create(handle, attributes, routine, argument);
         };
-        let start = Box::new(Start { kernel: Arc::clone(&kernel), routine, argument });
+        let start = Box::new(ThreadStart { kernel: Arc::clone(&kernel), routine, argument });
         let code = create(handle, attributes, start_thread, Box::into_raw(start).cast());
         assert_eq!(code, 0, "the host cannot start another thread");
         with_kernel(|_| kernel.set_handle(*handle));

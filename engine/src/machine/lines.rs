@@ -73,7 +73,10 @@ impl Lines {
 
     /// Faults in the pages of some lines.
     pub(crate) fn populate(&self, lines: Range<usize>) {
-        if let Some(mapping) = self.mapping.as_ref().filter(|_| !cfg!(miri) && lines.end <= self.count) {
+        if !cfg!(miri)
+            && lines.end <= self.count
+            && let Some(mapping) = &self.mapping
+        {
             // Kernels before 5.14 refuse this, and fault the pages in on use.
             let [start, len] = [lines.start, lines.len()].map(|count| count * size_of::<Line>());
             let _ = mapping.advise_range(memmap2::Advice::PopulateWrite, start, len);

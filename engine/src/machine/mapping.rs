@@ -1,7 +1,7 @@
 //! Memory-mapped files whose borrowed bytes cannot be changed through this crate.
 //!
-//! Rust requires that bytes behind a `&[u8]` never change. To ensure that, all handles to a file share one [`Inode`], whatever
-//! path they were opened by. A handle records the range that it has lent out in a [`Lease`], and a write or truncation that would
+//! Rust requires that bytes behind a `&[u8]` never change. To ensure that, all handles to a file share one [`SharedInode`], whatever
+//! path they were opened by. A handle records the range that it has lent out in a [`RangeLease`], and a write or truncation that would
 //! touch a leased range fails. The table of inodes is process-wide, because any code in the process can open any path.
 //!
 //! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
@@ -28,7 +28,7 @@ use super::fork::Process;
 use super::residency::page_bytes;
 
 /// Open or mapped files, by device and inode number.
-static INODES: Mutex<BTreeMap<(u64, u64), Weak<Inode>>> = Mutex::new(BTreeMap::new());
+static INODES: Mutex<BTreeMap<(u64, u64), Weak<SharedInode>>> = Mutex::new(BTreeMap::new());
 
 /// The address space that all mappings take.
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -65,7 +65,7 @@ pub(crate) enum Pattern {
 #[derive(Debug)]
 pub(crate) struct MappedFile {
     // Dropped first: once the file is closed and unmapped, its inode number can be reused.
-    lease: Arc<Lease>,
+    lease: Arc<RangeLease>,
     file: File,
     map: ArcSwapOption<Mapping>,
     lookup_map: ArcSwapOption<Mapping>,
@@ -81,16 +81,16 @@ pub(crate) struct MappedPart {
 
 #[derive(Debug)]
 struct Mapping {
-    lease: Arc<Lease>,
+    lease: Arc<RangeLease>,
     raw: MmapRaw,
     pattern: Pattern,
 }
 
-/// The smallest range that covers everything one handle has lent out. It changes under [`Inode::leases`], and shrinks
+/// The smallest range that covers everything one handle has lent out. It changes under [`SharedInode::leases`], and shrinks
 /// only when no part is alive.
 #[derive(Debug)]
-struct Lease {
-    inode: Arc<Inode>,
+struct RangeLease {
+    inode: Arc<SharedInode>,
     start: AtomicU64,
     end: AtomicU64,
     /// The number of live [`MappedPart`]s.
@@ -98,14 +98,14 @@ struct Lease {
 }
 
 #[derive(Debug)]
-struct Inode {
+struct SharedInode {
     key: (u64, u64),
     /// Held during every write and truncation. Taken before `leases`.
     writer: Mutex<()>,
     /// The file has at least this many bytes, and no lease extends past them. Changes under `writer`.
     known_len: AtomicU64,
     /// Also held while bytes below `known_len` are changed.
-    leases: Mutex<Vec<Weak<Lease>>>,
+    leases: Mutex<Vec<Weak<RangeLease>>>,
     /// The start of preallocated space that a writer is still filling.
     unwritten: Mutex<Weak<AtomicU64>>,
     /// The mappings of all handles, including outgrown ones. Nothing is locked under it.
@@ -115,7 +115,7 @@ struct Inode {
 
 /// Tells whether this process still has a file open or mapped, without keeping the file open.
 #[derive(Debug)]
-pub(crate) struct InodeWatch(Weak<Inode>);
+pub(crate) struct InodeWatch(Weak<SharedInode>);
 
 impl InodeWatch {
     /// Watches the file with a device and inode number, until its current handles and parts are gone.
@@ -132,8 +132,8 @@ impl MappedFile {
     /// Wraps an open file, and also returns its metadata.
     pub(crate) fn new(file: File) -> io::Result<(Self, Metadata)> {
         let metadata = file.metadata()?;
-        let inode = Inode::get((metadata.dev(), metadata.ino()));
-        let lease = Arc::new(Lease { inode, start: u64::MAX.into(), end: 0.into(), parts: 0.into() });
+        let inode = SharedInode::get((metadata.dev(), metadata.ino()));
+        let lease = Arc::new(RangeLease { inode, start: u64::MAX.into(), end: 0.into(), parts: 0.into() });
         let mapped = Self {
             lease,
             file,
@@ -238,8 +238,8 @@ impl MappedFile {
             _ => self.mapping(range.end, Pattern::Scan)?,
         };
 
-        // Count the part before reading the lease. `Lease::try_release` does the reverse, so one of the two sees the other.
-        let Lease { start, end, parts, .. } = &*self.lease;
+        // Count the part before reading the lease. `RangeLease::try_release` does the reverse, so one of the two sees the other.
+        let RangeLease { start, end, parts, .. } = &*self.lease;
         parts.fetch_add(1, Ordering::SeqCst);
         let part = MappedPart { mapping, range: range.start as usize..range.end as usize };
         if range.end > end.load(Ordering::SeqCst) || range.start < start.load(Ordering::Acquire) {
@@ -283,7 +283,7 @@ impl MappedFile {
     }
 
     fn extend_lease(&self, range: &Range<u64>) -> io::Result<()> {
-        let Lease { inode, start, end, .. } = &*self.lease;
+        let RangeLease { inode, start, end, .. } = &*self.lease;
         let mut leases = inode.leases.lock();
         if range.end > inode.known_len.load(Ordering::Acquire) {
             let _writer = MutexGuard::unlocked(&mut leases, || inode.writer.lock());
@@ -344,9 +344,9 @@ impl Drop for MappedPart {
     }
 }
 
-impl Lease {
+impl RangeLease {
     /// Empties the lease unless a part is alive. A concurrent borrower is either counted here, or sees the empty lease and
-    /// waits for [`Inode::leases`], which the caller holds.
+    /// waits for [`SharedInode::leases`], which the caller holds.
     fn try_release(&self) -> bool {
         let end = self.end.swap(0, Ordering::SeqCst);
         let is_unused = self.parts.load(Ordering::SeqCst) == 0;
@@ -359,7 +359,7 @@ impl Lease {
     }
 }
 
-impl Inode {
+impl SharedInode {
     fn get(key: (u64, u64)) -> Arc<Self> {
         let mut inodes = INODES.lock();
         inodes.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -379,17 +379,17 @@ impl Inode {
     }
 
     /// Fails if a lease overlaps `range`. Otherwise no lease can grow until the guard is dropped.
-    fn lock_unleased(&self, range: Range<u64>) -> io::Result<MutexGuard<'_, Vec<Weak<Lease>>>> {
+    fn lock_unleased(&self, range: Range<u64>) -> io::Result<MutexGuard<'_, Vec<Weak<RangeLease>>>> {
         let mut leases = self.leases.lock();
         leases.retain(|lease| lease.upgrade().is_some_and(|lease| !lease.try_release()));
-        let overlaps = |lease: Arc<Lease>| {
+        let overlaps = |lease: Arc<RangeLease>| {
             lease.start.load(Ordering::Relaxed) < range.end && range.start < lease.end.load(Ordering::Relaxed)
         };
         if leases.iter().filter_map(Weak::upgrade).any(overlaps) { Err(borrowed_bytes()) } else { Ok(leases) }
     }
 }
 
-impl Drop for Inode {
+impl Drop for SharedInode {
     fn drop(&mut self) {
         // A thread of the parent may have held the lock.
         if self.process.is_forked() {

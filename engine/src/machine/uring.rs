@@ -31,7 +31,7 @@ use std::{fmt, io};
 use io_uring::{IoUring, Probe, opcode, types};
 use nix::libc;
 
-use buffers::{Buffers, HEADROOM};
+use buffers::{HEADROOM, RingBuffers};
 
 mod buffers;
 
@@ -165,11 +165,11 @@ pub(crate) struct Block<'a> {
 /// Reads ranges of files in order, with readahead.
 pub(crate) struct DirectReader {
     ring: IoUring,
-    buffers: Buffers,
+    buffers: RingBuffers,
     /// The read of each buffer. Block n uses slot n modulo the number of slots.
-    slots: Vec<Slot>,
+    slots: Vec<ReadSlot>,
     /// The unfinished files, in order.
-    sources: VecDeque<Source>,
+    sources: VecDeque<QueuedFile>,
     /// The file number of the first element of `sources`.
     first_source: usize,
     /// The numbers of blocks that were returned to the caller, and that were requested from the kernel.
@@ -186,7 +186,7 @@ pub(crate) struct DirectReader {
 }
 
 /// A file and the part of its range that has not been requested yet.
-struct Source {
+struct QueuedFile {
     direct: DirectFile,
     end: u64,
     /// Bytes before the range that alignment makes us read.
@@ -207,7 +207,7 @@ enum ReadState {
 
 /// The read that fills one buffer.
 #[derive(Clone, Copy, Debug)]
-struct Slot {
+struct ReadSlot {
     file: usize,
     /// Where in the file the buffer's block begins.
     position: u64,
@@ -253,7 +253,7 @@ impl DirectReader {
         }
 
         let count = depth + 1;
-        let idle = Slot {
+        let idle = ReadSlot {
             file: 0,
             position: 0,
             skip: 0,
@@ -265,7 +265,7 @@ impl DirectReader {
         };
         Ok(Self {
             ring: IoUring::new(u32::try_from(count).map_err(io::Error::other)?)?,
-            buffers: Buffers::new(count, block_bytes)?,
+            buffers: RingBuffers::new(count, block_bytes)?,
             slots: vec![idle; count],
             sources: VecDeque::new(),
             first_source: 0,
@@ -291,7 +291,7 @@ impl DirectReader {
         let next = Some(range.start - skip);
         // The cast is safe: `skip` is below the alignment, which divides the block size.
         let skip = skip as usize;
-        self.sources.push_back(Source { direct, end: range.end, skip, next });
+        self.sources.push_back(QueuedFile { direct, end: range.end, skip, next });
         Ok(self.first_source + self.sources.len() - 1)
     }
 
@@ -317,7 +317,7 @@ impl DirectReader {
         }
         self.wait(index)?;
 
-        let Slot { position, skip, needed, last, .. } = self.slots[index];
+        let ReadSlot { position, skip, needed, last, .. } = self.slots[index];
         let block = HEADROOM + skip..HEADROOM + needed;
         let (buffer, bytes) = if keep <= HEADROOM {
             (Some(index), block.start - keep..block.end)
@@ -373,7 +373,7 @@ impl DirectReader {
         let mut sources = self.sources.iter_mut().zip(self.first_source..);
         let mut source = sources.next();
         while self.asked - self.given < self.slots.len() {
-            let Some((Source { end, skip, next, .. }, file)) = source.as_mut() else { return };
+            let Some((QueuedFile { end, skip, next, .. }, file)) = source.as_mut() else { return };
             let Some(position) = *next else {
                 source = sources.next();
                 continue;
@@ -387,7 +387,7 @@ impl DirectReader {
             let skip = std::mem::take(skip);
 
             self.slots[index] =
-                Slot { file: *file, position, skip, needed, present: 0, last, retries: 0, state };
+                ReadSlot { file: *file, position, skip, needed, present: 0, last, retries: 0, state };
             *next = if last { None } else { Some(position + needed as u64) };
             self.asked += 1;
             if state == ReadState::Reading {
@@ -485,7 +485,7 @@ impl Drop for DirectReader {
     }
 }
 
-impl Slot {
+impl ReadSlot {
     /// Applies a completion: a byte count or a negative errno. If the state is still [`ReadState::Reading`], the rest must
     /// be resubmitted.
     fn answered(&mut self, result: i32, alignment: u64) {

@@ -126,7 +126,7 @@ impl CpuKind {
 
     /// The name of the path's CRC kernel.
     pub(crate) fn crc_name(self) -> &'static str {
-        let scalar = Crc::scalar().filter(|_| self.path() != CpuPath::Avx512);
+        let scalar = if self.path() == CpuPath::Avx512 { None } else { Crc::scalar() };
         scalar.unwrap_or_else(Crc::detect).name()
     }
 

@@ -15,14 +15,14 @@ pub(super) const HEADROOM: usize = 64 << 10;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Memory into which the kernel reads: buffers of equal size, each with [`HEADROOM`] in front of its block. Dropping them
-/// frees nothing, since the kernel may still be writing; [`Buffers::free`] does.
-pub(super) struct Buffers {
+/// frees nothing, since the kernel may still be writing; [`RingBuffers::free`] does.
+pub(super) struct RingBuffers {
     memory: ManuallyDrop<MmapMut>,
     /// The base pointer for all access.
     base: *mut u8,
     block_bytes: usize,
     /// For each buffer, whether the kernel owns its block.
-    away: Vec<bool>,
+    is_with_kernel: Vec<bool>,
 }
 
 /// Allocates memory, on huge pages if it fills one. A read of 1 MiB into small pages is a list of up to 256 pieces. The kernel
@@ -38,13 +38,13 @@ fn allocate(bytes: usize) -> io::Result<MmapMut> {
     Ok(memory)
 }
 
-impl Buffers {
+impl RingBuffers {
     /// # Errors
     /// The allocation failed.
     pub(super) fn new(count: usize, block_bytes: usize) -> io::Result<Self> {
         let mut memory = allocate(count * (HEADROOM + block_bytes))?;
         let base = memory.as_mut_ptr();
-        Ok(Self { memory: ManuallyDrop::new(memory), base, block_bytes, away: vec![false; count] })
+        Ok(Self { memory: ManuallyDrop::new(memory), base, block_bytes, is_with_kernel: vec![false; count] })
     }
 
     /// Bytes of a block.
@@ -55,14 +55,14 @@ impl Buffers {
     /// The address of byte `byte` of buffer `index`, counted from the start of its headroom. It may be the buffer's end.
     fn at(&self, index: usize, byte: usize) -> *mut u8 {
         let stride = HEADROOM + self.block_bytes;
-        assert!(index < self.away.len() && byte <= stride, "byte {byte} of a stride of {stride}");
-        // SAFETY: the address is within the memory or at its end, because the memory has a stride for every element of `away`.
+        assert!(index < self.is_with_kernel.len() && byte <= stride, "byte {byte} of a stride of {stride}");
+        // SAFETY: the address is within the memory or at its end, because the memory has a stride for every element of `is_with_kernel`.
         unsafe { self.base.add(index * stride + byte) }
     }
 
     /// Bytes of a buffer's headroom and block, which the kernel must not own.
     pub(super) fn bytes(&self, index: usize, range: Range<usize>) -> &[u8] {
-        assert!(!self.away[index], "the kernel owns the block");
+        assert!(!self.is_with_kernel[index], "the kernel owns the block");
         assert!(range.start <= range.end);
         self.at(index, range.end);
         // SAFETY: `at` has checked that the range is within one buffer. The bytes are initialised, since a new mapping is zeroed.
@@ -91,9 +91,9 @@ impl Buffers {
 
     /// Gives `length` bytes of a block, from byte `from` of it, to the kernel, until [`Self::take_back`].
     pub(super) fn lend(&mut self, index: usize, from: usize, length: usize) -> (*mut u8, u32) {
-        assert!(!self.away[index], "the kernel owns the block");
+        assert!(!self.is_with_kernel[index], "the kernel owns the block");
         self.at(index, HEADROOM + from + length);
-        self.away[index] = true;
+        self.is_with_kernel[index] = true;
         (self.at(index, HEADROOM + from), u32::try_from(length).expect("at most the bytes of a block"))
     }
 
@@ -102,7 +102,7 @@ impl Buffers {
     /// # Safety
     /// The block's read has completed.
     pub(super) unsafe fn take_back(&mut self, index: usize) {
-        self.away[index] = false;
+        self.is_with_kernel[index] = false;
     }
 
     /// Frees the memory.
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_block_follows_the_carried_bytes() {
-        let mut buffers = Buffers::new(2, 8192).expect("memory");
+        let mut buffers = RingBuffers::new(2, 8192).expect("memory");
         for (index, text) in [b"first", b"other"].into_iter().enumerate() {
             let (to, length) = buffers.lend(index, 3, text.len());
             assert_eq!(length, 5);
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "the kernel owns the block")]
     fn reading_a_buffer_that_the_kernel_owns_panics() {
-        let mut buffers = Buffers::new(2, 8192).expect("memory");
+        let mut buffers = RingBuffers::new(2, 8192).expect("memory");
         let _ = buffers.lend(1, 0, 4096);
         let _ = buffers.bytes(1, 0..HEADROOM);
     }
@@ -150,6 +150,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "stride")]
     fn lending_bytes_beyond_a_block_panics() {
-        let _ = Buffers::new(2, 8192).expect("memory").lend(0, 4096, 4097);
+        let _ = RingBuffers::new(2, 8192).expect("memory").lend(0, 4096, 4097);
     }
 }

@@ -9,9 +9,9 @@ use super::*;
 use crate::machine::kernel_probe::require_uring;
 
 /// A file that is deleted on drop.
-struct Scratch(PathBuf);
+struct TemporaryFile(PathBuf);
 
-impl Scratch {
+impl TemporaryFile {
     fn new(bytes: &[u8]) -> Self {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -25,7 +25,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
@@ -83,7 +83,7 @@ fn all_sizes_equal_plain_reads() {
     const MIB: usize = 1 << 20;
     let sizes = [0, 1, 511, 512, 4095, 4096, 4097, 0, 65_536, MIB - 1, MIB, MIB + 1, 3 * MIB + 17];
     let contents: Vec<_> = sizes.map(|size| noise.bytes(size)).into();
-    let files: Vec<_> = contents.iter().map(|bytes| Scratch::new(bytes)).collect();
+    let files: Vec<_> = contents.iter().map(|bytes| TemporaryFile::new(bytes)).collect();
     for (depth, block_bytes) in [(1, 4096), (3, 8192), (4, MIB), (8, 128 << 10)] {
         let mut reader = DirectReader::new(depth, block_bytes).expect("a ring");
         for (number, (file, bytes)) in files.iter().zip(&contents).enumerate() {
@@ -100,7 +100,7 @@ fn any_range_and_any_part_kept_equal_plain_reads() {
     require_uring();
     let mut noise = Noise(11);
     let content = noise.bytes(700_000);
-    let file = Scratch::new(&content);
+    let file = TemporaryFile::new(&content);
     for round in 0..60 {
         let block_bytes = [4096, 16_384, 131_072][round % 3];
         let mut reader = DirectReader::new(1 + noise.below(6), block_bytes).expect("a ring");
@@ -130,7 +130,7 @@ fn files_can_follow_while_others_are_read() {
     require_uring();
     let mut noise = Noise(13);
     let content = noise.bytes(100_000);
-    let file = Scratch::new(&content);
+    let file = TemporaryFile::new(&content);
     let mut reader = DirectReader::new(2, 8192).expect("a ring");
     for round in 0..5 {
         assert_eq!(reader.push(file.open(), 0..100_000).expect("a valid range"), round);
@@ -153,7 +153,7 @@ fn a_shrunk_file_fails_every_later_read() {
     require_uring();
     let content = Noise(17).bytes(300_000);
     for kept in [0, 1, 8191, 8192, 100_000, 200_704, 299_999] {
-        let file = Scratch::new(&content);
+        let file = TemporaryFile::new(&content);
         let mut reader = DirectReader::new(3, 8192).expect("a ring");
         reader.push(file.open(), 0..300_000).expect("a valid range");
         OpenOptions::new().write(true).open(&file.0).expect("the file").set_len(kept).expect("shorter");
@@ -177,7 +177,7 @@ fn a_shrunk_file_fails_every_later_read() {
 fn bytes_appended_after_opening_are_not_read() {
     require_uring();
     let content = Noise(19).bytes(50_001);
-    let file = Scratch::new(&content);
+    let file = TemporaryFile::new(&content);
     let mut reader = DirectReader::new(2, 16_384).expect("a ring");
     reader.push(file.open(), 0..50_001).expect("a valid range");
     let mut appender = OpenOptions::new().append(true).open(&file.0).expect("the file");
@@ -189,7 +189,7 @@ fn bytes_appended_after_opening_are_not_read() {
 #[ignore = "needs io_uring; run by .ci/run external"]
 fn a_reader_can_be_dropped_at_any_moment() {
     require_uring();
-    let file = Scratch::new(&Noise(23).bytes(2 << 20));
+    let file = TemporaryFile::new(&Noise(23).bytes(2 << 20));
     for blocks in 0..12 {
         let mut reader = DirectReader::new(8, 128 << 10).expect("a ring");
         reader.push(file.open(), 0..2 << 20).expect("a valid range");
@@ -212,7 +212,7 @@ fn invalid_requests_are_refused_and_change_nothing() {
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
     }
     let content = Noise(29).bytes(10_000);
-    let file = Scratch::new(&content);
+    let file = TemporaryFile::new(&content);
     let mut reader = DirectReader::new(2, 8192).expect("a ring");
     let from = 2;
     let to = 1;
@@ -237,7 +237,7 @@ fn unsupported_direct_io_is_distinguished_from_a_failed_open() {
 
 #[test]
 fn a_completion_fills_retries_or_fails_its_slot() {
-    let reading = Slot {
+    let reading = ReadSlot {
         file: 0,
         position: 0,
         skip: 0,
