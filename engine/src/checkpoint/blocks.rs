@@ -1,4 +1,5 @@
-//! The contents of a checkpoint, in blocks that are read and checked when they are first used.
+//! The contents of a checkpoint, in blocks that are read and checked when they are first used. So opening a large checkpoint reads
+//! only its header.
 //!
 //! ```text
 //! │ header │ n × checksum u32 │ zeros up to a multiple of the block size │ contents, in n blocks │
@@ -6,8 +7,8 @@
 //! layout, in the header   length of the contents u64 │ log2 of the block size u8 │ digest u32
 //! ```
 //!
-//! The digest is the CRC-32C of the blocks' CRC-32C values. A stored checksum is its block's value XOR the digest, which ties
-//! it to this header. The checksums need no check of their own: a wrong one fails its block.
+//! The digest is the CRC-32C of all the blocks' CRCs. Each stored checksum is its block's CRC XOR the digest, so a block from
+//! another file does not match this header. The checksums need no check of their own: a wrong checksum makes its block fail.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,7 @@ use crate::threshold::Threshold;
 
 /// Log2 of the size of a new file's blocks: one page.
 const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 8]);
-/// The values that a file may have instead.
+/// The block sizes that an existing file may have, as log2.
 const VALID_BLOCK_BITS: Range<u8> = 6..21;
 const CHECKSUM_LEN: usize = size_of::<u32>();
 /// A long range is requested from the disk in pieces of this size, one piece ahead of its check.
@@ -124,7 +125,7 @@ pub(crate) struct CheckedBlocks {
 #[derive(Debug)]
 struct BlockChecks {
     layout: BlockLayout,
-    /// With the padding after them.
+    /// The stored checksums, and the padding after them.
     checksums: Region,
     passed: BlockSet,
 }
@@ -156,7 +157,7 @@ impl CheckedBlocks {
         self.contents.len()
     }
 
-    /// Some of the contents. A range outside them is a mismatch too.
+    /// Returns a range of the contents, after checking its blocks. A range outside the contents is a mismatch too.
     #[inline]
     pub(crate) fn get(&self, range: Range<usize>) -> Result<&[u8], Mismatch> {
         let Some(bytes) = self.contents.get(range.clone()) else { return Err(TRUNCATED) };
@@ -188,7 +189,7 @@ impl CheckedBlocks {
         }
     }
 
-    /// Like [`get`](Self::get), for a pass over a long range. It reads ahead, also in blocks that were checked and then evicted.
+    /// Like [`get`](Self::get), for a pass over a long range. It prefetches checked blocks too, because they may have been evicted.
     pub(crate) fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = Result<&[u8], Mismatch>> {
         range.clone().step_by(PREFETCH_BYTES).map(move |start| {
             let ahead = start..range.end.min(start + 2 * PREFETCH_BYTES);
@@ -217,7 +218,7 @@ impl BlockChecks {
             &contents[position(blocks.start)..position(blocks.end)]
         };
         if blocks.len() > 1 {
-            // Otherwise each page would be a request of its own.
+            // Otherwise each page fault would be a separate disk request.
             prefetch_pages(bytes_of(blocks.clone()));
         }
         for block in blocks.filter(|block| !self.passed.contains(*block)) {

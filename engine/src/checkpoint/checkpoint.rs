@@ -1,4 +1,5 @@
-//! The files that redrive derives from a log to shorten a restart.
+//! The six kinds of checkpoint: files that redrive derives from a log to shorten a restart. This file has their names and format
+//! versions, and opens, replaces and removes them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use crate::error::Error;
 use crate::io::storage::{remove_if_there, temporary_path};
 use crate::io::{Storage, WritableFile};
 
-/// A cache in a partition's directory. Only the versions that this release writes are read; any other is rebuilt.
+/// A cache file in a partition's directory. Only the versions that this release writes are read. A file of another version is rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Checkpoint {
     /// The map of a partition of `__transaction_state`.
@@ -26,13 +27,13 @@ pub enum Checkpoint {
     CleanerEstimate,
 }
 
-/// The syncs of a replacement.
+/// What is synced when a checkpoint is replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Syncs {
     /// For a file that is checked whole before any of it is used.
     Nothing,
-    /// After a power loss the previous file will do. The kernel may also report a directory's failure only to the first sync,
-    /// which must be one of the log's own.
+    /// The directory is not synced, because after a power loss the previous file is good enough. The kernel may also report a
+    /// directory's failure to only one sync, and the log's own sync must be the one that sees it.
     File,
     FileAndDirectory,
 }
@@ -108,7 +109,8 @@ impl Checkpoint {
             }
             storage.rename(&temporary, path)
         };
-        // On a full disk, the partial file would take the space that writers still had.
+
+        // Remove the partial file after an error: on a full disk, it would take the space that appends need.
         replace().inspect_err(|_| _ = storage.remove_file(&temporary)).map_err(Error::io("write", path))?;
         match (self.syncs(), path.parent()) {
             (Syncs::FileAndDirectory, Some(directory)) => {

@@ -1,4 +1,5 @@
-//! Damage that a read finds in a checkpoint after its load.
+//! Records that a checkpoint has turned out to be damaged after it was loaded, which can happen because its blocks are checked
+//! only when they are first read.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
@@ -6,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::checkpoint::Checkpoint;
 
-/// The first mismatch of a loaded checkpoint, shared by all its readers. Its owner then answers from the log.
+/// The first mismatch in a loaded checkpoint, shared by all its readers. From then on, the checkpoint's owner reads the log instead.
 #[derive(Debug, Default)]
 pub(crate) struct Damage {
     reason: OnceLock<String>,
@@ -14,7 +15,7 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
-    /// Keeps the first reason and warns of it. Returns whether this one was the first.
+    /// Keeps the first reason and logs a warning for it. Returns whether this call was the first.
     #[cold]
     pub(crate) fn record(
         &self,

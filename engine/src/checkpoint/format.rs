@@ -15,7 +15,7 @@ use crate::io::{Storage, StorageFile};
 use crate::machine::crc::crc32c;
 
 const PREFIX_LEN: u64 = 20;
-/// Enough for 250,000 segments.
+/// The largest header body, which is enough to describe 250,000 segments.
 const BODY_LEN_MAX: u32 = 16 << 20;
 /// A log has at most 2^40 bytes, which also bounds its ids. Counts below this limit can be summed safely.
 const COUNT_MAX: u64 = 1 << 56;
@@ -31,14 +31,14 @@ pub(crate) struct Format {
 /// An open checkpoint file and its header.
 pub(crate) struct HeaderBytes {
     pub(crate) file: Box<dyn StorageFile>,
-    /// Its checksum is right.
+    /// The header's body, whose checksum has been verified.
     pub(crate) body: Vec<u8>,
-    /// The position after it.
+    /// The position after the header.
     pub(crate) end: u64,
 }
 
 impl Format {
-    /// The header with this body.
+    /// Encodes a whole header with this body.
     pub(crate) fn with_prefix(&self, body: &[u8]) -> Vec<u8> {
         let mut header = self.magic.to_vec();
         header.put_u32(self.version);
@@ -53,6 +53,7 @@ impl Format {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),
             file => file?,
         };
+
         let prefix = read(&*file, 0, PREFIX_LEN)?;
         let mut prefix = &prefix[..];
         if prefix.try_get_u64()?.to_be_bytes() != self.magic {
@@ -62,6 +63,7 @@ impl Format {
         if version != self.version {
             return Err(Mismatch::Version(version));
         }
+
         let len = prefix.try_get_u32()?;
         if len > BODY_LEN_MAX {
             return Err(Mismatch::Corrupt("the header exceeds 16 MiB"));

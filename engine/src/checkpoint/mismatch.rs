@@ -1,4 +1,4 @@
-//! The reasons for not using a checkpoint.
+//! The reasons why a checkpoint cannot be used. None of them fails a load, which reads the log instead.
 
 use std::io;
 

@@ -1,4 +1,6 @@
-//! The list of a store's files, and all that its checkpoints share.
+//! The code that all checkpoints share, and the list of a store's files.
+//!
+//! A checkpoint is a cache file that is derived from a log, so that a restart need not read the whole log.
 //!
 //! | file | job |
 //! |---|---|
@@ -9,7 +11,7 @@
 //! | `format`, `blocks`, `tree` | the checksums of a header, of a hash table and of sorted data |
 //! | `mismatch`, `damage` | the reason to reject a checkpoint, at its load or later |
 //!
-//! The owner of each checkpoint has its layout, its comparison with the log and its rebuild.
+//! The module that owns a checkpoint defines its layout, compares it with the log, and rebuilds it.
 
 mod blocks;
 mod checkpoint;

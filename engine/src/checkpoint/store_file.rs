@@ -1,4 +1,6 @@
-//! Every file that a store writes. `tests/suites/store/files.rs` fails for one that is not listed, and damages those that are.
+//! The list of every kind of file that a store writes, with what protects the file and what its damage means.
+//!
+//! `tests/suites/store/files.rs` fails if a store writes a file that is not listed here, and damages each file that is.
 
 use super::checkpoint::Checkpoint;
 
@@ -44,13 +46,13 @@ pub enum StoreFile {
     ProducerIds,
     /// The topic changes that have begun.
     TopicChanges,
-    /// The sign that no other program has opened the directory.
+    /// Shows by its presence that no other program has opened the directory.
     Witness,
-    /// The sign that every log is durable.
+    /// Shows by its presence that every log is durable.
     CleanShutdown,
-    /// The sign of a failed sync.
+    /// Shows by its presence that a sync has failed.
     SyncFailed,
-    /// The sign of an unfinished compaction pass.
+    /// Shows by its presence that a compaction pass is unfinished.
     Compacting,
     /// The lock of the directory.
     Lock,
@@ -60,7 +62,7 @@ pub enum StoreFile {
     Reserve,
     /// A segment as it was before the repair of an overlap.
     OverlapBackup,
-    /// The sign of an unfinished salvage.
+    /// Shows by its presence that a salvage is unfinished.
     Salvaging,
     /// The future contents of a file, during a salvage.
     Staged,
@@ -75,11 +77,11 @@ pub enum AfterDamage {
     LosesRecords,
     /// No other file has all its contents. The open is refused, or continues without them.
     LosesFacts,
-    /// The file is a sign of an event, which recovery no longer knows of once the file is gone.
+    /// The file records an event. Without it, recovery does not know that the event happened.
     LosesEvidence,
     /// The journal's copy replaces the file, unless another program has opened the directory since.
     Restored,
-    /// The logs replace the file, and every answer stays the same.
+    /// The file is rebuilt from the logs, and every answer stays the same.
     Rebuilt,
     /// Nothing reads the file's contents.
     Harmless,
@@ -147,6 +149,7 @@ impl StoreFile {
             Self::Journal => FileFacts::new("redrive-journal-#", LosesRecords)
                 .checked_by("a CRC of each frame")
                 .tied_by("the end of each log, and the size of its sealed segments"),
+
             Self::Checkpoint(Checkpoint::Index) => FileFacts::new(Checkpoint::Index.name(), Rebuilt)
                 .checked_by("a CRC of the header and of each block")
                 .tied_by("the identity, length and CRC of every segment"),
@@ -167,6 +170,7 @@ impl StoreFile {
                     .checked_by("a CRC of the file")
                     .tied_by("the size of the sampled batches")
             }
+
             Self::OffsetIndex => FileFacts::new("#.index", Rebuilt)
                 .tied_by("its name, and the batch at each entry that is used"),
             Self::TimeIndex => FileFacts::new("#.timeindex", Rebuilt).tied_by("its name, and spot checks"),
@@ -181,6 +185,7 @@ impl StoreFile {
             Self::LeaderEpochs => {
                 FileFacts::new("leader-epoch-checkpoint", Rebuilt).tied_by("a copy in the journal")
             }
+
             Self::RecoveryPoints => FileFacts::new("recovery-point-offset-checkpoint", Rebuilt)
                 .tied_by("the log's end in the journal"),
             Self::HighWatermarks => FileFacts::new("replication-offset-checkpoint", Rebuilt)
@@ -201,12 +206,14 @@ impl StoreFile {
             Self::ProducerIds => FileFacts::new("redrive-producer-ids", LosesFacts)
                 .tied_by("the next producer id in the journal"),
             Self::TopicChanges => FileFacts::new("redrive-topic-change", LosesFacts).tied_by("the topic ids"),
+
             Self::Witness => FileFacts::new("0922337203685477580#.index.deleted", LosesEvidence),
             Self::CleanShutdown => FileFacts::new(".kafka_cleanshutdown", LosesEvidence),
             Self::SyncFailed => FileFacts::new("redrive-sync-failed", LosesEvidence),
             Self::Compacting => {
                 FileFacts::new("redrive-compacting-#", LosesEvidence).tied_by("the offset in its name")
             }
+
             Self::Lock => FileFacts::new(".lock", Harmless),
             Self::SpareJournal => FileFacts::new("redrive-journal-spare", Harmless),
             Self::Reserve => FileFacts::new("redrive-reserve", Harmless),

@@ -1,8 +1,8 @@
-//! The part of a checkpoint file that is read block by block, as lookups need it.
+//! A tree of blocks in a checkpoint file, for sorted data. Lookups read it block by block, so opening the file reads only the header.
 //!
 //! A *leaf* holds sorted data. An inner block holds references to other blocks, and so does the *root*, which is in the file's
-//! header. A reference has the checksum of its block, so the header's checksum vouches for all of them, and a block of another
-//! file or position is rejected.
+//! header. A reference includes the checksum of its block. So the header's checksum covers the whole tree, and a block from
+//! another file or position is rejected.
 //!
 //! ```text
 //! │ header, with the root │ blocks, each after its children │
@@ -10,8 +10,8 @@
 //! reference   position after the header u64 │ length u32 │ CRC-32C u32 │ height u8, 0 for a leaf │ summary
 //! ```
 //!
-//! Blocks are copied by positioned reads. So a lookup reads only their pages, a read of all leaves gets the kernel's read-ahead,
-//! and a bad sector is an error that the caller can answer with a rebuild.
+//! Blocks are copied by positioned reads, not mapped. So a lookup reads only the pages that it needs, a read of all leaves gets
+//! the kernel's read-ahead, and a bad sector is an error that the caller can handle with a rebuild.
 //!
 //! The checkpoints of hash tables use [fixed blocks](super::blocks) instead. Their lookups compute a position, so fixed-size
 //! blocks suffice. Sorted data of variable size needs the summaries of this tree to find its block.
@@ -29,7 +29,7 @@ use crate::threshold::Threshold;
 
 /// A block ends once it has this size.
 pub(crate) const BLOCK_BYTES: Threshold<usize> = Threshold::new(4 << 10, &[1, 200]);
-/// A tree of up to this size is not worth leaving on the disk.
+/// A tree of up to this size is read at once, instead of block by block.
 pub(crate) const SMALL_TREE_BYTES: Threshold<u64> = Threshold::new(32 << 10, &[0, 1]);
 /// A disk transfers about this much in the time of one random read.
 pub(crate) const BYTES_PER_SEEK: u64 = 64 << 10;
@@ -42,7 +42,7 @@ pub(crate) trait Leaf: Sized {
     fn parse(bytes: Region) -> Option<Self>;
 }
 
-/// The facts about a block's data that are known without reading it.
+/// The facts about a block's data that are stored in its reference, such as its range of keys. They guide a lookup to the right block.
 pub(crate) trait Summary: Clone + Debug {
     fn write(&self, out: &mut Vec<u8>);
 
@@ -83,7 +83,7 @@ impl<S: Summary> Reference<S> {
     }
 }
 
-/// A block, which keeps its content once any of its holders has read it.
+/// A block of the tree. Once any holder has read it, its content stays in memory for all of them.
 pub(crate) struct TreeBlock<L: Leaf> {
     pub(super) reference: Reference<L::Summary>,
     pub(super) content: OnceLock<Content<L>>,
@@ -112,7 +112,7 @@ impl<L: Leaf> TreeBlock<L> {
     fn parse_below(height: u8, mut bytes: &[u8]) -> Option<Blocks<L>> {
         let mut blocks = Vec::new();
         while !bytes.is_empty() {
-            // Heights fall, so every descent ends.
+            // A child must be lower than its parent, so that every descent ends even in a corrupt file.
             let reference = Reference::read(&mut bytes).filter(|child| child.height < height)?;
             blocks.push(Arc::new(Self { reference, content: OnceLock::new() }));
         }
@@ -189,7 +189,7 @@ impl BlockSource {
         self.len
     }
 
-    /// `None` if the range is not all there.
+    /// Reads a range, or returns `None` if it extends past the end of the file.
     pub(super) fn read(&self, position: u64, len: u32) -> io::Result<Option<Region>> {
         if position.saturating_add(len.into()) > self.len {
             return Ok(None);
@@ -211,14 +211,14 @@ pub(crate) struct TreeWriter<S> {
 
 /// A tree as it is written to a file.
 pub(crate) struct EncodedTree {
-    /// For the header.
+    /// The root, which goes into the header.
     pub(crate) root: Vec<u8>,
     /// The new blocks.
     pub(crate) blocks: Vec<u8>,
 }
 
 impl<S: Summary> TreeWriter<S> {
-    /// A tree whose new blocks will be stored from a position on.
+    /// A writer whose new blocks will be stored from position `start` on.
     pub(crate) fn at(start: u64) -> Self {
         Self { start, blocks: Vec::new(), level: Vec::new() }
     }
@@ -245,7 +245,7 @@ impl<S: Summary> TreeWriter<S> {
         }
     }
 
-    /// Gives the blocks parents. Each but the last has at least two children, so the level shrinks.
+    /// Groups the current level under new parents. Every parent but the last has at least two children, so the levels shrink.
     fn add_level(&mut self) {
         let mut children = std::mem::take(&mut self.level).into_iter();
         while let Some(first) = children.next() {

@@ -1,7 +1,7 @@
 //! Copy-on-write changes of a [tree](super::tree).
 //!
 //! A changed leaf and its ancestors are replaced by *unwritten* blocks, which are only in memory. The new tree shares all other
-//! blocks with the old one, also those that were never read. So an [update](super::updates) appends only the unwritten blocks.
+//! blocks with the old tree, even blocks that were never read. So an [update](super::updates) appends only the unwritten blocks.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ impl<L: Leaf + Clone + AsRef<Region>> TreeBlock<L> {
 
     /// Divides blocks of one height evenly among unwritten parents.
     pub(crate) fn new_parents(mut children: &[Arc<Self>]) -> Blocks<L> {
-        // Rounding down leaves space to grow. With two children in each part of a split, the height stays logarithmic.
+        // Rounding down leaves space to grow. Each parent gets at least two children, so the height stays logarithmic.
         let count = (Self::encode(children).len() / BLOCK_BYTES.get()).min(children.len() / 2).max(1);
         let mut parents = Vec::new();
         while let Some(first) = children.first() {
@@ -33,7 +33,7 @@ impl<L: Leaf + Clone + AsRef<Region>> TreeBlock<L> {
             let reference = Reference {
                 position: UNWRITTEN,
                 len: Self::encode(own).len() as u32,
-                // It depends on the positions of the children.
+                // The CRC depends on the children's positions, so it is computed when the block is placed.
                 crc: 0,
                 height: first.reference.height + 1,
                 summary,
@@ -76,16 +76,16 @@ impl<L: Leaf + Clone + AsRef<Region>> TreeBlock<L> {
     }
 }
 
-/// The blocks that get a new position.
+/// Which blocks get a new position when a tree is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Placement {
-    /// For an update of the file that has the others.
+    /// Only the unwritten blocks, for an update of the file that has all other blocks.
     Unwritten,
-    /// For a new file. Every block must have been read.
+    /// All blocks, for a new file. Every block must have been read.
     All,
 }
 
-/// A tree as it will be once some blocks are written.
+/// A tree whose blocks have been given their positions in a file, and the bytes to write there.
 pub(crate) struct PlacedTree<L: Leaf> {
     pub(crate) root: Blocks<L>,
     /// The blocks to write, in order. They share the memory of the leaves.

@@ -30,7 +30,7 @@ pub(crate) const LINK_BYTES: u64 = 16;
 /// A new file is written in pieces of about this size, between which it can be throttled or cancelled.
 const WRITE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[300]);
 
-/// The link to a header at `position`. An empty header stands for none.
+/// Encodes the link to a header at `position`. A link to an empty header means that the first header is the newest.
 pub(crate) fn link_to(position: u64, header: &[u8]) -> Vec<u8> {
     let mut link = Vec::new();
     link.put_u64(position);
@@ -39,7 +39,7 @@ pub(crate) fn link_to(position: u64, header: &[u8]) -> Vec<u8> {
     link
 }
 
-/// The header that the link leads to, or `None` if there is none or either is damaged.
+/// The header that the link points to, or `None` if the link is empty, or if the link or that header is damaged.
 pub(crate) fn linked_header(source: &BlockSource) -> io::Result<Option<Region>> {
     let Some(link) = source.read(0, LINK_BYTES as u32)? else { return Ok(None) };
     let mut link = &link[..];
@@ -49,12 +49,12 @@ pub(crate) fn linked_header(source: &BlockSource) -> io::Result<Option<Region>> 
     Ok(source.read(position, len)?.filter(|header| !header.is_empty() && crc32c(header) == crc))
 }
 
-/// A file as its only writer has left it. It holds no descriptor.
+/// The lengths of a checkpoint file as its only writer last left it. It holds no descriptor.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Updatable {
     /// The end of the first header.
     pub(crate) start: u64,
-    /// The bytes after that, and so the position of the next block.
+    /// The bytes after the first header, which is also the position of the next block.
     pub(crate) len: u64,
 }
 
@@ -92,11 +92,12 @@ impl Updatable {
             buffer.extend_from_slice(header);
             file.write_at(position, &buffer)
         });
+
         replaced.map_err(|error| if is_cancelled.get() { Error::Cancelled } else { error })?;
         Ok(Self { start: first_header.len() as u64, len: header_position + header.len() as u64 })
     }
 
-    /// Opens the file for an update. `None` if it must be written whole, because someone has deleted or changed it.
+    /// Opens the file for an update. Returns `None` if another program has deleted or changed it, so that it must be written whole.
     pub(crate) fn open(
         &self,
         storage: &dyn Storage,
@@ -116,8 +117,9 @@ impl Updatable {
             .write_at(self.start + self.len, blocks)
             .and_then(|()| file.write_at(self.start + header_position, header))
             .and_then(|()| file.sync_data());
-        // On a full disk, a partial update would take the space that writers still had.
+        // Remove a partial update after an error: on a full disk, it would take the space that appends need.
         appended.inspect_err(|_| _ = file.set_len(self.start + self.len))?;
+
         file.write_at(self.start, &link_to(header_position, header))?;
         file.sync_data()?;
         self.len = header_position + header.len() as u64;

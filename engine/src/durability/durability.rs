@@ -1,4 +1,4 @@
-//! The durability modes.
+//! The durability modes of a log, which decide when an append is synced and when its records become visible.
 
 use super::group_commit::GroupCommit;
 

@@ -1,4 +1,5 @@
-//! Group commit: its thresholds, and the queue of logs to sync. `log/core.rs` queues a log here when it is due.
+//! Group commit lets many appends share one sync. This file has the thresholds at which a log's sync is due, and the [`Syncer`]
+//! that runs those syncs. `log/core.rs` queues a log here.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -30,7 +31,7 @@ impl Default for GroupCommit {
 }
 
 impl GroupCommit {
-    /// Whether a sync is due after so many appends of so many bytes.
+    /// Whether a sync is due after `appends` unsynced appends with a total of `bytes`.
     pub(crate) fn is_reached(&self, appends: u32, bytes: u64) -> bool {
         appends >= self.appends || bytes >= self.bytes || self.interval.is_zero()
     }
@@ -51,8 +52,8 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 ///
 /// Dropping the last handle completes all requested syncs and stops the threads.
 ///
-/// Threads measured as fast as io_uring here: syncing 50 appended files takes 8 to 9 times the latency of one sync
-/// either way, against 19 times serially (8 threads or rings, ext4).
+/// It uses threads, which were measured to be as fast as io_uring. With 8 threads or 8 rings on ext4, syncing 50 files takes 8 to
+/// 9 times as long as one sync. Syncing them one after another takes 19 times as long.
 #[derive(Debug)]
 pub struct Syncer {
     queue: Arc<Queue>,
@@ -93,8 +94,8 @@ impl Syncer {
         Arc::new(Self { queue: Queue::new(wake), scheduler: None })
     }
 
-    /// Starts a syncer with up to so many sync threads, which run only while there is work. One log needs only one, because
-    /// its syncs are serial; 50 logs benefit from up to 8.
+    /// Starts a syncer with up to `threads` threads, which run only while there is work. One log needs only one thread, because
+    /// its syncs are serial. 50 logs benefit from up to 8.
     ///
     /// # Errors
     /// [`Error::Threads`]. No thread is left running.
@@ -152,7 +153,7 @@ impl Queue {
         let mut scheduled = self.scheduled.lock();
         while let Some(first) = scheduled.first_entry() {
             if now().is_some_and(|now| now < *first.key()) {
-                // Only the earliest deadline is remembered.
+                // The scheduler remembers only a job's earliest deadline, so ask again for the next.
                 return (self.wake)(Due::At(*first.key()));
             }
             first.remove().into_iter().for_each(|target| self.push(target));
@@ -162,6 +163,7 @@ impl Queue {
     /// Syncs one queued log, and returns whether there was one.
     fn sync_next(&self) -> bool {
         let Some(next) = self.due.pop() else { return false };
+        // Start writeback on all due logs, so that the disk works on them during this sync. A lone log gains nothing from it.
         while let Some(target) = self.unstarted.pop() {
             if !(Arc::ptr_eq(&target, &next) && self.due.is_empty()) {
                 target.start_writeback();

@@ -1,4 +1,4 @@
-//! Waiting for several appends at once.
+//! Combines the [`Ticket`]s of several appends, so that a caller can wait until all of them are durable.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -41,7 +41,7 @@ impl JoinedTicket {
     /// Waits until all are done, or one has failed.
     ///
     /// # Errors
-    /// [`NotDurable`]: the first failure by the order of the tickets.
+    /// [`NotDurable`]: the failure of the first ticket in the group that has failed.
     pub fn wait(&self) -> Result<(), NotDurable> {
         self.tickets.iter().try_for_each(Ticket::wait)
     }

@@ -1,4 +1,7 @@
-//! Waiting for an append to become durable.
+//! Lets a caller wait for an append to become durable.
+//!
+//! An append returns a [`Ticket`] for its end offset. The tickets of a log share one [`Progress`], which has the durable offset and
+//! the waiters. After a sync, the log advances that offset and notifies the waiters at or below it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +25,7 @@ use crate::types::{Offset, TopicPartition};
 #[derive(Debug)]
 pub struct Ticket {
     offset: Offset,
-    /// None: it is done.
+    /// `None` if the ticket was complete from the start.
     progress: Option<Arc<Progress>>,
     /// The id of the waker that [`poll`](Future::poll) registered.
     waiting: Option<u64>,
@@ -93,11 +96,13 @@ impl Ticket {
         if let Some(status) = progress.status(self.offset) {
             return Some(status);
         }
+
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
         let id = match progress.register(self.offset, Waiter::Waker(waker)) {
             Ok(id) => id,
             Err((status, _)) => return Some(status),
         };
+
         loop {
             // Wakeups can be spurious.
             if let Some(status) = progress.status(self.offset) {
@@ -187,7 +192,7 @@ impl Notification {
     }
 }
 
-/// The durable offset of a log and its waiters. Each truncation starts a new instance.
+/// The durable offset of a log, and the waiters for higher offsets. A truncation starts a new instance, because it reuses offsets.
 #[derive(Debug)]
 pub(crate) struct Progress {
     partition: TopicPartition,
@@ -199,7 +204,7 @@ pub(crate) struct Progress {
 struct Waiters {
     ended: Option<WhyNotDurable>,
     next_id: u64,
-    /// By the offset that each waits for.
+    /// The waiters, by the offset that each waits for and a unique id.
     waiting: BTreeMap<(Offset, u64), Waiter>,
 }
 

@@ -1,4 +1,4 @@
-//! Knowing whether a file or directory needs a sync.
+//! Tracks whether a file or directory has changed since its last sync, so that needless syncs can be skipped.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +6,7 @@ use crate::machine::sync::AtomicU64;
 
 /// Counts the changes to one file or directory, and how many of them a sync has covered.
 ///
-/// A flag would not do: while one thread's sync runs, another thread must not take the changes for durable.
+/// A dirty flag would not do. While one thread's sync is still running, another thread must not consider the changes durable.
 #[derive(Debug)]
 pub(crate) struct Changes {
     made: AtomicU64,
@@ -23,7 +23,7 @@ impl Changes {
         Self { made: AtomicU64::new(0), synced: AtomicU64::new(0) }
     }
 
-    /// Counts a change. Call it after the change, also if that has failed.
+    /// Counts a change. Call it after the change, even if the change has failed.
     pub(crate) fn add(&self) {
         self.made.fetch_add(1, Ordering::AcqRel);
     }
@@ -46,7 +46,7 @@ impl Changes {
         if self.are_synced() { Ok(()) } else { self.sync(sync) }
     }
 
-    /// Resolves [`unknown`](Self::unknown): the other process had synced the file. Later changes still count.
+    /// Records that a file of [`unknown`](Self::unknown) state had been synced by the other process. Later changes still count.
     pub(crate) fn assume_found_synced(&self) {
         self.synced.fetch_max(1, Ordering::AcqRel);
     }

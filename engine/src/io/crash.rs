@@ -1,3 +1,6 @@
+//! [`CrashStorage`], a test double that keeps two copies of every file and directory: what the page cache has, and what the disk
+//! has. A sync copies from the cache to the disk, and a simulated power loss reloads the cache from the disk.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -75,7 +78,7 @@ pub enum Sabotage {
 
 #[derive(Debug, Default)]
 struct Machine {
-    /// The generation of the running process.
+    /// The number of crashes so far. A handle from an earlier life is dead.
     life: u64,
     operations: Vec<Operation>,
     fault: Option<(usize, CrashFault)>,
@@ -100,7 +103,7 @@ enum Node {
     File(Arc<Inode>),
 }
 
-/// Names in the cache and on disk.
+/// A directory's entries, as the cache and the disk have them.
 #[derive(Debug, Default)]
 struct Directory {
     names: Mutex<[BTreeMap<OsString, Node>; 2]>,
@@ -188,7 +191,7 @@ impl Content {
         pages.into_iter().for_each(|page| self.store(page * PAGE..(page + 1) * PAGE));
     }
 
-    /// Writes a random subset of the dirty sectors, and marks all of them clean.
+    /// Writes a random subset of the dirty sectors, and marks all sectors clean.
     fn sync_in_part(&mut self, random: &mut Random, mood: Survival) {
         let pages = std::mem::take(&mut self.dirty);
         let lengths = std::mem::take(&mut self.lengths);
@@ -275,6 +278,7 @@ impl Machine {
         let is_write = matches!(operation, Operation::Write { .. });
         self.operations.push(operation);
         let is_dead = self.fault.is_some_and(|(_, fault)| fault == CrashFault::Stop);
+
         let errno = |errno, in_part| {
             let error = io::Error::from_raw_os_error(errno);
             Err(Refusal { error, in_part, is_dead })
@@ -293,7 +297,7 @@ impl Machine {
         }
     }
 
-    /// Decides whether an operation is applied.
+    /// Decides whether an operation is applied. A failed operation may be applied at random, if its fault allows that.
     fn is_made(&mut self, begun: &Result<(), Refusal>) -> bool {
         match begun {
             Ok(()) => true,
@@ -394,6 +398,7 @@ impl CrashStorage {
     pub fn power_loss(&self, seed: u64) {
         let mut state = self.state.lock();
         let random = &mut Random(seed);
+
         let in_order = random.flip();
         let mood = Survival::by(random);
         let pending = std::mem::take(&mut state.pending);
@@ -407,6 +412,7 @@ impl CrashStorage {
                 change.apply();
             }
         }
+
         let rots = match state.sabotage {
             Some(Sabotage::Rot(suffix)) => Some(suffix),
             _ => None,
@@ -730,7 +736,7 @@ impl WritableFile for CrashFile {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
-        // The inode and this handle. Regions never see a change here.
+        // Two references are the inode's own and this handle's. Regions are copies here, so they never see the change.
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }

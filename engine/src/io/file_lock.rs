@@ -4,8 +4,8 @@
 //! that, and unlike a process lock it survives the closing of another descriptor of the file.
 //!
 //! A lock on a file excludes nothing once the file is removed. So the holder also locks one byte of the parent directory,
-//! chosen by the file's name. A directory can have only shared locks, so each holder takes its own and then looks for
-//! another. Brokers do not see that lock.
+//! chosen by the file's name. A directory can have only shared locks, so each holder first takes its own lock and then checks
+//! that there is no other. Brokers do not see the directory lock.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -54,7 +54,7 @@ impl Drop for LockedFile {
         if self.process.is_forked() {
             return;
         }
-        // The directory is first, so that the next holder of the file does not find it locked.
+        // Unlock the directory first, so that the next holder of the file does not find it locked.
         for file in self.directory.iter().chain([&self.file]) {
             // If this fails, closing the file still releases the lock.
             let _ = set_lock(file, whole_file(libc::F_UNLCK));
@@ -80,7 +80,7 @@ fn open_parent(path: &Path) -> Option<File> {
     File::open(path.with_file_name(".")).ok()
 }
 
-// The conditions keep the build failure on other systems down to one error.
+// The `cfg` attributes keep the build on other systems down to the one clear error from the crate root.
 
 fn set_lock(file: &File, lock: libc::flock) -> nix::Result<()> {
     #[cfg(target_os = "linux")]

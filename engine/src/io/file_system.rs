@@ -1,3 +1,5 @@
+//! The real [`Storage`]: the operating system's file system, with memory mappings for zero-copy reads.
+
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -123,7 +125,7 @@ impl Storage for FileSystem {
 /// Opens a file without blocking if the path is a pipe.
 fn open_at_once(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.clone().custom_flags(libc::O_NONBLOCK).open(path) {
-        // Another process has a lease on the file, which is then a regular one. The kernel limits the wait.
+        // Another process has a lease on the file, so it is a regular file. Wait for the lease; the kernel limits that time.
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => options.open(path),
         opened => opened,
     }
@@ -136,7 +138,8 @@ struct OpenFile {
     is_writable: bool,
     /// Raised after the bytes below it are written.
     written: Arc<AtomicU64>,
-    /// The only process that may write. A child would overwrite its parent's appends, and a sync could take its parent's error.
+    /// The only process that may write. A forked child would overwrite its parent's appends, and its sync could consume an error
+    /// that the parent must see.
     process: Process,
 }
 
@@ -155,8 +158,8 @@ impl OpenFile {
         })
     }
 
-    /// Whether the file is on ext4. XFS allocates ahead itself, and freeing the space would wait for its dirty pages.
-    /// Btrfs would stop compressing the file.
+    /// Whether disk space is allocated ahead of appends, which is done only on ext4. XFS allocates ahead by itself, and freeing the
+    /// space there would wait for its dirty pages. Btrfs would stop compressing the file.
     #[cfg(target_os = "linux")]
     fn allocates_ahead(&self) -> bool {
         use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
@@ -183,14 +186,17 @@ impl OpenFile {
         if self.is_writable {
             return self.borrow(0..len.min(self.written()), pattern);
         }
+
         let len = len.min(self.size()?);
         if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
-            // A writer is going to fill the rest. The untouched pages of the copy take no memory.
+            // A writer is going to fill the preallocated space, so it cannot be lent out. Return a copy, whose untouched pages
+            // take no memory.
             let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
             let end = self.data_end().unwrap_or(len).clamp(written, len);
             read_full_at(self, 0, &mut copy[..end as usize])?;
             return Ok(Region::from_owner(copy));
         }
+
         let region = self.borrow(0..len, pattern)?;
         if pattern == Pattern::Scan {
             // With huge pages in the page cache, scanning a warm file takes few page faults.
@@ -317,7 +323,7 @@ impl WritableFile for OpenFile {
             && let Ok(len) = range.end.saturating_sub(range.start).try_into()
             && fallocate(self.mapped.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, start, len).is_err()
         {
-            // It may have taken the last blocks of a full disk.
+            // The failed call may have taken the last blocks of a full disk.
             self.free_unused();
         }
     }

@@ -1,4 +1,4 @@
-//! Detection of files that were replaced under the same name.
+//! Identifies a file independently of its name, so that readers and checkpoints notice when it was replaced.
 
 use std::any::Any;
 use std::fs::Metadata;
@@ -13,7 +13,7 @@ use crate::machine::mapping::InodeWatch;
 #[derive(Clone, Debug)]
 pub struct FileId {
     kind: Kind,
-    /// The length is not a part of the identity.
+    /// The file's length when the identity was read. It is not part of the identity.
     len: Option<u64>,
 }
 
@@ -21,8 +21,8 @@ pub struct FileId {
 enum Kind {
     /// Device, inode number and birth time. The birth time detects inode reuse.
     Inode((u64, u64, Option<SystemTime>)),
-    /// The weak reference keeps the address from being reused. With it, the [persistent](FileId::persistent) identity of a
-    /// file that starts with all of this one's bytes.
+    /// A file of an in-memory storage. The weak reference keeps its address from being reused. The second field is the
+    /// [persistent](FileId::persistent) identity of a file that has the same bytes, such as an overlay's base file.
     Memory(Weak<dyn Any + Send + Sync>, Option<[u64; 2]>),
 }
 
@@ -36,13 +36,13 @@ impl FileId {
         Self { kind: Kind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])), len: None }
     }
 
-    /// `base` is the file below an overlay's, if it starts with all of that one's bytes.
+    /// `base` identifies the file below the overlay, if the overlay's file is an unchanged prefix of it.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
         let content = base.and_then(|base| base.of_content());
         Self { kind: Kind::Memory(Arc::<T>::downgrade(inode), content), len: None }
     }
 
-    /// The [persistent](Self::persistent) identity of the file that holds this one's bytes.
+    /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an overlay.
     pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
         match self.kind {
             Kind::Inode(_) => self.persistent(),

@@ -1,3 +1,6 @@
+//! [`MemoryStorage`], a test double for the file system that records every change and can inject faults. It has no page cache; for
+//! crashes, see `crash.rs`.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -172,7 +175,7 @@ impl Content {
     }
 }
 
-/// Like `Vec::resize` with zeros, which writes byte by byte in test builds. Each preallocated index has 10 MiB.
+/// Like `Vec::resize` with zeros. That method writes byte by byte in test builds, which is slow for a preallocated index of 10 MiB.
 pub(super) fn resize_zeroed(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     if len / 2 > bytes.len() {
@@ -495,7 +498,7 @@ impl WritableFile for MemoryFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.begin(Operation::SetLen { path: self.path.clone(), len })?;
         let mut content = self.inode.content.lock();
-        // Regions would survive this here, but the rule is the same for every storage.
+        // The regions of this storage would survive a truncation, but every storage must follow the same rule.
         if len < self.written() && content.shared > 0 {
             return Err(borrowed_bytes());
         }
@@ -505,7 +508,7 @@ impl WritableFile for MemoryFile {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
-        // The inode and this handle. Regions never see a change here.
+        // Two references are the inode's own and this handle's. Regions are copies or frozen here, so they never see the change.
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }

@@ -1,3 +1,6 @@
+//! [`Overlay`], a storage that reads from a base storage and keeps every change in memory. A dry run of recovery or compaction
+//! runs the real code on an overlay, and so changes no file.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
@@ -43,7 +46,7 @@ enum Node {
     Gone,
     /// A created or renamed directory. All its entries are in the overlay.
     Directory,
-    /// A regular file that was made, or opened.
+    /// A regular file that was created or opened.
     File(Arc<Inode>),
     /// A renamed link, pipe, socket or device, with its base path.
     Through(PathBuf, EntryKind),
@@ -69,7 +72,7 @@ struct Inode {
 
 type BaseFile = (PathBuf, Option<FileId>);
 
-/// A prefix of the base file, then written bytes, then zeros.
+/// A file's content: the first `kept` bytes of the base file, then the written bytes `own`, then zeros up to `len`.
 #[derive(Debug, Default)]
 struct Content {
     kept: u64,
@@ -94,7 +97,7 @@ impl Content {
         self.changed_ms = Some(i64::try_from(since.as_millis()).unwrap_or(i64::MAX));
     }
 
-    /// The first `len` bytes, which must be there.
+    /// The content of the first `len` bytes. The file must be at least that long.
     fn start(&self, len: u64) -> Self {
         let kept = self.kept.min(len);
         let own = usize::try_from(len - kept).unwrap_or(usize::MAX).min(self.own.len());
@@ -138,6 +141,7 @@ impl Overlay {
             None if state.hides(path) => return Ok(Kind::Nothing),
             None => {}
         }
+
         let resolved = match self.base.resolve(path) {
             Ok(resolved) => resolved,
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -145,11 +149,14 @@ impl Overlay {
             }
             Err(e) => return Err(e),
         };
+
+        // A symbolic link resolves to something other than its own name in its parent.
         if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
             && self.base.resolve(&parent.join("."))?.join(name) != resolved
         {
             return Ok(Kind::Through(path.to_path_buf(), EntryKind::Link));
         }
+
         match self.base.open(path) {
             Ok(file) => {
                 let inode = Inode::new(Some((path.to_path_buf(), file.id())), file.size()?);
@@ -171,7 +178,7 @@ impl Overlay {
             Some(Node::Directory) => Ok(()),
             Some(_) => Err(io::ErrorKind::NotFound.into()),
             None if state.hides(path) => Err(io::ErrorKind::NotFound.into()),
-            // With the dot it is found only if it is a directory, and need not be listed.
+            // With the dot, the path resolves only if it is a directory. That saves listing it.
             None => self.base.resolve(&path.join(".")).map(drop),
         }
     }
@@ -200,7 +207,7 @@ impl Overlay {
         Ok(entries)
     }
 
-    /// Everything below a directory, by its path from there.
+    /// Adds every entry below `directory` to `found`, with its relative path appended to `under`.
     fn collect(
         &self,
         state: &mut Changes,
@@ -253,7 +260,7 @@ impl Overlay {
         self.create_with(state, path, None, Content::default())
     }
 
-    /// Makes a file with this content, of which some may be kept from `base`.
+    /// Creates a file with this content, whose first bytes may come from `base`.
     fn create_with(
         &self,
         state: &mut Changes,
@@ -292,7 +299,7 @@ impl Changes {
         path.ancestors().skip(1).any(|above| self.nodes.contains_key(above))
     }
 
-    /// The names in a directory that are known here.
+    /// The entries of a directory that the overlay overrides.
     fn children(&self, directory: &Path) -> BTreeMap<&OsStr, &Node> {
         let below = self.nodes.range(directory.to_path_buf()..);
         below
@@ -405,6 +412,7 @@ impl Storage for Overlay {
         if from == to && !matches!(moved, Kind::Nothing) {
             return Ok(());
         }
+
         match (&moved, &target) {
             (Kind::Nothing, _) => return Err(io::ErrorKind::NotFound.into()),
             (Kind::Directory, _) if to.starts_with(from) => return Err(io::ErrorKind::InvalidInput.into()),
@@ -419,6 +427,7 @@ impl Storage for Overlay {
             }
             _ => {}
         }
+
         let (node, below) = match moved {
             Kind::File(inode) => (Node::File(inode), Vec::new()),
             Kind::Through(base, kind) => (Node::Through(base, kind), Vec::new()),
@@ -513,7 +522,7 @@ impl OverlayFile {
         Ok(())
     }
 
-    /// Size in bytes of the file, which must be there.
+    /// Copies a range of the content into `buffer`. The range must be within the file.
     fn copy(&self, content: &Content, range: Range<u64>, buffer: &mut [u8]) -> io::Result<()> {
         let part = |end: u64| usize::try_from(end.clamp(range.start, range.end) - range.start);
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
@@ -646,7 +655,7 @@ impl WritableFile for OverlayFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut content = self.inode.content.lock();
-        // Regions would survive this here, but the rule is the same for every storage.
+        // The regions of this storage would survive a truncation, but every storage must follow the same rule.
         if len < self.written() && self.is_shared.load(Ordering::Relaxed) {
             return Err(borrowed_bytes());
         }

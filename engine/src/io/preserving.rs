@@ -62,7 +62,7 @@ impl Directory {
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
-            // A root-owned file in a user's directory is an earlier mistake, not a model.
+            // A root-owned file in a user's directory is an earlier mistake, so its ownership is not copied.
             if metadata.is_file() && (metadata.uid() != 0 || directory.user == 0) {
                 let found = for_file(Ownership::of(&metadata));
                 files.insert(entry.file_name(), found);

@@ -1,3 +1,5 @@
+//! [`Region`], the type in which zero-copy reads return bytes. It keeps its mapping or buffer alive.
+
 use std::fmt;
 use std::ops::{Deref, RangeBounds};
 

@@ -28,14 +28,14 @@ impl Due {
     }
 }
 
-/// The reason why work is considered.
+/// Why a job is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Occasion {
     /// An event or a deadline.
     Running,
     /// The last run before a close.
     Closing,
-    /// A call of the user.
+    /// The user has asked for the work.
     Requested,
 }
 
@@ -44,16 +44,16 @@ pub(crate) enum Occasion {
 pub(crate) struct Policy {
     /// The job's name in errors and in the log.
     pub(crate) name: &'static str,
-    /// The name of its lane, whose threads are called `redrive-NAME`.
+    /// The name of the job's lane: a queue with threads of its own, which are called `redrive-NAME`.
     pub(crate) lane: &'static str,
-    /// The most threads of that lane, at least 1. All jobs of a lane have the same number.
+    /// The maximum number of threads in that lane, at least 1. All jobs of a lane must give the same number.
     pub(crate) threads: usize,
     pub(crate) role: Role,
-    /// The least time from the start of one run to the next, in ms of the wall clock.
+    /// The minimum time from the start of one run to the start of the next, in ms of the wall clock.
     pub(crate) interval_ms: Option<i64>,
 }
 
-/// What depends on a job.
+/// The purpose of a job, which decides how it is run and what happens when it fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// The job empties a queue of its own, which all threads of its lane may do at once.
@@ -106,7 +106,7 @@ impl WallClock {
     }
 }
 
-/// The wait after so many consecutive failures. It starts at `first_ms`, and doubles up to a day.
+/// The wait after `failures` consecutive failures. It starts at `first_ms`, and doubles up to a day.
 pub(crate) fn backoff_ms(first_ms: i64, failures: u32) -> i64 {
     assert!(failures > 0, "a backoff follows a failure");
     first_ms.saturating_mul(1 << (failures - 1).min(32)).min(BACKOFF_MS_MAX)

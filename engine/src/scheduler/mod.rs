@@ -11,6 +11,8 @@
 //!
 //! A job that fails is retried after a [`backoff_ms`], during which events do not start it. A panic is passed to the
 //! [`Runner`].
+//!
+//! Read `job` for the types, `queue` for the bookkeeping, and then `scheduler` for the threads.
 
 mod job;
 mod payoff;

@@ -1,4 +1,4 @@
-//! The rule that decides when a checkpoint is worth writing.
+//! The rule that decides when a checkpoint is worth writing: once the reads that it saves the next load outweigh its writes.
 
 use super::job::{Due, Occasion};
 
@@ -7,7 +7,7 @@ use super::job::{Due, Occasion};
 pub(crate) struct Payoff {
     /// The bytes that the next load would no longer read.
     pub(crate) saved_bytes: u64,
-    /// The bytes that it must save to pay for its writes.
+    /// The bytes that the checkpoint must save to pay for its writes.
     pub(crate) cost_bytes: u64,
     pub(crate) discount: Option<Discount>,
 }
@@ -21,8 +21,10 @@ pub(crate) struct Discount {
 }
 
 impl Payoff {
-    /// When to write the checkpoint, or `None` if the log must grow first. Only a request gets one that saves less than
-    /// `bytes_min`. A close ignores the cost, because it is paid once and the next start is certain.
+    /// When to write the checkpoint, or `None` if the log must grow first.
+    ///
+    /// A checkpoint that saves less than `bytes_min` is written only if the user asks. A close ignores the cost, because it is paid
+    /// only once and the next startup is certain to benefit.
     pub(crate) fn due(self, occasion: Occasion, bytes_min: u64) -> Option<Due> {
         let saves = |bytes: u64| self.saved_bytes >= bytes.max(1);
         match (occasion, self.discount) {

@@ -1,4 +1,6 @@
-//! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock.
+//! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock, so it can be tested step by step.
+//!
+//! A job waits for a deadline, then joins the ready jobs of its lane, and is taken by one of that lane's threads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -11,7 +13,7 @@ use crate::machine::sync::Condvar;
 
 /// The backoff after a job's first failure, unless its interval is shorter.
 const FIRST_BACKOFF_MS: i64 = 10_000;
-/// The least backoff of a cache on a full disk, where each attempt briefly takes the space that appends need.
+/// The minimum backoff of a job that writes a cache to a full disk. Each attempt briefly takes the space that appends need.
 const FULL_DISK_BACKOFF_MS: i64 = 3_600_000;
 
 pub(super) struct Queue<J> {
@@ -22,9 +24,9 @@ pub(super) struct Queue<J> {
     wall_deadlines: BTreeSet<(i64, J)>,
     /// Selects the jobs that no longer start.
     is_retired: fn(&J) -> bool,
-    /// The deadlines for which the dispatcher sleeps. A job that keeps moving its deadline back then never wakes it.
+    /// The monotonic and the wall-clock deadline until which the dispatcher sleeps. Only an earlier deadline needs to wake it.
     awaited: (Option<Instant>, Option<i64>),
-    /// Whether there is an earlier deadline than those, or a lane that needs a thread.
+    /// Whether the dispatcher must wake, because a deadline is earlier than `awaited` or a lane needs a thread.
     pub(super) needs_dispatcher: bool,
 }
 
@@ -43,7 +45,7 @@ struct Entry {
     /// How often the job is among the ready jobs of its lane.
     ready: usize,
     running_on: Vec<ThreadId>,
-    /// Whether the job became due during a run, which may have missed the cause.
+    /// Whether the job became due during a run. That run may have missed the cause, so the job must run again.
     is_repeated: bool,
     deadline: Option<Instant>,
     wall_deadline_ms: Option<i64>,
@@ -187,10 +189,11 @@ impl<J: Job> Queue<J> {
         let Policy { lane, threads, role, .. } = entry.policy;
         let runs_max = if role == Role::Queue { threads } else { 1 };
         if entry.ready + entry.running_on.len() >= runs_max {
-            // A run that has yet to start will see the cause.
+            // No repeat is needed if a run has yet to start, because that run will see the cause.
             entry.is_repeated |= entry.ready == 0;
             return;
         }
+
         entry.ready += 1;
         let lane = self.lanes.entry(lane).or_insert_with(|| Lane {
             ready: VecDeque::new(),
@@ -270,7 +273,7 @@ impl<J: Job> Queue<J> {
         let entry = self.entry(job);
         entry.running_on.push(thread);
         let policy = entry.policy;
-        // This run does what the deadlines were set for, except that a queue may have items for later.
+        // This run does the work that the deadlines were set for. Only a job that empties a queue may still have items for later.
         if policy.role != Role::Queue {
             self.take_deadlines(job);
         }
@@ -295,6 +298,7 @@ impl<J: Job> Queue<J> {
                 Some(Due::Now)
             }
         };
+
         // The deadlines that were set during the run must respect the new interval or backoff.
         let deadlines = if entry.not_before_ms.is_some() { self.take_deadlines(job) } else { [None; 2] };
         for due in [repeat, next].into_iter().chain(deadlines).flatten() {
@@ -305,7 +309,7 @@ impl<J: Job> Queue<J> {
         }
     }
 
-    /// The name of a duty whose last run has failed, and the reason.
+    /// The name of a job whose last run has failed, and the reason. Jobs that only write caches are left out.
     pub(super) fn failure(&self) -> Option<(&'static str, String)> {
         let mut duties = self.entries.values().filter(|entry| entry.policy.role != Role::Cache);
         duties.find_map(|entry| Some((entry.policy.name, entry.failure.as_ref()?.1.clone())))

@@ -1,4 +1,5 @@
-//! The scheduler's threads.
+//! The scheduler's threads. One *dispatcher* sleeps until the next deadline, and starts threads for the *lanes* that have ready
+//! jobs. A lane's thread runs jobs until none is left, waits briefly for another, and ends.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -34,10 +35,10 @@ struct Shared<J> {
 
 struct State<J> {
     queue: Queue<J>,
-    /// Set from the start to the close. The runner usually has a handle of the scheduler.
+    /// Set by `start` and cleared by `close`, which breaks the cycle with a runner that has a handle of the scheduler.
     runner: Option<Arc<dyn Runner<J>>>,
     threads: Vec<JoinHandle<()>>,
-    /// The thread that ended last. The next one to end joins it, so that a close can wait for them all.
+    /// The thread that ended last. The next thread to end joins it, so a close has to wait only for this one and the live ones.
     ended: Option<JoinHandle<()>>,
     /// The latest reading of the wall clock, which shows when it is set back.
     latest_wall_ms: i64,
@@ -72,8 +73,8 @@ impl<J: Job> Scheduler<J> {
         }))
     }
 
-    /// Starts the dispatcher, which lives until [`close`](Self::close). It starts all other threads, so that they inherit
-    /// this thread's affinity and priority, and not those of whichever thread causes a job.
+    /// Starts the dispatcher, which lives until [`close`](Self::close). The dispatcher starts all other threads. So they inherit
+    /// the affinity and priority of this thread, not of whichever thread schedules a job.
     pub(crate) fn start(&self, runner: Arc<dyn Runner<J>>) -> Result<(), Error> {
         let mut state = self.0.state.lock();
         assert!(state.runner.is_none(), "a scheduler starts once");
@@ -95,8 +96,8 @@ impl<J: Job> Scheduler<J> {
         self.wake_dispatcher(&mut state);
     }
 
-    /// Runs a job on this thread, even if it is retired or backing off. If it may be running elsewhere, its work
-    /// must allow that.
+    /// Runs a job on this thread, even if it is retired or backing off. The job may be running on another thread too, and its
+    /// work must allow that.
     pub(crate) fn run_here(&self, job: &J, occasion: Occasion) {
         let mut state = self.0.state.lock();
         let Some(runner) = state.runner.clone() else { return };
@@ -128,7 +129,7 @@ impl<J: Job> Scheduler<J> {
         self.0.finished.wait_while(&mut self.0.state.lock(), |state| state.queue.has_retired_run(caller));
     }
 
-    /// Retires all jobs, and waits for the threads to end. A job may call it, and its own thread then ends after it.
+    /// Retires all jobs, and waits for the threads to end. A job may call this, and its own thread then ends once the job returns.
     pub(crate) fn close(&self) {
         let mut state = self.0.state.lock();
         state.queue.retire(|_| true);
@@ -141,7 +142,7 @@ impl<J: Job> Scheduler<J> {
         drop(state);
         self.0.dispatcher.notify_one();
         for thread in threads.into_iter().filter(|thread| thread.thread().id() != thread::current().id()) {
-            // The panics of jobs are caught.
+            // The result is always `Ok`, because the panics of jobs are caught.
             let _ = thread.join();
         }
         drop(runner);
@@ -167,15 +168,16 @@ impl<J: Job> Scheduler<J> {
                 state.queue.advance_to(Instant::now());
             }
             let wall_sleep = self.advance_wall_clock(&mut state, &**runner);
-            // The lock was released for the clock.
+            // A close may have happened while the lock was released to read the clock.
             if state.runner.is_none() {
                 break;
             }
             if let Some(lane) = self.start_threads(&mut state, runner) {
-                // Requests may be waiting, and the process may never get another thread.
+                // No thread can be started for this lane, perhaps ever. Requests may be waiting, so run its job here.
                 self.run_next(&mut state, &**runner, lane);
                 continue;
             }
+
             state.queue.await_deadlines();
             let wall_deadline = wall_sleep.map(|sleep| Instant::now() + sleep);
             match state.queue.next_deadline().into_iter().chain(wall_deadline).min() {
@@ -196,7 +198,7 @@ impl<J: Job> Scheduler<J> {
 
     /// Calls the user's clock without the lock. Returns `None` if it panics.
     fn read_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<i64> {
-        // Taken first, because another thread may store a later reading during this one.
+        // Read this before the clock, because another thread may store a later reading in between.
         let earlier_ms = state.latest_wall_ms;
         let now_ms = MutexGuard::unlocked(state, || catch_panic(runner, "clock", &self.0.clock.now_ms))?;
         if now_ms < earlier_ms {
@@ -208,7 +210,7 @@ impl<J: Job> Scheduler<J> {
         Some(now_ms)
     }
 
-    /// Starts the threads that ready jobs need. Returns a lane that has none and cannot get one.
+    /// Starts the threads that ready jobs need. Returns a lane that has ready jobs, has no thread, and cannot get one.
     fn start_threads(&self, state: &mut State<J>, runner: &Arc<dyn Runner<J>>) -> Option<&'static str> {
         let mut stranded = None;
         for (&name, lane) in &mut state.queue.lanes {
@@ -246,6 +248,7 @@ impl<J: Job> Scheduler<J> {
                 break;
             }
         }
+
         state.queue.lanes.get_mut(lane).expect("a lane is never removed").threads -= 1;
         // A close may have taken the handle.
         let own = state.threads.iter().position(|thread| thread.thread().id() == thread::current().id());
@@ -261,7 +264,7 @@ impl<J: Job> Scheduler<J> {
     fn run_next(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>, lane: &str) -> bool {
         let Some((job, policy)) = state.queue.take(lane, thread::current().id()) else { return false };
         let outcome = self.run(state, runner, &job, policy, Occasion::Running);
-        // Released first, so that a job which is due again needs no second thread.
+        // Release the lane first, so that a job which is due again needs no second thread.
         state.queue.release(lane);
         self.finish(state, &job, outcome);
         true

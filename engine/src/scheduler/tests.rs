@@ -1,3 +1,5 @@
+//! Tests the scheduler's queue step by step, and then the scheduler with real threads.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;

@@ -1,4 +1,5 @@
-//! A file handle that reopens its file on demand.
+//! The handle that a [`FileCache`](super::FileCache) returns. Each call gets the open file from the pool, which reopens it if it
+//! was closed. State that must survive a close is in the handle's slot.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read};
@@ -77,12 +78,13 @@ impl StorageFile for CachedFile {
     }
 }
 
-// The slot is updated while the file is held, so that it cannot be closed in between.
+// Each method updates the slot while it still holds the open file, so that the pool cannot close the file in between.
 impl WritableFile for CachedFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file()?;
         file.write_at(position, bytes).inspect_err(|error| {
-            // Otherwise recovery has to copy the file if another handle is open then, for which there is no space.
+            // Remove a partial append now. If another handle is open during recovery, it could only do so by copying the file,
+            // for which a full disk has no space.
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
                 && position == self.written()
             {

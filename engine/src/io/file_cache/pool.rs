@@ -1,7 +1,9 @@
-//! Closing and reopening files, with CLOCK eviction.
+//! The open files of a [`FileCache`](super::FileCache). It closes idle files with the CLOCK algorithm, and reopens them on demand.
 //!
-//! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`, and eviction only
-//! tries a slot's lock, so it can run under another slot's.
+//! Each handle has a *slot*, which keeps the file's path and state while its descriptor is closed.
+//!
+//! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`. Eviction only tries to lock
+//! a slot, so it can run while another slot is locked.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -19,15 +21,15 @@ use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwL
 
 /// An empty file that tells recovery that a sync failed in its directory.
 pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";
-/// Turns of the clock that an unused file with unsynced writes survives. Closing it costs a sync. Others survive one.
+/// The turns of the clock that an idle file with unsynced writes survives, because closing it costs a sync. Other files survive one.
 const DIRTY_TURNS: u8 = 4;
 
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) limit: usize,
-    /// A third of the address space limit, if any. That leaves enough for the heap, the stacks and one more segment.
+    /// A third of the address space limit, if there is one. That leaves enough for the heap, the stacks and one more segment.
     mapped_bytes_max: Option<u64>,
-    /// Under that limit, the open files that are mapped, oldest first. Nothing is locked under it.
+    /// If there is such a limit, the open files that are mapped, oldest first. Nothing is locked under this lock.
     mapped: Mutex<VecDeque<Weak<Slot>>>,
     next_number: AtomicU64,
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
@@ -56,13 +58,13 @@ pub(super) struct Slot {
     pub(super) written: AtomicU64,
     reserved: OnceLock<u64>,
     pub(super) is_dirty: AtomicBool,
-    /// Whether it is in [`Pool::mapped`].
+    /// Whether the slot is in [`Pool::mapped`].
     is_mapped: AtomicBool,
     /// The error of the sync before a close. The kernel would not report it to a new descriptor.
     pub(super) sync_error: OnceLock<io::Error>,
 }
 
-/// The means of reaching a file's bytes.
+/// How a slot currently reaches its file's bytes.
 #[derive(Clone, Debug)]
 pub(super) enum Backing {
     /// The file stays open while a clone is alive.
@@ -170,11 +172,13 @@ impl Pool {
         if let Some(backing) = &*state {
             return Ok(backing.clone());
         }
+
         self.make_space();
         let file = self.retry(|| {
             let _names = self.names.read();
             self.storage.open_writable(slot.path.lock().as_ref().ok_or_else(FileChanged::error)?)
         })?;
+
         if file.id() != slot.id {
             return Err(io::Error::other("another program replaced the file; reopen the log"));
         }
@@ -190,6 +194,8 @@ impl Pool {
         let _replaced = self.keep_open(to)?;
         let mut names = self.names.write();
         self.storage.rename(from, to)?;
+
+        // `from` may be a directory, so move every path below it.
         let below = names.range::<Path, _>((Bound::Included(from), Bound::Unbounded));
         let paths: Vec<_> =
             below.map(|(path, _)| path.clone()).take_while(|path| path.starts_with(from)).collect();
@@ -205,7 +211,7 @@ impl Pool {
 
     pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
         let removed = self.keep_open(path)?;
-        // Freeing a large file is slow, and happens here only if it has no handle.
+        // Freeing a large file is slow. That happens here only if the file has no handle, and then the lock is not needed.
         let names = (!removed.is_empty()).then(|| self.names.write());
         let still_mapped = if removed.is_empty() { self.watch_if_in_use(path) } else { None };
         self.storage.remove_file(path)?;
@@ -216,13 +222,14 @@ impl Pool {
         Ok(())
     }
 
-    /// Watches a file without a handle here if the process still uses it, as a value of a deleted topic does. Also returns its size.
+    /// Returns a watch and the size of a file that has no handle here but is still mapped, for example by a value that was read from
+    /// a deleted topic.
     fn watch_if_in_use(&self, path: &Path) -> Option<(InodeWatch, u64)> {
         let watch = self.storage.file_id(path).ok()??.watch().filter(InodeWatch::is_in_use)?;
         Some((watch, self.storage.open(path).ok()?.size().ok()?))
     }
 
-    /// Notes that the file of some open handles has lost its name.
+    /// Records that the file of these slots has been unlinked.
     fn note_unlinked(&self, slots: &[Arc<Slot>]) {
         set_paths(slots, None);
         let Some(watch) = slots.first().and_then(|slot| slot.id.as_ref()?.watch()) else { return };
@@ -242,10 +249,10 @@ impl Pool {
         self.unlinked.lock().iter().filter(|(watch, _)| watch.is_in_use()).map(|(_, bytes)| bytes).sum()
     }
 
-    /// Opens the handles of a file that is about to lose its name.
+    /// Reopens the handles of a file that is about to be unlinked, because they could not be reopened afterwards.
     fn keep_open(&self, path: &Path) -> io::Result<Vec<Backing>> {
         let slots = self.names.read().get(path).cloned().unwrap_or_default();
-        // After any other error the handle is unusable already.
+        // Only a lack of descriptors is an error. After any other error, the handle was unusable anyway.
         let acquired = slots.iter().map(|slot| self.acquire(slot));
         acquired.filter(|result| result.as_ref().err().is_none_or(is_out_of_descriptors)).collect()
     }
@@ -261,6 +268,7 @@ impl Pool {
             }
             region => region,
         }?;
+
         if !range.is_empty() && !slot.is_mapped.swap(true, Ordering::Relaxed) {
             let mut mapped = self.mapped.lock();
             if mapped.len() == mapped.capacity() {
@@ -291,7 +299,7 @@ impl Pool {
         while self.open_files() >= self.limit && self.evict() {}
     }
 
-    /// Closes one file. Returns false if all are in use.
+    /// Closes one file, and returns false if all are in use. It prefers idle files, but on the last turn takes any file that it can.
     fn evict(&self) -> bool {
         let turn = self.open_files();
         let patient_steps = turn * usize::from(DIRTY_TURNS);
@@ -313,7 +321,7 @@ impl Pool {
             *state = None;
             if let Err(error) = synced {
                 tracing::error!(?path, %error, "cannot sync a file before closing it");
-                // The process may end before the file's owner syncs it, which also reports a failure here.
+                // The owner's next sync reports the failure too, but the process may end before that.
                 let _ = self.storage.create_file(&path.with_file_name(SYNC_FAILED));
                 let _ = slot.sync_error.set(error);
             }
