@@ -76,9 +76,8 @@ impl Format {
 
 /// Takes a count or a length off the front of a body.
 pub(crate) fn count(body: &mut &[u8]) -> Result<u64, Mismatch> {
-    Some(body.try_get_u64()?)
-        .filter(|count| *count < COUNT_MAX)
-        .ok_or(Mismatch::Corrupt("a count is too large"))
+    let count = body.try_get_u64()?;
+    if count < COUNT_MAX { Ok(count) } else { Err(Mismatch::Corrupt("a count is too large")) }
 }
 
 pub(crate) fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {

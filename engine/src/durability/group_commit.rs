@@ -56,7 +56,7 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 /// 9 times as long as one sync. Syncing them one after another takes 19 times as long.
 #[derive(Debug)]
 pub struct Syncer {
-    queue: Arc<Queue>,
+    queue: Arc<SyncQueue>,
     /// `None` if the caller or a store runs the syncs.
     scheduler: Option<Scheduler<SyncLogs>>,
 }
@@ -65,7 +65,7 @@ pub struct Syncer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SyncLogs;
 
-struct Queue {
+struct SyncQueue {
     due: SegQueue<Arc<dyn SyncTarget>>,
     /// The due logs whose writeback has not been started.
     unstarted: SegQueue<Arc<dyn SyncTarget>>,
@@ -74,9 +74,9 @@ struct Queue {
     wake: Box<dyn Fn(Due) + Send + Sync>,
 }
 
-impl Debug for Queue {
+impl Debug for SyncQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Queue").field("due", &self.due.len()).finish_non_exhaustive()
+        f.debug_struct("SyncQueue").field("due", &self.due.len()).finish_non_exhaustive()
     }
 }
 
@@ -91,7 +91,7 @@ impl Syncer {
 
     /// Creates a syncer that tells `wake` when to call [`sync_due`](Self::sync_due). Several calls may run at once.
     pub(crate) fn with_owner(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { queue: Queue::new(wake), scheduler: None })
+        Arc::new(Self { queue: SyncQueue::new(wake), scheduler: None })
     }
 
     /// Starts a syncer with up to `threads` threads, which run only while there is work. One log needs only one thread, because
@@ -109,7 +109,7 @@ impl Syncer {
         };
         let scheduler = Scheduler::new(move |_| policy, WallClock::system());
         let waker = scheduler.clone();
-        let queue = Queue::new(move |due| waker.schedule(&SyncLogs, due));
+        let queue = SyncQueue::new(move |due| waker.schedule(&SyncLogs, due));
         scheduler.start(queue.clone())?;
         Ok(Arc::new(Self { queue, scheduler: Some(scheduler) }))
     }
@@ -136,7 +136,7 @@ impl Syncer {
     }
 }
 
-impl Queue {
+impl SyncQueue {
     fn new(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
         let wake = Box::new(wake);
         Arc::new(Self { due: SegQueue::new(), unstarted: SegQueue::new(), scheduled: Mutex::default(), wake })
@@ -191,7 +191,7 @@ impl Queue {
     }
 }
 
-impl Runner<SyncLogs> for Queue {
+impl Runner<SyncLogs> for SyncQueue {
     fn run(&self, _: &SyncLogs, _: Occasion) -> Result<Option<Due>, Failure> {
         self.sync_due();
         Ok(None)
@@ -200,7 +200,9 @@ impl Runner<SyncLogs> for Queue {
 
 impl Drop for Syncer {
     fn drop(&mut self) {
-        if let Some(scheduler) = self.scheduler.as_ref().filter(|scheduler| !scheduler.is_forked()) {
+        if let Some(scheduler) = &self.scheduler
+            && !scheduler.is_forked()
+        {
             scheduler.close();
             self.queue.drain();
         }

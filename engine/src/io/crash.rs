@@ -39,7 +39,7 @@ const PAGE: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct CrashStorage {
     state: Arc<Mutex<Machine>>,
-    root: Arc<Directory>,
+    root: Arc<CrashDir>,
 }
 
 /// A fault to inject into a [`CrashStorage`].
@@ -94,30 +94,30 @@ struct Machine {
 /// An atomic change to directory entries.
 #[derive(Debug)]
 struct NameChange {
-    names: Vec<(Arc<Directory>, OsString, Option<Node>)>,
+    names: Vec<(Arc<CrashDir>, OsString, Option<CrashNode>)>,
 }
 
 #[derive(Clone, Debug)]
-enum Node {
-    Directory(Arc<Directory>),
-    File(Arc<Inode>),
+enum CrashNode {
+    Directory(Arc<CrashDir>),
+    File(Arc<CrashInode>),
 }
 
 /// A directory's entries, as the cache and the disk have them.
 #[derive(Debug, Default)]
-struct Directory {
-    names: Mutex<[BTreeMap<OsString, Node>; 2]>,
+struct CrashDir {
+    names: Mutex<[BTreeMap<OsString, CrashNode>; 2]>,
 }
 
 const CACHE: usize = 0;
 const DISK: usize = 1;
 
-impl Directory {
-    fn get(&self, name: &OsStr) -> Option<Node> {
+impl CrashDir {
+    fn get(&self, name: &OsStr) -> Option<CrashNode> {
         self.names.lock()[CACHE].get(name).cloned()
     }
 
-    fn set(&self, side: usize, name: &OsStr, node: Option<Node>) {
+    fn set(&self, side: usize, name: &OsStr, node: Option<CrashNode>) {
         let names = &mut self.names.lock()[side];
         match node {
             Some(node) => drop(names.insert(name.to_owned(), node)),
@@ -128,10 +128,10 @@ impl Directory {
 
 /// A file, independent of its names.
 #[derive(Debug, Default)]
-struct Inode(Mutex<Content>);
+struct CrashInode(Mutex<CrashContent>);
 
 #[derive(Debug, Default)]
-struct Content {
+struct CrashContent {
     cache: Vec<u8>,
     device: Vec<u8>,
     dirty: BTreeSet<usize>,
@@ -146,7 +146,7 @@ struct Content {
     changes: i64,
 }
 
-impl Content {
+impl CrashContent {
     fn touch(&mut self, range: Range<usize>) {
         self.changes += 1;
         if !range.is_empty() {
@@ -257,7 +257,7 @@ impl Random {
 }
 
 /// An injected failure.
-struct Refusal {
+struct InjectedError {
     error: io::Error,
     /// Whether the operation may still be applied, partly or fully.
     in_part: bool,
@@ -267,10 +267,10 @@ struct Refusal {
 
 impl Machine {
     /// Records an operation and applies any injected fault.
-    fn begin(&mut self, life: u64, operation: Operation) -> Result<(), Refusal> {
+    fn begin(&mut self, life: u64, operation: Operation) -> Result<(), InjectedError> {
         if life != self.life {
             let error = io::Error::other("the process that had this file is gone");
-            return Err(Refusal { error, in_part: false, is_dead: true });
+            return Err(InjectedError { error, in_part: false, is_dead: true });
         }
         let number = self.operations.len();
         let needs_space =
@@ -281,7 +281,7 @@ impl Machine {
 
         let errno = |errno, in_part| {
             let error = io::Error::from_raw_os_error(errno);
-            Err(Refusal { error, in_part, is_dead })
+            Err(InjectedError { error, in_part, is_dead })
         };
         match self.fault {
             Some((at, fault)) if number >= at => match fault {
@@ -298,7 +298,7 @@ impl Machine {
     }
 
     /// Decides whether an operation is applied. A failed operation may be applied at random, if its fault allows that.
-    fn is_made(&mut self, begun: &Result<(), Refusal>) -> bool {
+    fn is_made(&mut self, begun: &Result<(), InjectedError>) -> bool {
         match begun {
             Ok(()) => true,
             Err(refusal) => refusal.in_part && self.random.flip(),
@@ -312,7 +312,7 @@ impl Machine {
         }
     }
 
-    fn change_names(&mut self, names: Vec<(Arc<Directory>, OsString, Option<Node>)>) {
+    fn change_names(&mut self, names: Vec<(Arc<CrashDir>, OsString, Option<CrashNode>)>) {
         for (dir, name, node) in &names {
             dir.set(CACHE, name, node.clone());
         }
@@ -320,7 +320,7 @@ impl Machine {
     }
 
     /// Makes a directory's pending changes durable.
-    fn make_pending(&mut self, dir: &Arc<Directory>) {
+    fn make_pending(&mut self, dir: &Arc<CrashDir>) {
         let touches =
             |change: &NameChange| change.names.iter().any(|(touched, ..)| Arc::ptr_eq(touched, dir));
         self.pending.extract_if(.., |change| touches(change)).for_each(NameChange::apply);
@@ -335,7 +335,7 @@ impl NameChange {
     }
 }
 
-fn done(begun: Result<(), Refusal>) -> io::Result<()> {
+fn done(begun: Result<(), InjectedError>) -> io::Result<()> {
     begun.map_err(|refusal| refusal.error)
 }
 
@@ -424,40 +424,40 @@ impl CrashStorage {
     /// The content of a file as reads see it, or `None` if it does not exist.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         match self.find(path.as_ref()) {
-            Some(Node::File(inode)) => Some(inode.0.lock().cache.clone()),
+            Some(CrashNode::File(inode)) => Some(inode.0.lock().cache.clone()),
             _ => None,
         }
     }
 
-    fn find(&self, path: &Path) -> Option<Node> {
-        let mut at = Node::Directory(Arc::clone(&self.root));
+    fn find(&self, path: &Path) -> Option<CrashNode> {
+        let mut at = CrashNode::Directory(Arc::clone(&self.root));
         for component in path.components() {
             let Component::Normal(name) = component else { continue };
             at = match at {
-                Node::Directory(dir) => dir.get(name)?,
-                Node::File(_) => return None,
+                CrashNode::Directory(dir) => dir.get(name)?,
+                CrashNode::File(_) => return None,
             };
         }
         Some(at)
     }
 
-    fn dir(&self, path: &Path) -> io::Result<Arc<Directory>> {
+    fn dir(&self, path: &Path) -> io::Result<Arc<CrashDir>> {
         match self.find(path) {
-            Some(Node::Directory(dir)) => Ok(dir),
-            Some(Node::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
+            Some(CrashNode::Directory(dir)) => Ok(dir),
+            Some(CrashNode::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     /// The parent directory and file name of a path.
-    fn parent_and_name<'p>(&self, path: &'p Path) -> io::Result<(Arc<Directory>, &'p OsStr)> {
+    fn parent_and_name<'p>(&self, path: &'p Path) -> io::Result<(Arc<CrashDir>, &'p OsStr)> {
         match (path.parent(), path.file_name()) {
             (Some(parent), Some(name)) => Ok((self.dir(parent)?, name)),
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
-    fn handle(&self, path: &Path, inode: Arc<Inode>, life: u64) -> CrashFile {
+    fn handle(&self, path: &Path, inode: Arc<CrashInode>, life: u64) -> CrashFile {
         let handles = Arc::clone(&inode.0.lock().handles);
         let written = AtomicU64::new(inode.0.lock().cache.len() as u64);
         CrashFile { state: Arc::clone(&self.state), path: path.to_path_buf(), inode, life, written, handles }
@@ -466,12 +466,12 @@ impl CrashStorage {
     fn open_file(&self, path: &Path) -> io::Result<CrashFile> {
         let life = self.state.lock().life;
         match self.find(path).ok_or(io::ErrorKind::NotFound)? {
-            Node::File(inode) => Ok(self.handle(path, inode, life)),
-            Node::Directory(_) => Err(io::ErrorKind::InvalidInput.into()),
+            CrashNode::File(inode) => Ok(self.handle(path, inode, life)),
+            CrashNode::Directory(_) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
-    fn make(&self, path: &Path, operation: Operation, node: Node) -> io::Result<()> {
+    fn make(&self, path: &Path, operation: Operation, node: CrashNode) -> io::Result<()> {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, operation);
@@ -491,9 +491,9 @@ impl CrashStorage {
         let begun = state.begin(life, operation);
         let (dir, name) = self.parent_and_name(path)?;
         match dir.get(name).ok_or(io::ErrorKind::NotFound)? {
-            Node::Directory(_) if !wants_directory => return Err(io::ErrorKind::IsADirectory.into()),
-            Node::File(_) if wants_directory => return Err(io::ErrorKind::NotADirectory.into()),
-            Node::Directory(inner) if !inner.names.lock()[CACHE].is_empty() => {
+            CrashNode::Directory(_) if !wants_directory => return Err(io::ErrorKind::IsADirectory.into()),
+            CrashNode::File(_) if wants_directory => return Err(io::ErrorKind::NotADirectory.into()),
+            CrashNode::Directory(inner) if !inner.names.lock()[CACHE].is_empty() => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }
             _ => {}
@@ -514,19 +514,19 @@ impl Machine {
     }
 }
 
-fn forget(dir: &Directory, name: &OsStr) {
+fn forget(dir: &CrashDir, name: &OsStr) {
     let names = dir.names.lock()[CACHE].clone();
     for (found, node) in names {
         match node {
-            Node::File(_) if found == name => dir.set(CACHE, name, None),
-            Node::Directory(inner) => forget(&inner, name),
-            Node::File(_) => {}
+            CrashNode::File(_) if found == name => dir.set(CACHE, name, None),
+            CrashNode::Directory(inner) => forget(&inner, name),
+            CrashNode::File(_) => {}
         }
     }
 }
 
 /// Reloads the cache from the disk.
-fn restart(dir: &Directory, random: &mut Random, rots: Option<&str>) {
+fn restart(dir: &CrashDir, random: &mut Random, rots: Option<&str>) {
     let nodes = {
         let names = &mut dir.names.lock();
         names[CACHE] = names[DISK].clone();
@@ -534,8 +534,8 @@ fn restart(dir: &Directory, random: &mut Random, rots: Option<&str>) {
     };
     for (name, node) in nodes {
         match node {
-            Node::Directory(inner) => restart(&inner, random, rots),
-            Node::File(inode) => {
+            CrashNode::Directory(inner) => restart(&inner, random, rots),
+            CrashNode::File(inode) => {
                 let content = &mut *inode.0.lock();
                 let mood = Survival::by(random);
                 content.sync_in_part(random, mood);
@@ -555,10 +555,10 @@ impl Storage for CrashStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         let dir = self.dir(directory)?;
         let names = dir.names.lock();
-        let entry = |(name, node): (&OsString, &Node)| {
+        let entry = |(name, node): (&OsString, &CrashNode)| {
             let kind = match node {
-                Node::Directory(_) => EntryKind::Directory,
-                Node::File(inode) => EntryKind::File { len: inode.0.lock().cache.len() as u64 },
+                CrashNode::Directory(_) => EntryKind::Directory,
+                CrashNode::File(inode) => EntryKind::File { len: inode.0.lock().cache.len() as u64 },
             };
             Entry { name: name.clone(), kind }
         };
@@ -578,16 +578,16 @@ impl Storage for CrashStorage {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.make(path, Operation::CreateDir(path.to_path_buf()), Node::Directory(Arc::default()))
+        self.make(path, Operation::CreateDir(path.to_path_buf()), CrashNode::Directory(Arc::default()))
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let inode = Arc::<Inode>::default();
+        let inode = Arc::<CrashInode>::default();
         if let Some(last_birth) = &mut self.state.lock().last_birth {
             *last_birth += 1;
             inode.0.lock().birth = Some(*last_birth);
         }
-        self.make(path, Operation::CreateFile(path.to_path_buf()), Node::File(Arc::clone(&inode)))?;
+        self.make(path, Operation::CreateFile(path.to_path_buf()), CrashNode::File(Arc::clone(&inode)))?;
         let life = self.state.lock().life;
         Ok(Arc::new(self.handle(path, inode, life)))
     }
@@ -604,12 +604,12 @@ impl Storage for CrashStorage {
         let (new, new_name) = self.parent_and_name(to)?;
         let node = old.get(old_name).ok_or(io::ErrorKind::NotFound)?;
         match (&node, new.get(new_name)) {
-            (_, None) | (Node::File(_), Some(Node::File(_))) => {}
+            (_, None) | (CrashNode::File(_), Some(CrashNode::File(_))) => {}
             (_, Some(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
         }
         if state.is_made(&begun) {
             if state.keeps_old_bytes(to)
-                && let (Node::File(inode), Some(Node::File(replaced))) = (&node, new.get(new_name))
+                && let (CrashNode::File(inode), Some(CrashNode::File(replaced))) = (&node, new.get(new_name))
             {
                 let bytes = replaced.0.lock().cache.clone();
                 inode.0.lock().write(0, &bytes);
@@ -667,7 +667,7 @@ struct CrashFile {
     state: Arc<Mutex<Machine>>,
     /// The name when it was opened.
     path: PathBuf,
-    inode: Arc<Inode>,
+    inode: Arc<CrashInode>,
     life: u64,
     /// The end of the written bytes.
     written: AtomicU64,

@@ -1,4 +1,4 @@
-//! The public handle of a file that is read past the page cache. It hides the io_uring reader's own type.
+//! The public handle of a file that is read with direct I/O. It hides the io_uring reader's own type.
 
 use std::io;
 use std::path::Path;

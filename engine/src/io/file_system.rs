@@ -66,7 +66,7 @@ impl Storage for FileSystem {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        Ok(Box::new(OpenFile::new(open_at_once(path, OpenOptions::new().read(true))?, false)?))
+        Ok(Box::new(SystemFile::new(open_at_once(path, OpenOptions::new().read(true))?, false)?))
     }
 
     fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
@@ -93,12 +93,12 @@ impl Storage for FileSystem {
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        Ok(Arc::new(OpenFile::new(file, true)?))
+        Ok(Arc::new(SystemFile::new(file, true)?))
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = open_at_once(path, OpenOptions::new().read(true).write(true))?;
-        Ok(Arc::new(OpenFile::new(file, true)?))
+        Ok(Arc::new(SystemFile::new(file, true)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -132,7 +132,7 @@ fn open_at_once(path: &Path, options: &OpenOptions) -> io::Result<File> {
 }
 
 #[derive(Debug)]
-struct OpenFile {
+struct SystemFile {
     mapped: MappedFile,
     id: FileId,
     is_writable: bool,
@@ -143,7 +143,7 @@ struct OpenFile {
     process: Process,
 }
 
-impl OpenFile {
+impl SystemFile {
     fn new(file: File, is_writable: bool) -> io::Result<Self> {
         let (mapped, metadata) = MappedFile::new(file)?;
         if !metadata.is_file() {
@@ -206,7 +206,7 @@ impl OpenFile {
     }
 }
 
-impl StorageFile for OpenFile {
+impl StorageFile for SystemFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.mapped.file().metadata()?.len())
     }
@@ -252,7 +252,7 @@ impl StorageFile for OpenFile {
     }
 }
 
-impl WritableFile for OpenFile {
+impl WritableFile for SystemFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.process.check()?;
         self.mapped.write_at(position, bytes)?;

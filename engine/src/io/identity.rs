@@ -12,13 +12,13 @@ use crate::machine::mapping::InodeWatch;
 /// The identity of a file. It survives renames and appends, and holds no descriptor.
 #[derive(Clone, Debug)]
 pub struct FileId {
-    kind: Kind,
+    kind: FileIdKind,
     /// The file's length when the identity was read. It is not part of the identity.
     len: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
+enum FileIdKind {
     /// Device, inode number and birth time. The birth time detects inode reuse.
     Inode((u64, u64, Option<SystemTime>)),
     /// A file of an in-memory storage. The weak reference keeps its address from being reused. The second field is the
@@ -33,20 +33,23 @@ impl FileId {
 
     /// `birth` is unique within the storage.
     pub(super) fn in_memory_since<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
-        Self { kind: Kind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])), len: None }
+        Self {
+            kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])),
+            len: None,
+        }
     }
 
     /// `base` identifies the file below the overlay, if the overlay's file is an unchanged prefix of it.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
         let content = base.and_then(|base| base.of_content());
-        Self { kind: Kind::Memory(Arc::<T>::downgrade(inode), content), len: None }
+        Self { kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), content), len: None }
     }
 
     /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an overlay.
     pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
         match self.kind {
-            Kind::Inode(_) => self.persistent(),
-            Kind::Memory(_, base) => base,
+            FileIdKind::Inode(_) => self.persistent(),
+            FileIdKind::Memory(_, base) => base,
         }
     }
 
@@ -54,21 +57,21 @@ impl FileId {
     /// differs, but may reuse the inode of a deleted original.
     pub(crate) fn of_original(&self) -> Option<[u64; 2]> {
         match self.kind {
-            Kind::Inode((_, inode, _)) => self.persistent().or(Some([inode, 0])),
-            Kind::Memory(_, base) => base,
+            FileIdKind::Inode((_, inode, _)) => self.persistent().or(Some([inode, 0])),
+            FileIdKind::Memory(_, base) => base,
         }
     }
 
     /// The inode number and the birth time in ns, if known. Unlike the device number, they survive a reboot.
     pub(crate) fn persistent(&self) -> Option<[u64; 2]> {
-        let Kind::Inode((_, inode, Some(born))) = self.kind else { return None };
+        let FileIdKind::Inode((_, inode, Some(born))) = self.kind else { return None };
         let nanos = born.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos() as u64;
         (nanos > 0).then_some([inode, nanos])
     }
 
     /// Watches an open file of the operating system.
     pub(super) fn watch(&self) -> Option<InodeWatch> {
-        let Kind::Inode((device, inode, _)) = self.kind else { return None };
+        let FileIdKind::Inode((device, inode, _)) = self.kind else { return None };
         Some(InodeWatch::new((device, inode)))
     }
 
@@ -79,13 +82,13 @@ impl FileId {
 
     /// Whether a later file cannot have the same identity.
     pub(crate) fn is_unique(&self) -> bool {
-        !matches!(self.kind, Kind::Inode((_, _, None)))
+        !matches!(self.kind, FileIdKind::Inode((_, _, None)))
     }
 }
 
 impl From<&Metadata> for FileId {
     fn from(metadata: &Metadata) -> Self {
-        let kind = Kind::Inode((metadata.dev(), metadata.ino(), metadata.created().ok()));
+        let kind = FileIdKind::Inode((metadata.dev(), metadata.ino(), metadata.created().ok()));
         Self { kind, len: Some(metadata.len()) }
     }
 }
@@ -93,8 +96,8 @@ impl From<&Metadata> for FileId {
 impl PartialEq for FileId {
     fn eq(&self, other: &Self) -> bool {
         match (&self.kind, &other.kind) {
-            (Kind::Inode(one), Kind::Inode(other)) => one == other,
-            (Kind::Memory(one, _), Kind::Memory(other, _)) => one.ptr_eq(other),
+            (FileIdKind::Inode(one), FileIdKind::Inode(other)) => one == other,
+            (FileIdKind::Memory(one, _), FileIdKind::Memory(other, _)) => one.ptr_eq(other),
             _ => false,
         }
     }

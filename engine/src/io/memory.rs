@@ -88,7 +88,7 @@ pub struct MemoryStorage {
 
 #[derive(Debug, Default)]
 struct Volume {
-    files: BTreeMap<PathBuf, Arc<Inode>>,
+    files: BTreeMap<PathBuf, Arc<MemoryInode>>,
     directories: BTreeSet<PathBuf>,
     faults: BTreeMap<PathBuf, Fault>,
     locked: BTreeSet<PathBuf>,
@@ -111,13 +111,13 @@ impl Volume {
 
 /// A file, independent of its names.
 #[derive(Debug, Default)]
-struct Inode {
-    content: Mutex<Content>,
+struct MemoryInode {
+    content: Mutex<MemoryContent>,
 }
 
 #[derive(Debug, Default)]
-struct Content {
-    bytes: Bytes,
+struct MemoryContent {
+    bytes: FileBytes,
     /// The end of the bytes that were lent out.
     shared: u64,
     /// Cloned by each handle, to count them.
@@ -127,29 +127,29 @@ struct Content {
 
 /// Copy-on-write file content.
 #[derive(Debug)]
-enum Bytes {
+enum FileBytes {
     Frozen(Region),
     Own(Vec<u8>),
 }
 
-impl Default for Bytes {
+impl Default for FileBytes {
     fn default() -> Self {
         Self::Own(Vec::new())
     }
 }
 
-impl Inode {
+impl MemoryInode {
     fn frozen(bytes: Vec<u8>) -> Self {
-        let bytes = Bytes::Frozen(Region::from(bytes));
-        Self { content: Mutex::new(Content { bytes, ..Content::default() }) }
+        let bytes = FileBytes::Frozen(Region::from(bytes));
+        Self { content: Mutex::new(MemoryContent { bytes, ..MemoryContent::default() }) }
     }
 }
 
-impl Content {
+impl MemoryContent {
     fn bytes(&self) -> &[u8] {
         match &self.bytes {
-            Bytes::Frozen(region) => region,
-            Bytes::Own(bytes) => bytes,
+            FileBytes::Frozen(region) => region,
+            FileBytes::Own(bytes) => bytes,
         }
     }
 
@@ -158,19 +158,19 @@ impl Content {
     }
 
     fn bytes_mut(&mut self) -> &mut Vec<u8> {
-        if let Bytes::Frozen(region) = &self.bytes {
-            self.bytes = Bytes::Own(region.to_vec());
+        if let FileBytes::Frozen(region) = &self.bytes {
+            self.bytes = FileBytes::Own(region.to_vec());
         }
         match &mut self.bytes {
-            Bytes::Own(bytes) => bytes,
-            Bytes::Frozen(_) => unreachable!("copied just now"),
+            FileBytes::Own(bytes) => bytes,
+            FileBytes::Frozen(_) => unreachable!("copied just now"),
         }
     }
 
     fn region(&self, range: Range<usize>) -> Region {
         match &self.bytes {
-            Bytes::Frozen(region) => region.slice(range),
-            Bytes::Own(bytes) => Region::from(bytes[range].to_vec()),
+            FileBytes::Frozen(region) => region.slice(range),
+            FileBytes::Own(bytes) => Region::from(bytes[range].to_vec()),
         }
     }
 }
@@ -200,7 +200,7 @@ impl MemoryStorage {
         let path = path.into();
         let mut state = self.state.lock();
         state.directories.extend(path.ancestors().skip(1).map(Path::to_path_buf));
-        state.files.insert(path, Arc::new(Inode::frozen(bytes.into())));
+        state.files.insert(path, Arc::new(MemoryInode::frozen(bytes.into())));
     }
 
     /// The content of a file, or `None` if it does not exist.
@@ -401,7 +401,7 @@ struct MemoryFile {
     storage: Arc<Mutex<Volume>>,
     /// The name when it was opened.
     path: PathBuf,
-    inode: Arc<Inode>,
+    inode: Arc<MemoryInode>,
     fault: Option<Fault>,
     /// The apparent length after an injected truncation.
     limit: Mutex<u64>,

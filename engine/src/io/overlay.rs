@@ -30,51 +30,51 @@ use crate::machine::mapping::{Pattern, borrowed_bytes};
 #[derive(Clone, Debug)]
 pub struct Overlay {
     base: Arc<dyn Storage>,
-    state: Arc<Mutex<Changes>>,
+    state: Arc<Mutex<OverlayState>>,
 }
 
 #[derive(Debug, Default)]
-struct Changes {
-    nodes: BTreeMap<PathBuf, Node>,
+struct OverlayState {
+    nodes: BTreeMap<PathBuf, Override>,
     locked: BTreeSet<PathBuf>,
 }
 
 /// An entry that overrides the base storage.
 #[derive(Debug)]
-enum Node {
+enum Override {
     /// A removed entry.
     Gone,
     /// A created or renamed directory. All its entries are in the overlay.
     Directory,
     /// A regular file that was created or opened.
-    File(Arc<Inode>),
+    File(Arc<OverlayInode>),
     /// A renamed link, pipe, socket or device, with its base path.
     Through(PathBuf, EntryKind),
 }
 
 /// The result of a path lookup.
 #[derive(Debug)]
-enum Kind {
+enum Found {
     Nothing,
     Directory,
-    File(Arc<Inode>),
+    File(Arc<OverlayInode>),
     /// An entry that is read from this base path.
     Through(PathBuf, EntryKind),
 }
 
 /// A file, independent of its names.
 #[derive(Debug)]
-struct Inode {
+struct OverlayInode {
     /// The path and identity of the file in the base storage, if there is one.
     base: Option<BaseFile>,
-    content: Mutex<Content>,
+    content: Mutex<OverlayContent>,
 }
 
 type BaseFile = (PathBuf, Option<FileId>);
 
 /// A file's content: the first `kept` bytes of the base file, then the written bytes `own`, then zeros up to `len`.
 #[derive(Debug, Default)]
-struct Content {
+struct OverlayContent {
     kept: u64,
     own: Vec<u8>,
     len: u64,
@@ -83,14 +83,14 @@ struct Content {
     copied: Option<(Range<u64>, Region)>,
 }
 
-impl Inode {
+impl OverlayInode {
     fn new(base: Option<BaseFile>, len: u64) -> Arc<Self> {
-        let content = Mutex::new(Content { kept: len, len, ..Content::default() });
+        let content = Mutex::new(OverlayContent { kept: len, len, ..OverlayContent::default() });
         Arc::new(Self { base, content })
     }
 }
 
-impl Content {
+impl OverlayContent {
     fn touch(&mut self) {
         self.copied = None;
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -124,28 +124,28 @@ impl Overlay {
 
     /// Bytes of files that are held in memory.
     pub fn held_bytes(&self) -> u64 {
-        let held = |node: &Node| match node {
-            Node::File(inode) => inode.content.lock().own.capacity() as u64,
+        let held = |node: &Override| match node {
+            Override::File(inode) => inode.content.lock().own.capacity() as u64,
             _ => 0,
         };
         self.state.lock().nodes.values().map(held).sum()
     }
 
     /// Looks up a path. A regular file is registered on first use.
-    fn lookup(&self, state: &mut Changes, path: &Path) -> io::Result<Kind> {
+    fn lookup(&self, state: &mut OverlayState, path: &Path) -> io::Result<Found> {
         match state.nodes.get(path) {
-            Some(Node::Gone) => return Ok(Kind::Nothing),
-            Some(Node::Directory) => return Ok(Kind::Directory),
-            Some(Node::File(inode)) => return Ok(Kind::File(Arc::clone(inode))),
-            Some(Node::Through(base, kind)) => return Ok(Kind::Through(base.clone(), *kind)),
-            None if state.hides(path) => return Ok(Kind::Nothing),
+            Some(Override::Gone) => return Ok(Found::Nothing),
+            Some(Override::Directory) => return Ok(Found::Directory),
+            Some(Override::File(inode)) => return Ok(Found::File(Arc::clone(inode))),
+            Some(Override::Through(base, kind)) => return Ok(Found::Through(base.clone(), *kind)),
+            None if state.hides(path) => return Ok(Found::Nothing),
             None => {}
         }
 
         let resolved = match self.base.resolve(path) {
             Ok(resolved) => resolved,
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-                return Ok(Kind::Nothing);
+                return Ok(Found::Nothing);
             }
             Err(e) => return Err(e),
         };
@@ -154,18 +154,18 @@ impl Overlay {
         if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
             && self.base.resolve(&parent.join("."))?.join(name) != resolved
         {
-            return Ok(Kind::Through(path.to_path_buf(), EntryKind::Link));
+            return Ok(Found::Through(path.to_path_buf(), EntryKind::Link));
         }
 
         match self.base.open(path) {
             Ok(file) => {
-                let inode = Inode::new(Some((path.to_path_buf(), file.id())), file.size()?);
-                state.nodes.insert(path.to_path_buf(), Node::File(Arc::clone(&inode)));
-                Ok(Kind::File(inode))
+                let inode = OverlayInode::new(Some((path.to_path_buf(), file.id())), file.size()?);
+                state.nodes.insert(path.to_path_buf(), Override::File(Arc::clone(&inode)));
+                Ok(Found::File(inode))
             }
-            Err(_) if self.base.list(path).is_ok() => Ok(Kind::Directory),
+            Err(_) if self.base.list(path).is_ok() => Ok(Found::Directory),
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
-                Ok(Kind::Through(path.to_path_buf(), EntryKind::Other))
+                Ok(Found::Through(path.to_path_buf(), EntryKind::Other))
             }
             Err(e) => Err(e),
         }
@@ -173,9 +173,9 @@ impl Overlay {
 
     /// # Errors
     /// `NotFound` if the path is not a directory.
-    fn check_directory(&self, state: &Changes, path: &Path) -> io::Result<()> {
+    fn check_directory(&self, state: &OverlayState, path: &Path) -> io::Result<()> {
         match state.nodes.get(path) {
-            Some(Node::Directory) => Ok(()),
+            Some(Override::Directory) => Ok(()),
             Some(_) => Err(io::ErrorKind::NotFound.into()),
             None if state.hides(path) => Err(io::ErrorKind::NotFound.into()),
             // With the dot, the path resolves only if it is a directory. That saves listing it.
@@ -183,11 +183,11 @@ impl Overlay {
         }
     }
 
-    fn check_parent(&self, state: &Changes, path: &Path) -> io::Result<()> {
+    fn check_parent(&self, state: &OverlayState, path: &Path) -> io::Result<()> {
         path.parent().map_or(Ok(()), |parent| self.check_directory(state, parent))
     }
 
-    fn list_with(&self, state: &Changes, directory: &Path) -> io::Result<Vec<Entry>> {
+    fn list_with(&self, state: &OverlayState, directory: &Path) -> io::Result<Vec<Entry>> {
         self.check_directory(state, directory)?;
         let mut entries = match state.nodes.get(directory) {
             Some(_) => Vec::new(),
@@ -197,10 +197,10 @@ impl Overlay {
         entries.retain(|entry| !children.contains_key(&*entry.name));
         entries.extend(children.into_iter().filter_map(|(name, node)| {
             let kind = match node {
-                Node::Gone => return None,
-                Node::Directory => EntryKind::Directory,
-                Node::File(inode) => EntryKind::File { len: inode.content.lock().len },
-                Node::Through(_, kind) => *kind,
+                Override::Gone => return None,
+                Override::Directory => EntryKind::Directory,
+                Override::File(inode) => EntryKind::File { len: inode.content.lock().len },
+                Override::Through(_, kind) => *kind,
             };
             Some(Entry { name: name.to_owned(), kind })
         }));
@@ -210,28 +210,28 @@ impl Overlay {
     /// Adds every entry below `directory` to `found`, with its relative path appended to `under`.
     fn collect(
         &self,
-        state: &mut Changes,
+        state: &mut OverlayState,
         directory: &Path,
         under: &Path,
-        found: &mut Vec<(PathBuf, Node)>,
+        found: &mut Vec<(PathBuf, Override)>,
     ) -> io::Result<()> {
         for entry in self.list_with(state, directory)? {
             let path = directory.join(&entry.name);
             let relative = under.join(&entry.name);
             match self.lookup(state, &path)? {
-                Kind::Nothing => {}
-                Kind::Directory => {
-                    found.push((relative.clone(), Node::Directory));
+                Found::Nothing => {}
+                Found::Directory => {
+                    found.push((relative.clone(), Override::Directory));
                     self.collect(state, &path, &relative, found)?;
                 }
-                Kind::File(inode) => found.push((relative, Node::File(inode))),
-                Kind::Through(base, kind) => found.push((relative, Node::Through(base, kind))),
+                Found::File(inode) => found.push((relative, Override::File(inode))),
+                Found::Through(base, kind) => found.push((relative, Override::Through(base, kind))),
             }
         }
         Ok(())
     }
 
-    fn handle(&self, inode: Arc<Inode>) -> io::Result<OverlayFile> {
+    fn handle(&self, inode: Arc<OverlayInode>) -> io::Result<OverlayFile> {
         let (len, needs_base) = {
             let content = inode.content.lock();
             (content.len, content.kept > 0 || content.changed_ms.is_none())
@@ -256,34 +256,34 @@ impl Overlay {
         })
     }
 
-    fn create(&self, state: &mut Changes, path: &Path) -> io::Result<Arc<Inode>> {
-        self.create_with(state, path, None, Content::default())
+    fn create(&self, state: &mut OverlayState, path: &Path) -> io::Result<Arc<OverlayInode>> {
+        self.create_with(state, path, None, OverlayContent::default())
     }
 
     /// Creates a file with this content, whose first bytes may come from `base`.
     fn create_with(
         &self,
-        state: &mut Changes,
+        state: &mut OverlayState,
         path: &Path,
         base: Option<BaseFile>,
-        mut content: Content,
-    ) -> io::Result<Arc<Inode>> {
+        mut content: OverlayContent,
+    ) -> io::Result<Arc<OverlayInode>> {
         self.check_parent(state, path)?;
-        let Kind::Nothing = self.lookup(state, path)? else {
+        let Found::Nothing = self.lookup(state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         content.touch();
-        let inode = Arc::new(Inode { base, content: Mutex::new(content) });
-        state.nodes.insert(path.to_path_buf(), Node::File(Arc::clone(&inode)));
+        let inode = Arc::new(OverlayInode { base, content: Mutex::new(content) });
+        state.nodes.insert(path.to_path_buf(), Override::File(Arc::clone(&inode)));
         Ok(inode)
     }
 
-    fn is_locked_with(&self, state: &Changes, path: &Path) -> io::Result<bool> {
+    fn is_locked_with(&self, state: &OverlayState, path: &Path) -> io::Result<bool> {
         if state.locked.contains(path) {
             return Ok(true);
         }
         match state.nodes.get(path) {
-            Some(Node::File(inode)) => {
+            Some(Override::File(inode)) => {
                 inode.base.as_ref().map_or(Ok(false), |(base, _)| self.base.is_locked(base))
             }
             Some(_) => Ok(false),
@@ -293,14 +293,14 @@ impl Overlay {
     }
 }
 
-impl Changes {
+impl OverlayState {
     /// Whether an ancestor in the overlay hides the base path.
     fn hides(&self, path: &Path) -> bool {
         path.ancestors().skip(1).any(|above| self.nodes.contains_key(above))
     }
 
     /// The entries of a directory that the overlay overrides.
-    fn children(&self, directory: &Path) -> BTreeMap<&OsStr, &Node> {
+    fn children(&self, directory: &Path) -> BTreeMap<&OsStr, &Override> {
         let below = self.nodes.range(directory.to_path_buf()..);
         below
             .take_while(|(path, _)| path.starts_with(directory))
@@ -323,9 +323,9 @@ impl Storage for Overlay {
         let base = {
             let state = self.state.lock();
             match state.nodes.get(path) {
-                Some(Node::Gone) => return Err(io::ErrorKind::NotFound.into()),
-                Some(Node::Through(base, _)) => Some(base.clone()),
-                Some(Node::Directory | Node::File(_)) => None,
+                Some(Override::Gone) => return Err(io::ErrorKind::NotFound.into()),
+                Some(Override::Through(base, _)) => Some(base.clone()),
+                Some(Override::Directory | Override::File(_)) => None,
                 None if state.hides(path) => return Err(io::ErrorKind::NotFound.into()),
                 None => Some(path.to_path_buf()),
             }
@@ -340,10 +340,10 @@ impl Storage for Overlay {
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
-            Kind::File(inode) => Ok(Box::new(self.handle(inode)?)),
-            Kind::Through(base, _) => self.base.open(&base),
-            Kind::Directory => Err(not_regular()),
-            Kind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            Found::File(inode) => Ok(Box::new(self.handle(inode)?)),
+            Found::Through(base, _) => self.base.open(&base),
+            Found::Directory => Err(not_regular()),
+            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -354,10 +354,10 @@ impl Storage for Overlay {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         self.check_parent(&state, path)?;
-        let Kind::Nothing = self.lookup(&mut state, path)? else {
+        let Found::Nothing = self.lookup(&mut state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
-        state.nodes.insert(path.to_path_buf(), Node::Directory);
+        state.nodes.insert(path.to_path_buf(), Override::Directory);
         Ok(())
     }
 
@@ -370,7 +370,7 @@ impl Storage for Overlay {
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, from)? {
-            Kind::File(inode) => {
+            Found::File(inode) => {
                 let content = {
                     let content = inode.content.lock();
                     if content.len < len {
@@ -381,7 +381,7 @@ impl Storage for Overlay {
                 let copy = self.create_with(&mut state, to, inode.base.clone(), content)?;
                 Ok(Arc::new(self.handle(copy)?))
             }
-            Kind::Through(base, _) => {
+            Found::Through(base, _) => {
                 let from = self.base.open(&base)?;
                 if from.size()? < len {
                     return Err(io::ErrorKind::UnexpectedEof.into());
@@ -390,17 +390,17 @@ impl Storage for Overlay {
                 copy_pieces(&*from, &copy, len)?;
                 Ok(Arc::new(copy))
             }
-            Kind::Directory => Err(not_regular()),
-            Kind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            Found::Directory => Err(not_regular()),
+            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
-            Kind::File(inode) => Ok(Arc::new(self.handle(inode)?)),
-            Kind::Through(..) | Kind::Directory => Err(not_regular()),
-            Kind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            Found::File(inode) => Ok(Arc::new(self.handle(inode)?)),
+            Found::Through(..) | Found::Directory => Err(not_regular()),
+            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -409,37 +409,37 @@ impl Storage for Overlay {
         self.check_parent(state, to)?;
         let moved = self.lookup(state, from)?;
         let target = self.lookup(state, to)?;
-        if from == to && !matches!(moved, Kind::Nothing) {
+        if from == to && !matches!(moved, Found::Nothing) {
             return Ok(());
         }
 
         match (&moved, &target) {
-            (Kind::Nothing, _) => return Err(io::ErrorKind::NotFound.into()),
-            (Kind::Directory, _) if to.starts_with(from) => return Err(io::ErrorKind::InvalidInput.into()),
-            (Kind::Directory, Kind::Directory) if !self.list_with(state, to)?.is_empty() => {
+            (Found::Nothing, _) => return Err(io::ErrorKind::NotFound.into()),
+            (Found::Directory, _) if to.starts_with(from) => return Err(io::ErrorKind::InvalidInput.into()),
+            (Found::Directory, Found::Directory) if !self.list_with(state, to)?.is_empty() => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }
-            (Kind::Directory, Kind::File(_) | Kind::Through(..)) => {
+            (Found::Directory, Found::File(_) | Found::Through(..)) => {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
-            (Kind::File(_) | Kind::Through(..), Kind::Directory) => {
+            (Found::File(_) | Found::Through(..), Found::Directory) => {
                 return Err(io::ErrorKind::IsADirectory.into());
             }
             _ => {}
         }
 
         let (node, below) = match moved {
-            Kind::File(inode) => (Node::File(inode), Vec::new()),
-            Kind::Through(base, kind) => (Node::Through(base, kind), Vec::new()),
-            Kind::Directory | Kind::Nothing => {
+            Found::File(inode) => (Override::File(inode), Vec::new()),
+            Found::Through(base, kind) => (Override::Through(base, kind), Vec::new()),
+            Found::Directory | Found::Nothing => {
                 let mut below = Vec::new();
                 self.collect(state, from, Path::new(""), &mut below)?;
                 state.forget_below(from);
                 state.forget_below(to);
-                (Node::Directory, below)
+                (Override::Directory, below)
             }
         };
-        state.nodes.insert(from.to_path_buf(), Node::Gone);
+        state.nodes.insert(from.to_path_buf(), Override::Gone);
         state.nodes.insert(to.to_path_buf(), node);
         state.nodes.extend(below.into_iter().map(|(path, node)| (to.join(path), node)));
         Ok(())
@@ -448,10 +448,10 @@ impl Storage for Overlay {
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            Kind::Nothing => Err(io::ErrorKind::NotFound.into()),
-            Kind::Directory => Err(io::ErrorKind::IsADirectory.into()),
-            Kind::File(_) | Kind::Through(..) => {
-                state.nodes.insert(path.to_path_buf(), Node::Gone);
+            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
+            Found::Directory => Err(io::ErrorKind::IsADirectory.into()),
+            Found::File(_) | Found::Through(..) => {
+                state.nodes.insert(path.to_path_buf(), Override::Gone);
                 Ok(())
             }
         }
@@ -460,15 +460,15 @@ impl Storage for Overlay {
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            Kind::Nothing => return Err(io::ErrorKind::NotFound.into()),
-            Kind::File(_) | Kind::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
-            Kind::Directory => {}
+            Found::Nothing => return Err(io::ErrorKind::NotFound.into()),
+            Found::File(_) | Found::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
+            Found::Directory => {}
         }
         if !self.list_with(&state, path)?.is_empty() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
         state.forget_below(path);
-        state.nodes.insert(path.to_path_buf(), Node::Gone);
+        state.nodes.insert(path.to_path_buf(), Override::Gone);
         Ok(())
     }
 
@@ -480,9 +480,9 @@ impl Storage for Overlay {
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            Kind::File(_) => {}
-            Kind::Nothing => drop(self.create(&mut state, path)?),
-            Kind::Directory | Kind::Through(..) => return Err(not_regular()),
+            Found::File(_) => {}
+            Found::Nothing => drop(self.create(&mut state, path)?),
+            Found::Directory | Found::Through(..) => return Err(not_regular()),
         }
         if self.is_locked_with(&state, path)? {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -496,7 +496,7 @@ impl Storage for Overlay {
 
 #[derive(Debug)]
 struct OverlayFile {
-    inode: Arc<Inode>,
+    inode: Arc<OverlayInode>,
     /// The base file, if any of it is still needed.
     base: Option<Box<dyn StorageFile>>,
     map: OnceLock<Region>,
@@ -523,7 +523,7 @@ impl OverlayFile {
     }
 
     /// Copies a range of the content into `buffer`. The range must be within the file.
-    fn copy(&self, content: &Content, range: Range<u64>, buffer: &mut [u8]) -> io::Result<()> {
+    fn copy(&self, content: &OverlayContent, range: Range<u64>, buffer: &mut [u8]) -> io::Result<()> {
         let part = |end: u64| usize::try_from(end.clamp(range.start, range.end) - range.start);
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
         let kept = part(content.kept).map_err(too_long)?;
@@ -562,7 +562,12 @@ impl OverlayFile {
         self.region_of(&mut content, range, pattern)
     }
 
-    fn region_of(&self, content: &mut Content, range: Range<u64>, pattern: Pattern) -> io::Result<Region> {
+    fn region_of(
+        &self,
+        content: &mut OverlayContent,
+        range: Range<u64>,
+        pattern: Pattern,
+    ) -> io::Result<Region> {
         if range.is_empty() {
             return Ok(Region::from(Vec::new()));
         }

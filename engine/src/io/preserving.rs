@@ -19,23 +19,23 @@ use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, Writa
 /// A new directory gets those of its parent. Each directory is scanned once, before its first change.
 #[derive(Debug, Default)]
 pub struct PreservingFileSystem {
-    directories: Mutex<HashMap<PathBuf, Directory>>,
+    directories: Mutex<HashMap<PathBuf, ScannedDirectory>>,
 }
 
 #[derive(Debug)]
-struct Directory {
-    files: BTreeMap<OsString, Ownership>,
-    default: Ownership,
+struct ScannedDirectory {
+    files: BTreeMap<OsString, FileOwnership>,
+    default: FileOwnership,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ownership {
+struct FileOwnership {
     user: u32,
     group: u32,
     mode: u32,
 }
 
-impl Ownership {
+impl FileOwnership {
     fn of(metadata: &Metadata) -> Self {
         Self { user: metadata.uid(), group: metadata.gid(), mode: metadata.mode() & 0o7777 }
     }
@@ -53,10 +53,10 @@ impl Ownership {
     }
 }
 
-impl Directory {
+impl ScannedDirectory {
     fn scan(path: &Path) -> io::Result<Self> {
-        let directory = Ownership::of(&fs::metadata(path)?);
-        let for_file = |found: Ownership| Ownership { mode: found.mode & 0o666 | 0o600, ..found };
+        let directory = FileOwnership::of(&fs::metadata(path)?);
+        let for_file = |found: FileOwnership| FileOwnership { mode: found.mode & 0o666 | 0o600, ..found };
         let mut files = BTreeMap::new();
         let mut largest = (0, for_file(directory));
         for entry in fs::read_dir(path)? {
@@ -64,7 +64,7 @@ impl Directory {
             let metadata = entry.metadata()?;
             // A root-owned file in a user's directory is an earlier mistake, so its ownership is not copied.
             if metadata.is_file() && (metadata.uid() != 0 || directory.user == 0) {
-                let found = for_file(Ownership::of(&metadata));
+                let found = for_file(FileOwnership::of(&metadata));
                 files.insert(entry.file_name(), found);
                 if metadata.len() >= largest.0 {
                     largest = (metadata.len(), found);
@@ -76,11 +76,11 @@ impl Directory {
 }
 
 impl PreservingFileSystem {
-    fn ownership_for(&self, path: &Path) -> io::Result<Ownership> {
+    fn ownership_for(&self, path: &Path) -> io::Result<FileOwnership> {
         let mut directories = self.directories.lock();
         let parent = parent(path);
         if !directories.contains_key(parent) {
-            directories.insert(parent.to_path_buf(), Directory::scan(parent)?);
+            directories.insert(parent.to_path_buf(), ScannedDirectory::scan(parent)?);
         }
         let directory = &directories[parent];
         // A replacement is first written under the final name plus a suffix.
@@ -106,7 +106,7 @@ impl Storage for PreservingFileSystem {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         FileSystem.create_dir(path)?;
-        Ownership::of(&fs::metadata(parent(path))?).apply(&File::open(path)?)
+        FileOwnership::of(&fs::metadata(parent(path))?).apply(&File::open(path)?)
     }
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {

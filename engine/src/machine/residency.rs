@@ -158,9 +158,9 @@ mod tests {
     const BYTES: usize = 8 << 20;
 
     /// A file on disk, deleted on drop.
-    struct CachedFile(PathBuf, File);
+    struct SampledFile(PathBuf, File);
 
-    impl CachedFile {
+    impl SampledFile {
         fn new(name: &str) -> Self {
             let path = std::env::temp_dir().join(format!("redrive-residency-{name}-{}", std::process::id()));
             std::fs::write(&path, vec![7; BYTES]).expect("a writable directory");
@@ -187,7 +187,7 @@ mod tests {
         }
     }
 
-    impl Drop for CachedFile {
+    impl Drop for SampledFile {
         fn drop(&mut self) {
             let _ = std::fs::remove_file(&self.0);
         }
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
     fn sampling_leaves_a_cold_file_cold() {
-        let file = CachedFile::new("cold");
+        let file = SampledFile::new("cold");
         file.cool();
         for samples in [BYTES / 4096, 64, 0, BYTES / 4096] {
             assert_eq!(file.sample_cache(samples), Cache::Cold, "{samples} samples");
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
     fn a_file_that_was_read_is_warm() {
-        let file = CachedFile::new("warm");
+        let file = SampledFile::new("warm");
         file.cool();
         file.read(BYTES as u64 - 1, 1);
         assert_eq!(file.sample_cache(2), Cache::Mixed, "a page at one end");
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     #[cfg_attr(miri, ignore = "no page cache there")]
     fn an_empty_file_is_warm_and_a_pipe_is_unclear() {
-        let file = CachedFile::new("empty");
+        let file = SampledFile::new("empty");
         assert_eq!(residency(&file.1, 0, 64), Cache::Warm);
         let (reader, _writer) = io::pipe().expect("a pipe");
         assert_eq!(residency(&File::from(std::os::fd::OwnedFd::from(reader)), 10, 64), Cache::Mixed);
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     #[ignore = "needs root and a page cache that can be dropped; run by .ci/run external"]
     fn root_without_capabilities_gets_no_false_answer() {
-        let file = CachedFile::new("capabilities");
+        let file = SampledFile::new("capabilities");
         assert!(nix::unistd::geteuid().is_root(), "this test needs root");
         file.cool();
         let look = move || {

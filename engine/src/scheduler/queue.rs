@@ -16,10 +16,10 @@ const FIRST_BACKOFF_MS: i64 = 10_000;
 /// The minimum backoff of a job that writes a cache to a full disk. Each attempt briefly takes the space that appends need.
 const FULL_DISK_BACKOFF_MS: i64 = 3_600_000;
 
-pub(super) struct Queue<J> {
+pub(super) struct JobQueue<J> {
     policy: Box<dyn Fn(&J) -> Policy + Send>,
-    entries: BTreeMap<J, Entry>,
-    pub(super) lanes: BTreeMap<&'static str, Lane<J>>,
+    entries: BTreeMap<J, JobState>,
+    pub(super) lanes: BTreeMap<&'static str, JobLane<J>>,
     deadlines: BTreeSet<(Instant, J)>,
     wall_deadlines: BTreeSet<(i64, J)>,
     /// Selects the jobs that no longer start.
@@ -30,7 +30,7 @@ pub(super) struct Queue<J> {
     pub(super) needs_dispatcher: bool,
 }
 
-pub(super) struct Lane<J> {
+pub(super) struct JobLane<J> {
     ready: VecDeque<J>,
     pub(super) threads: usize,
     threads_max: usize,
@@ -40,7 +40,7 @@ pub(super) struct Lane<J> {
     pub(super) wake: Arc<Condvar>,
 }
 
-struct Entry {
+struct JobState {
     policy: Policy,
     /// How often the job is among the ready jobs of its lane.
     ready: usize,
@@ -56,12 +56,12 @@ struct Entry {
 }
 
 /// How a run has ended.
-pub(super) enum Outcome {
+pub(super) enum RunOutcome {
     Done { next: Option<Due>, started_ms: Option<i64> },
     Failed { failure: Failure, failed_ms: i64 },
 }
 
-impl<J> Lane<J> {
+impl<J> JobLane<J> {
     pub(super) fn needs_thread(&self) -> bool {
         self.threads < self.threads_max && self.ready.len() + self.busy > self.threads
     }
@@ -71,7 +71,7 @@ impl<J> Lane<J> {
     }
 }
 
-impl Entry {
+impl JobState {
     fn new(policy: Policy) -> Self {
         Self {
             policy,
@@ -102,7 +102,7 @@ impl Entry {
     }
 }
 
-impl<J: Job> Queue<J> {
+impl<J: Job> JobQueue<J> {
     pub(super) fn new(policy: Box<dyn Fn(&J) -> Policy + Send>) -> Self {
         Self {
             policy,
@@ -116,9 +116,9 @@ impl<J: Job> Queue<J> {
         }
     }
 
-    fn entry(&mut self, job: &J) -> &mut Entry {
+    fn entry(&mut self, job: &J) -> &mut JobState {
         if !self.entries.contains_key(job) {
-            self.entries.insert(job.clone(), Entry::new((self.policy)(job)));
+            self.entries.insert(job.clone(), JobState::new((self.policy)(job)));
         }
         self.entries.get_mut(job).expect("the entry was just inserted")
     }
@@ -195,7 +195,7 @@ impl<J: Job> Queue<J> {
         }
 
         entry.ready += 1;
-        let lane = self.lanes.entry(lane).or_insert_with(|| Lane {
+        let lane = self.lanes.entry(lane).or_insert_with(|| JobLane {
             ready: VecDeque::new(),
             threads: 0,
             threads_max: threads,
@@ -280,20 +280,20 @@ impl<J: Job> Queue<J> {
         policy
     }
 
-    pub(super) fn finish(&mut self, job: &J, thread: ThreadId, outcome: Outcome) {
+    pub(super) fn finish(&mut self, job: &J, thread: ThreadId, outcome: RunOutcome) {
         let entry = self.entry(job);
         let index = entry.running_on.iter().position(|other| *other == thread);
         entry.running_on.swap_remove(index.expect("a job finishes on the thread that started it"));
         let repeat = mem::take(&mut entry.is_repeated).then_some(Due::Now);
         let next = match outcome {
-            Outcome::Done { next, started_ms } => {
+            RunOutcome::Done { next, started_ms } => {
                 let interval = started_ms.zip(entry.policy.interval_ms);
                 entry.not_before_ms =
                     interval.map(|(started_ms, interval_ms)| started_ms.saturating_add(interval_ms));
                 entry.failure = None;
                 next
             }
-            Outcome::Failed { failure, failed_ms } => {
+            RunOutcome::Failed { failure, failed_ms } => {
                 entry.fail(failure, failed_ms);
                 Some(Due::Now)
             }
@@ -329,7 +329,7 @@ impl<J: Job> Queue<J> {
 
     /// Whether a retired job still runs on a thread other than `caller`.
     pub(super) fn has_retired_run(&self, caller: ThreadId) -> bool {
-        let runs_elsewhere = |entry: &Entry| entry.running_on.iter().any(|thread| *thread != caller);
+        let runs_elsewhere = |entry: &JobState| entry.running_on.iter().any(|thread| *thread != caller);
         self.entries.iter().any(|(job, entry)| runs_elsewhere(entry) && self.is_retired(job))
     }
 

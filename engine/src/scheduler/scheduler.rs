@@ -10,7 +10,7 @@ use std::{fmt, io, mem};
 use parking_lot::MutexGuard;
 
 use super::job::{Due, Job, Occasion, Policy, Role, Runner, WallClock};
-use super::queue::{Outcome, Queue};
+use super::queue::{JobQueue, RunOutcome};
 use crate::error::{Error, panic_message};
 use crate::machine::fork::Process;
 use crate::machine::sync::{Condvar, Mutex};
@@ -21,10 +21,10 @@ const LINGER: Threshold<Duration> = Threshold::new(Duration::from_millis(500), &
 
 /// A handle of a scheduler. Its lock is taken last, so jobs may be scheduled under any other.
 #[derive(Clone)]
-pub(crate) struct Scheduler<J>(Arc<Shared<J>>);
+pub(crate) struct Scheduler<J>(Arc<SchedulerShared<J>>);
 
-struct Shared<J> {
-    state: Mutex<State<J>>,
+struct SchedulerShared<J> {
+    state: Mutex<SchedulerState<J>>,
     clock: WallClock,
     /// The process that has the threads.
     process: Process,
@@ -33,8 +33,8 @@ struct Shared<J> {
     finished: Condvar,
 }
 
-struct State<J> {
-    queue: Queue<J>,
+struct SchedulerState<J> {
+    queue: JobQueue<J>,
     /// Set by `start` and cleared by `close`, which breaks the cycle with a runner that has a handle of the scheduler.
     runner: Option<Arc<dyn Runner<J>>>,
     threads: Vec<JoinHandle<()>>,
@@ -44,7 +44,7 @@ struct State<J> {
     latest_wall_ms: i64,
 }
 
-type Locked<'a, J> = MutexGuard<'a, State<J>>;
+type Locked<'a, J> = MutexGuard<'a, SchedulerState<J>>;
 
 impl<J> fmt::Debug for Scheduler<J> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -55,8 +55,8 @@ impl<J> fmt::Debug for Scheduler<J> {
 impl<J: Job> Scheduler<J> {
     /// Creates a scheduler that collects jobs until it is [started](Self::start).
     pub(crate) fn new(policy: impl Fn(&J) -> Policy + Send + 'static, clock: WallClock) -> Self {
-        let state = State {
-            queue: Queue::new(Box::new(policy)),
+        let state = SchedulerState {
+            queue: JobQueue::new(Box::new(policy)),
             runner: None,
             threads: Vec::new(),
             ended: None,
@@ -64,7 +64,7 @@ impl<J: Job> Scheduler<J> {
         };
         let dispatcher = Condvar::new();
         let finished = Condvar::new();
-        Self(Arc::new(Shared {
+        Self(Arc::new(SchedulerShared {
             state: Mutex::new(state),
             clock,
             process: Process::current(),
@@ -153,7 +153,7 @@ impl<J: Job> Scheduler<J> {
         self.0.process.is_forked()
     }
 
-    fn wake_dispatcher(&self, state: &mut State<J>) {
+    fn wake_dispatcher(&self, state: &mut SchedulerState<J>) {
         if mem::take(&mut state.queue.needs_dispatcher) {
             self.0.dispatcher.notify_one();
         }
@@ -211,7 +211,11 @@ impl<J: Job> Scheduler<J> {
     }
 
     /// Starts the threads that ready jobs need. Returns a lane that has ready jobs, has no thread, and cannot get one.
-    fn start_threads(&self, state: &mut State<J>, runner: &Arc<dyn Runner<J>>) -> Option<&'static str> {
+    fn start_threads(
+        &self,
+        state: &mut SchedulerState<J>,
+        runner: &Arc<dyn Runner<J>>,
+    ) -> Option<&'static str> {
         let mut stranded = None;
         for (&name, lane) in &mut state.queue.lanes {
             while lane.needs_thread() {
@@ -278,7 +282,7 @@ impl<J: Job> Scheduler<J> {
         job: &J,
         policy: Policy,
         occasion: Occasion,
-    ) -> Outcome {
+    ) -> RunOutcome {
         let started_ms = policy.interval_ms.and_then(|_| self.read_wall_clock(state, runner));
         let run = || {
             tracing::trace!(?job, "running a background job");
@@ -287,16 +291,16 @@ impl<J: Job> Scheduler<J> {
                 .inspect_err(|failure| tracing::warn!(?job, reason = failure.reason, "background job failed"))
         };
         match MutexGuard::unlocked(state, || catch_panic(runner, policy.name, run)) {
-            Some(Ok(next)) => Outcome::Done { next, started_ms },
+            Some(Ok(next)) => RunOutcome::Done { next, started_ms },
             Some(Err(failure)) => {
                 let failed_ms = self.read_wall_clock(state, runner).unwrap_or(state.latest_wall_ms);
-                Outcome::Failed { failure, failed_ms }
+                RunOutcome::Failed { failure, failed_ms }
             }
-            None => Outcome::Done { next: (policy.role == Role::Queue).then_some(Due::Now), started_ms },
+            None => RunOutcome::Done { next: (policy.role == Role::Queue).then_some(Due::Now), started_ms },
         }
     }
 
-    fn finish(&self, state: &mut State<J>, job: &J, outcome: Outcome) {
+    fn finish(&self, state: &mut SchedulerState<J>, job: &J, outcome: RunOutcome) {
         state.queue.finish(job, thread::current().id(), outcome);
         self.wake_dispatcher(state);
         if state.queue.is_retired(job) {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender, unbounded};
 
-use super::queue::{Outcome, Queue};
+use super::queue::{JobQueue, RunOutcome};
 use super::*;
 
 /// A job is a name, whose first letter is its lane.
@@ -25,26 +25,26 @@ fn policy(job: &Name) -> Policy {
     }
 }
 
-fn take(queue: &mut Queue<Name>, job: Name) -> bool {
+fn take(queue: &mut JobQueue<Name>, job: Name) -> bool {
     queue.take(&job[..1], thread::current().id()).is_some()
 }
 
-fn finish(queue: &mut Queue<Name>, job: Name, outcome: Outcome) {
+fn finish(queue: &mut JobQueue<Name>, job: Name, outcome: RunOutcome) {
     queue.release(&job[..1]);
     queue.finish(&job, thread::current().id(), outcome);
 }
 
-fn done(started_ms: i64) -> Outcome {
-    Outcome::Done { next: None, started_ms: Some(started_ms) }
+fn done(started_ms: i64) -> RunOutcome {
+    RunOutcome::Done { next: None, started_ms: Some(started_ms) }
 }
 
-fn failed(failed_ms: i64, is_disk_full: bool) -> Outcome {
-    Outcome::Failed { failure: Failure { reason: "no luck".to_owned(), is_disk_full }, failed_ms }
+fn failed(failed_ms: i64, is_disk_full: bool) -> RunOutcome {
+    RunOutcome::Failed { failure: Failure { reason: "no luck".to_owned(), is_disk_full }, failed_ms }
 }
 
 #[test]
 fn requests_before_a_run_coalesce_and_one_during_a_run_repeats_it() {
-    let mut queue = Queue::new(Box::new(policy));
+    let mut queue = JobQueue::new(Box::new(policy));
     queue.schedule(&"a", Due::Now);
     queue.schedule(&"a", Due::Now);
     assert!(take(&mut queue, "a"));
@@ -59,14 +59,14 @@ fn requests_before_a_run_coalesce_and_one_during_a_run_repeats_it() {
 
 #[test]
 fn a_queue_runs_on_as_many_threads_as_its_lane_has() {
-    let mut queue = Queue::new(Box::new(policy));
+    let mut queue = JobQueue::new(Box::new(policy));
     (0..3).for_each(|_| queue.schedule(&"queue", Due::Now));
     assert_eq!([(); 3].map(|()| take(&mut queue, "queue")), [true, true, false]);
 }
 
 #[test]
 fn the_earliest_deadline_counts_and_a_run_cancels_the_others() {
-    let mut queue = Queue::new(Box::new(policy));
+    let mut queue = JobQueue::new(Box::new(policy));
     let now = Instant::now();
     for seconds in [5, 3, 4] {
         queue.schedule(&"a", Due::At(now + Duration::from_secs(seconds)));
@@ -82,7 +82,7 @@ fn the_earliest_deadline_counts_and_a_run_cancels_the_others() {
 
 #[test]
 fn a_job_with_several_monotonic_deadlines_runs_at_the_earliest() {
-    let mut queue = Queue::new(Box::new(policy));
+    let mut queue = JobQueue::new(Box::new(policy));
     let now = Instant::now();
     for seconds in [5, 3, 4] {
         queue.schedule(&"a", Due::At(now + Duration::from_secs(seconds)));
@@ -95,7 +95,7 @@ fn a_job_with_several_monotonic_deadlines_runs_at_the_earliest() {
 fn only_a_retired_job_that_runs_on_another_thread_is_waited_for() {
     let runner = thread::current().id();
     let closer = thread::spawn(|| thread::current().id()).join().expect("no panic");
-    let mut queue = Queue::new(Box::new(policy));
+    let mut queue = JobQueue::new(Box::new(policy));
     for job in ["a", "b"] {
         queue.schedule(&job, Due::Now);
         assert!(take(&mut queue, job));
@@ -109,7 +109,7 @@ fn only_a_retired_job_that_runs_on_another_thread_is_waited_for() {
 
 #[test]
 fn a_job_with_an_interval_waits_for_it_unless_the_clock_is_set_back() {
-    let mut queue = Queue::new(Box::new(policy));
+    let mut queue = JobQueue::new(Box::new(policy));
     queue.schedule(&"interval", Due::Now);
     assert!(take(&mut queue, "interval"));
     queue.schedule(&"interval", Due::WallClock(1100));
@@ -129,7 +129,7 @@ fn a_failed_job_backs_off_ever_longer_and_only_a_duty_is_reported_until_it_succe
         ("cache", false, [10_000, 20_000, 40_000], false),
         ("cache", true, [3_600_000; 3], false),
     ] {
-        let mut queue = Queue::new(Box::new(policy));
+        let mut queue = JobQueue::new(Box::new(policy));
         queue.schedule(&job, Due::Now);
         for wait_ms in waits_ms {
             assert!(take(&mut queue, job));

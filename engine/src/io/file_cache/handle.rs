@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::pool::{Backing, OpenFile, Pool, Slot};
+use super::pool::{Backing, FileSlot, OpenFile, Pool};
 use crate::io::storage::not_written;
 use crate::io::{Cache, FileId, Region, StorageFile, WritableFile, clone_error};
 use crate::machine::fork::Process;
 
 pub(super) struct CachedFile {
     pub(super) pool: Arc<Pool>,
-    pub(super) slot: Arc<Slot>,
+    pub(super) slot: Arc<FileSlot>,
     pub(super) process: Process,
 }
 

@@ -30,24 +30,24 @@ pub(super) struct Pool {
     /// A third of the address space limit, if there is one. That leaves enough for the heap, the stacks and one more segment.
     mapped_bytes_max: Option<u64>,
     /// If there is such a limit, the open files that are mapped, oldest first. Nothing is locked under this lock.
-    mapped: Mutex<VecDeque<Weak<Slot>>>,
+    mapped: Mutex<VecDeque<Weak<FileSlot>>>,
     next_number: AtomicU64,
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
-    names: RwLock<BTreeMap<PathBuf, Vec<Arc<Slot>>>>,
-    clock: Mutex<Clock>,
+    names: RwLock<BTreeMap<PathBuf, Vec<Arc<FileSlot>>>>,
+    clock: Mutex<EvictionClock>,
     /// The files that were in use when they were unlinked, with their sizes. Nothing is locked under it.
     unlinked: Mutex<Vec<(InodeWatch, u64)>>,
 }
 
 #[derive(Default)]
-struct Clock {
-    open: BTreeMap<u64, Arc<Slot>>,
+struct EvictionClock {
+    open: BTreeMap<u64, Arc<FileSlot>>,
     hand: u64,
 }
 
 /// The state of a handle that outlives its descriptor.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct FileSlot {
     number: u64,
     pub(super) id: Option<FileId>,
     /// `None` once the file is unlinked.
@@ -84,7 +84,7 @@ impl Deref for OpenFile {
     }
 }
 
-impl Slot {
+impl FileSlot {
     pub(super) fn reserve(&self, len: u64) {
         if self.reserved.set(len).is_ok()
             && let Some(Backing::Open(file)) = &*self.state.lock()
@@ -126,17 +126,17 @@ impl Pool {
         path: &Path,
         is_dirty: bool,
         open: impl Fn() -> io::Result<Arc<dyn WritableFile>>,
-    ) -> io::Result<Arc<Slot>> {
+    ) -> io::Result<Arc<FileSlot>> {
         self.make_space();
         let file = self.retry(open)?;
-        let slot = Arc::new(Slot {
+        let slot = Arc::new(FileSlot {
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
             id: file.id(),
             path: Mutex::new(Some(path.to_path_buf())),
             written: file.written().into(),
             is_dirty: is_dirty.into(),
             state: Mutex::new(Some(Backing::Open(Arc::new(OpenFile(file))))),
-            ..Slot::default()
+            ..FileSlot::default()
         });
         self.names.write().entry(path.to_path_buf()).or_default().push(Arc::clone(&slot));
         self.clock.lock().open.insert(slot.number, Arc::clone(&slot));
@@ -144,7 +144,7 @@ impl Pool {
     }
 
     /// Closes the file of a dropped handle.
-    pub(super) fn forget(&self, slot: &Slot) {
+    pub(super) fn forget(&self, slot: &FileSlot) {
         let mut state = slot.state.lock();
         *state = None;
         self.clock.lock().open.remove(&slot.number);
@@ -160,13 +160,13 @@ impl Pool {
     }
 
     /// Whether the file has no other handle, open or closed.
-    pub(super) fn is_only_handle(&self, slot: &Slot) -> bool {
+    pub(super) fn is_only_handle(&self, slot: &FileSlot) -> bool {
         let names = self.names.read();
         slot.path.lock().as_ref().and_then(|path| names.get(path)).is_some_and(|slots| slots.len() == 1)
     }
 
     /// Reopens the file if it is closed.
-    pub(super) fn acquire(&self, slot: &Arc<Slot>) -> io::Result<Backing> {
+    pub(super) fn acquire(&self, slot: &Arc<FileSlot>) -> io::Result<Backing> {
         slot.idle_turns.store(0, Ordering::Relaxed);
         let mut state = slot.state.lock();
         if let Some(backing) = &*state {
@@ -230,7 +230,7 @@ impl Pool {
     }
 
     /// Records that the file of these slots has been unlinked.
-    fn note_unlinked(&self, slots: &[Arc<Slot>]) {
+    fn note_unlinked(&self, slots: &[Arc<FileSlot>]) {
         set_paths(slots, None);
         let Some(watch) = slots.first().and_then(|slot| slot.id.as_ref()?.watch()) else { return };
         let bytes = slots.iter().map(|slot| slot.written.load(Ordering::Acquire)).max().unwrap_or(0);
@@ -258,7 +258,12 @@ impl Pool {
     }
 
     /// Borrows bytes of an open file, within the address space limit.
-    pub(super) fn region(&self, slot: &Arc<Slot>, file: &OpenFile, range: Range<u64>) -> io::Result<Region> {
+    pub(super) fn region(
+        &self,
+        slot: &Arc<FileSlot>,
+        file: &OpenFile,
+        range: Range<u64>,
+    ) -> io::Result<Region> {
         let Some(bytes_max) = self.mapped_bytes_max else { return file.region(range) };
         let before = mapped_bytes();
         let region = match file.region(range.clone()) {
@@ -311,7 +316,7 @@ impl Pool {
         })
     }
 
-    fn try_close(&self, slot: &Slot) -> bool {
+    fn try_close(&self, slot: &FileSlot) -> bool {
         let Some(mut state) = slot.state.try_lock() else { return false };
         let Some(Backing::Open(file)) = &mut *state else { return false };
         let Some(file) = Arc::get_mut(file) else { return false };
@@ -334,15 +339,15 @@ impl Pool {
     }
 }
 
-impl Clock {
-    fn advance(&mut self) -> Option<Arc<Slot>> {
+impl EvictionClock {
+    fn advance(&mut self) -> Option<Arc<FileSlot>> {
         let (number, slot) = self.open.range(self.hand..).next().or_else(|| self.open.first_key_value())?;
         self.hand = number + 1;
         Some(Arc::clone(slot))
     }
 }
 
-fn set_paths(slots: &[Arc<Slot>], path: Option<&Path>) {
+fn set_paths(slots: &[Arc<FileSlot>], path: Option<&Path>) {
     for slot in slots {
         *slot.path.lock() = path.map(Path::to_path_buf);
     }

@@ -9,7 +9,7 @@ use std::{fmt, io};
 use nix::sys::resource::{Resource, getrlimit};
 
 use super::handle::CachedFile;
-use super::pool::{Pool, Slot};
+use super::pool::{FileSlot, Pool};
 use crate::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile};
 use crate::machine::fork::Process;
 
@@ -67,7 +67,7 @@ impl FileCache {
         self.pool.unlinked_bytes()
     }
 
-    fn handle(&self, slot: Arc<Slot>) -> Arc<dyn WritableFile> {
+    fn handle(&self, slot: Arc<FileSlot>) -> Arc<dyn WritableFile> {
         Arc::new(CachedFile { pool: Arc::clone(&self.pool), slot, process: Process::current() })
     }
 }
