@@ -1,4 +1,5 @@
-//! The value of a classic group (record type 2). Its layout is `GROUP_METADATA_VALUE` in [`super::tables`].
+//! Decodes and encodes the value of a classic group (record type 2), which is a group that uses JoinGroup and SyncGroup. Its
+//! layout is `GROUP_METADATA_VALUE` in [`super::tables`].
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 
@@ -55,6 +56,7 @@ impl ClassicGroup {
             state_timestamp_ms: if version >= 2 { reader.i64("currentStateTimestamp")? } else { -1 },
             members: Vec::new(),
         };
+
         for _ in 0..reader.length(false, "members")?.ok_or(FormatError::Null("members"))? {
             let member_id = reader.text("memberId")?;
             let instance_id = if version >= 3 { reader.nullable_text("groupInstanceId")? } else { None };
@@ -74,6 +76,7 @@ impl ClassicGroup {
             });
             reader.tagged_fields(|_, _| Ok(false))?;
         }
+
         reader.tagged_fields(|_, _| Ok(false))?;
         Ok(group)
     }
@@ -90,6 +93,7 @@ impl ClassicGroup {
             write_text(self.protocol.as_deref(), "protocol", out)?;
             write_text(self.leader.as_deref(), "leader", out)?;
             out.extend(self.state_timestamp_ms.to_be_bytes());
+
             write_count(self.members.len(), "members", out)?;
             for member in &self.members {
                 write_text(Some(&member.member_id), "memberId", out)?;

@@ -1,4 +1,5 @@
-//! The value of an offset commit.
+//! Decodes and encodes the value of an offset commit, the most frequent record of `__consumer_offsets`. The module's front page
+//! has the layout.
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 use crate::transaction_log::decode_utf8;
@@ -14,7 +15,7 @@ pub struct OffsetCommit {
     pub metadata: String,
     /// Unix time of the commit in ms.
     pub commit_timestamp_ms: i64,
-    /// Unix time in ms at which it expires, if an old client set its own retention.
+    /// Unix time in ms at which the commit expires, if an old client set its own retention.
     pub expire_timestamp_ms: Option<i64>,
     /// The id of the topic, which Kafka 4.1 and later record.
     pub topic_id: Option<[u8; 16]>,
@@ -42,14 +43,16 @@ impl OffsetCommit {
         Self::read(value, |metadata| decode_utf8(metadata).into_owned())
     }
 
-    /// Whether a value has the layout of a valid one of version 3 or 4, with short metadata and no tag but the topic id.
+    /// The fast path of [`check`](Self::check): whether a value is valid, has version 3 or 4, short metadata, and no tag but the topic
+    /// id. After `false`, the value may still be valid.
     #[inline(always)]
     pub(super) fn is_common(value: &[u8]) -> bool {
         // The version, the offset and the leader epoch. The metadata and the commit time follow.
         let Some((head, rest)) = value.split_first_chunk::<{ 2 + 8 + 4 }>() else { return false };
         match (head, rest) {
             ([0, 3, ..], [0, len, rest @ ..]) => rest.len() == usize::from(*len) + 8,
-            // This length counts its own byte.
+            // Version 4 stores the length plus one, which is the size of the length byte and the metadata together. The tagged fields
+            // follow the commit time: none, or one with tag 0 and 16 bytes.
             ([0, 4, ..], [len @ 1..0x80, ..]) => match rest.get(usize::from(*len) + 8..) {
                 Some([0]) => true,
                 Some([1, 0, 16, topic_id @ ..]) => topic_id.len() == 16,
@@ -65,6 +68,7 @@ impl OffsetCommit {
         Self::read(value, |_| String::new()).map(drop)
     }
 
+    /// Decodes a value, and converts its metadata with `text`.
     #[inline(always)]
     fn read(value: &[u8], text: impl FnOnce(&[u8]) -> String) -> Result<Self, FormatError> {
         let (version, mut reader) = Reader::of_value(value, 4, 4)?;

@@ -1,4 +1,5 @@
-//! The keys of all record types.
+//! Decodes the keys of `__consumer_offsets`, whose record type says what the value is. It also encodes the keys of offset commits
+//! and classic groups.
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 

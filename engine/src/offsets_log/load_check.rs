@@ -11,7 +11,7 @@
 //! | a classic group | two members have the same instance id |
 //!
 //! A *simple* group has no protocol type and no members, and an offset commit creates one. A consumer or streams group
-//! may replace it. Tombstones of unknown groups and members are ignored, because compaction leaves those behind.
+//! may replace it. Tombstones of unknown groups and members are ignored, because compaction can leave such tombstones.
 
 use std::collections::{HashMap, HashSet};
 
@@ -39,12 +39,12 @@ pub enum LoadFailure {
     /// The value is malformed, or has an unknown version.
     #[error("cannot decode the value: {0}")]
     Value(FormatError),
-    /// The record contradicts earlier ones.
+    /// The record contradicts earlier records.
     #[error("group {group:?} {conflict}")]
     Conflict {
         /// The start of the group id.
         group: String,
-        /// The rest of the sentence.
+        /// The contradiction, as the rest of a sentence about the group.
         conflict: String,
     },
 }
@@ -54,7 +54,7 @@ pub enum LoadFailure {
 #[derive(Debug, Default)]
 pub struct LoadCheck {
     groups: HashMap<Box<[u8]>, LoadedGroup>,
-    /// The group of the last commit, unless a record about any group has followed. It is in `groups`.
+    /// The group of the last commit, which is known to be in `groups`. It saves a lookup, and any record about a group clears it.
     committer: Option<Vec<u8>>,
     has_preview_records: bool,
 }
@@ -105,7 +105,7 @@ impl LoadCheck {
     /// Applies the next record that is not a control record.
     ///
     /// # Errors
-    /// The reason why Kafka's load ends at this record. Later records may then be refused for no fault of their own.
+    /// The reason why Kafka's load ends at this record. After an error, later records may be refused although they are valid.
     pub fn apply(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let key = key.ok_or(LoadFailure::NullKey)?;
         match Key::parse(key).map_err(LoadFailure::Key)? {
@@ -122,8 +122,8 @@ impl LoadCheck {
         }
     }
 
-    /// Whether a record is a valid commit of the same group as the last one, so that applying it would change nothing. False
-    /// decides nothing.
+    /// A fast path: whether a record is a valid commit of the same group as the last commit, so that applying it would change nothing.
+    /// After `false`, the caller must [`apply`](Self::apply) the record.
     #[inline(always)]
     pub(crate) fn is_further_commit(&self, key: &[u8], value: &[u8]) -> bool {
         let ([0, 1, ..], Ok(Key::Offset(names))) = (key, Key::parse(key)) else { return false };
@@ -142,6 +142,7 @@ impl LoadCheck {
             Reader::of_value(value, 0, 4).map_err(LoadFailure::Value)?;
         }
         OffsetCommit::check(value).map_err(LoadFailure::Value)?;
+
         if self.committer.as_deref() == Some(id) {
             return Ok(());
         }
@@ -199,6 +200,7 @@ impl LoadCheck {
         if is_created {
             self.groups.insert(id.into(), LoadedGroup::Modern(Box::new(ModernGroup::new(group_type))));
         }
+
         let Some(LoadedGroup::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
         let part = Part::of(record_type);
         match value {
@@ -285,7 +287,7 @@ impl ModernGroup {
                 return Err("is deleted while it still has members");
             }
             Part::Group => {
-                // Kafka does not look at the members' targets when it deletes a streams group.
+                // Kafka does not check the members' target assignments when it deletes a streams group.
                 let has_targets = !self.targets.is_empty() && self.group_type != GroupType::Streams;
                 if has_targets || self.assignment_epoch != DELETED_EPOCH {
                     return Err("is deleted before the tombstone of its target assignment");

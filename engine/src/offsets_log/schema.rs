@@ -1,8 +1,8 @@
 //! Messages that are described by a table of fields, and a decoder that reports their contents to a visitor.
 //!
 //! A table says what Kafka's message format says (KIP-482): which fields a version has, in which order, and which of
-//! them are tagged. Reading is as lenient as Kafka's: bytes after the last field are ignored, and of a repeated tag the
-//! last content counts.
+//! them are tagged. Reading is as lenient as Kafka's: bytes after the last field are ignored, and if a tag is repeated, its
+//! last occurrence counts.
 
 use super::wire::{FormatError, Reader};
 
@@ -17,12 +17,12 @@ pub(super) enum Kind {
     /// 16 bytes, shown as 22 characters.
     Uuid,
     String,
-    /// A string; `consumer` makes the [`Kind::Embedded`] fields after it readable.
+    /// A string. If it is `consumer`, the [`Kind::Embedded`] fields after it can be decoded.
     ProtocolType,
     /// Shown in base64.
     Bytes,
-    /// Bytes that are a message with its version in front if the group's protocol type is `consumer`. Shown as
-    /// that message where it can be read, otherwise in base64.
+    /// Bytes. If the group's protocol type is `consumer`, they hold a version and this message. They are shown as that message
+    /// if they can be decoded, and otherwise in base64.
     Embedded(&'static Message),
     Array(&'static Kind),
     Struct(&'static [Field]),
@@ -33,10 +33,10 @@ pub(super) enum Kind {
 pub(super) struct Field {
     name: &'static str,
     kind: Kind,
-    /// First and last version that have it.
+    /// The first and the last version that have the field.
     versions: (i16, i16),
     nullable_since: i16,
-    /// Number of a tagged field, and the JSON text of its default, with which it is not shown.
+    /// For a tagged field, its tag and the JSON text of its default value. A field that has its default value is not shown.
     tag: Option<(u32, &'static str)>,
 }
 
@@ -176,10 +176,10 @@ impl Message {
         Decoder { reader, version, is_consumer: false, has_structures: true }
     }
 
-    /// Visits a message inside a field, or its bytes if it is none.
+    /// Visits a message that is stored in a bytes field, or visits the raw bytes if they cannot be decoded.
     ///
-    /// As with Kafka's tool, a negative version is read as 0 and one that is too high as the highest; of the latter
-    /// only messages without structures inside are shown.
+    /// As in Kafka's tool, a negative version is read as 0, and a version that is too high as the highest. With a version that is
+    /// too high, a message that contains structures is shown as raw bytes.
     fn visit_embedded(&self, bytes: &[u8], out: &mut impl Visitor) -> Result<(), FormatError> {
         if let Some((version, body)) = bytes.split_first_chunk() {
             let stated = i16::from_be_bytes(*version);
@@ -212,6 +212,7 @@ impl Decoder<'_> {
                 self.value(&field.kind, self.version >= field.nullable_since, field.name, out)?;
             }
         }
+
         // Tagged fields are validated in stored order, and visited in the table's.
         let outer = self.clone();
         let mut found = Vec::new();
@@ -227,6 +228,7 @@ impl Decoder<'_> {
             *reader = decoder.reader;
             Ok(true)
         })?;
+
         for (field, decoder) in fields.iter().zip(found) {
             if let (Some((_, default)), Some(mut decoder)) = (field.tag, decoder) {
                 let mut result = Ok(());
@@ -241,7 +243,7 @@ impl Decoder<'_> {
     fn tagged_value(&mut self, field: &'static Field, out: &mut impl Visitor) -> Result<(), FormatError> {
         let nullable = self.version >= field.nullable_since;
         match &field.kind {
-            // In a tagged field the mark of a null structure is a varint, elsewhere a byte.
+            // A tagged field marks a null structure with a varint. Other fields use a byte.
             Kind::Struct(fields) if nullable => {
                 if self.reader.varint(field.name)? == 0 {
                     out.token(Token::Null);

@@ -1,4 +1,4 @@
-//! The primitive types of Kafka's message format (KIP-482).
+//! Reads and writes the primitive types of Kafka's message format (KIP-482), for the records of `__consumer_offsets`.
 //!
 //! Lengths have a fixed size, except in *flexible* versions, where they are unsigned varints of length + 1.
 
@@ -108,7 +108,7 @@ impl<'a> Reader<'a> {
         Err(FormatError::Varint(field))
     }
 
-    /// A length or count that the bytes left can hold; `None` is null.
+    /// Reads a length or count, and checks it against the remaining bytes. `None` means null.
     #[inline(always)]
     pub(crate) fn length(
         &mut self,
@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends whatever `write` does, or nothing if it fails.
+/// Calls `write` to append to `out`, and restores `out` if it fails.
 pub(super) fn atomically(
     out: &mut Vec<u8>,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), FormatError>,

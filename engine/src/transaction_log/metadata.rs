@@ -1,4 +1,4 @@
-//! The owned state of a transactional id, and its encoder.
+//! The owned state of a transactional id, which a coordinator changes and then encodes as the value of a record.
 
 use super::key::STRING_BYTES_MAX;
 use super::reader::write_unsigned_varint;
@@ -151,6 +151,7 @@ impl TransactionMetadata {
         out.extend_from_slice(&self.last_update_timestamp_ms.to_be_bytes());
         out.extend_from_slice(&self.start_timestamp_ms.to_be_bytes());
 
+        // A known tagged field is written only if it differs from its default. Each row has: whether it does, its name, tag and bytes.
         let previous_producer_id = self.previous_producer_id.0.to_be_bytes();
         let next_producer_id = self.next_producer_id.0.to_be_bytes();
         let client_transaction_version = self.client_transaction_version.to_be_bytes();
@@ -181,6 +182,7 @@ impl TransactionMetadata {
                 &next_producer_epoch,
             ),
         ];
+
         let set = known.into_iter().filter(|&(set, ..)| set);
         match version {
             ValueVersion::V0 => {
@@ -256,8 +258,8 @@ fn refuse_unknown_tags(unknown: &[TaggedField]) -> Result<(), EncodeError> {
     }
 }
 
-/// Writes a tagged-field section. `known` is ascending and below `unknown_from`, so sorting the unknown ones sorts
-/// all.
+/// Writes a tagged-field section in ascending order of tags. The tags of `known` are ascending and below `unknown_from`, so only
+/// the unknown fields need sorting.
 fn write_tagged_fields(
     known: &[(u32, &[u8])],
     unknown: &[TaggedField],
@@ -272,6 +274,7 @@ fn write_tagged_fields(
     if let Some(pair) = sorted.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         return Err(EncodeError::Tag(pair[0].0));
     }
+
     write_unsigned_varint(countable(known.len() + sorted.len())?, out);
     for &(tag, data) in known.iter().chain(&sorted) {
         write_unsigned_varint(tag, out);

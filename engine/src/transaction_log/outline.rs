@@ -1,4 +1,4 @@
-//! The fields of a value that statistics need, read without validating the rest again.
+//! Reads the few fields of a value that a load's statistics need. The load has validated the value, so this skips over the rest.
 
 use super::value::{STATUS_POSITION, Value};
 
@@ -26,7 +26,7 @@ impl ValueOutline {
         Self::of_common(value).or_else(|| Self::parse(value))
     }
 
-    /// The fast path, for values whose topics have one-byte lengths and no tagged fields, or version 0.
+    /// The fast path: for version 0, and for version 1 if the topics have one-byte lengths and no tagged fields.
     #[inline(always)]
     fn of_common(value: &[u8]) -> Option<Self> {
         let (head, topics) = value.split_first_chunk::<{ STATUS_POSITION + 1 }>()?;
@@ -57,7 +57,7 @@ impl ValueOutline {
     }
 }
 
-/// The number of partitions in a list of topics, and the bytes after it.
+/// Skips a list of topics of version 0. Returns the number of partitions in it, and the bytes after it.
 #[inline(always)]
 fn count_v0(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (topics, mut rest) = bytes.split_first_chunk()?;
@@ -73,7 +73,8 @@ fn count_v0(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((partitions, rest))
 }
 
-/// The same for version 1, which stores lengths plus one, and null as 0. As a signed byte, a longer varint is negative.
+/// Like [`count_v0`], for version 1, which stores each length plus one, and null as 0. Returns `None` for a varint of several
+/// bytes, whose first byte is negative as an `i8`.
 #[inline(always)]
 fn count_v1(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (topics, mut rest) = bytes.split_first()?;

@@ -12,7 +12,8 @@ pub fn java_string_hash(id: &[u8]) -> i32 {
         return decode_utf8(id).encode_utf16().fold(0, step);
     }
     let Some(first) = id.first_chunk() else { return id.iter().map(|&byte| byte.into()).fold(0, step) };
-    // The hash is a polynomial in 31, so 16 bytes are one dot product, which the compiler vectorises.
+
+    // The hash is a polynomial in 31, so the hash of 16 bytes is one dot product, which the compiler vectorises.
     let (head, chunks) = id.as_rchunks::<16>();
     let mut hash = dot(first, head.len());
     for chunk in chunks {

@@ -1,4 +1,7 @@
-//! The fast path for validating and decoding a value as coordinators write it.
+//! The fast path for validating and decoding a value of `__transaction_state`.
+//!
+//! It accepts only *plain* values, which have the form that coordinators write: short lengths, tags in order, and nothing that
+//! [`Value::parse`] would warn about. It builds no error. Any other value goes to that parser.
 
 use std::ops::Range;
 
@@ -18,8 +21,7 @@ use crate::types::ProducerId;
 /// The smallest unsigned varint that takes two bytes.
 const ONE_BYTE_LIMIT: u8 = 0x80;
 
-/// The state of a well-formed value with nothing that [`Value`] would warn about.
-/// `None` only means that the slow path must decide.
+/// The state of a plain value. After `None`, the slow path must decide.
 ///
 /// `accepts_tags` checks the tagged fields, which run from the position that it gets to the end of the value.
 #[inline(always)]
@@ -42,6 +44,7 @@ pub(crate) fn plain_state(
     is_plain.then_some(state)
 }
 
+/// Checks the topic list of version 0, and returns the bytes after it. `is_empty` is whether the state is Empty.
 #[inline(always)]
 fn skip_topics_v0(bytes: &[u8], is_empty: bool) -> Option<&[u8]> {
     let (count, mut rest) = bytes.split_first_chunk::<4>()?;
@@ -59,6 +62,7 @@ fn skip_topics_v0(bytes: &[u8], is_empty: bool) -> Option<&[u8]> {
     Some(rest)
 }
 
+/// Checks the topic list of version 1, and returns the position after it. `is_empty` is whether the state is Empty.
 #[inline(always)]
 fn topics_end_v1(value: &[u8], is_empty: bool) -> Option<usize> {
     if is_empty {
@@ -88,8 +92,10 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
     (1..1 << 14).contains(&stored).then(|| (stored - 1, after))
 }
 
-/// Whether these are the tagged fields of a value and nothing else: in order, and with a count, tags and sizes of one byte.
-/// `free` gets the tag and the place of the data of each field that is valid whatever its data is.
+/// Whether `bytes` are exactly a plain section of tagged fields: in order, and with a count, tags and sizes of one byte each.
+///
+/// `free` is called with the tag and the data range of each field that is valid with any data. That is every field but the client
+/// transaction version.
 #[inline(always)]
 pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>)) -> bool {
     each_plain_tag(
@@ -103,7 +109,7 @@ pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>
     )
 }
 
-/// Like [`is_plain_tags`], but `visit` gets every field. Its data may be past the end if the result is false.
+/// Like [`is_plain_tags`], but calls `visit` for every field. If the result is false, a data range may have been past the end.
 #[inline(always)]
 fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> bool {
     let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };
@@ -117,6 +123,7 @@ fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> boo
         if tag < next_tag || KNOWN_TAG_SIZES.get(tag as usize).is_some_and(|known| size != *known) {
             return false;
         }
+
         let data = at + 2..at + 2 + usize::from(size);
         at = data.end;
         next_tag = tag + 1;
@@ -164,7 +171,7 @@ fn any_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
     }
 }
 
-/// The view of a value that [`plain_state`] accepts. `None` decides nothing.
+/// The view of a value that [`plain_state`] accepts. After `None`, the slow path must decide.
 #[inline(always)]
 fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
     let mut tags_at = value.len();
@@ -186,6 +193,7 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
             )
         },
     )?;
+
     let long = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
     let int = |at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
     let short = |at: usize| Some(i16::from_be_bytes(*value.get(at..)?.first_chunk()?));
@@ -206,6 +214,7 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
         },
         None => TaggedFields::NONE,
     };
+
     let fields = ValueFields {
         version,
         producer_id: ProducerId(long(2)?),

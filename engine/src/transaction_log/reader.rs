@@ -1,6 +1,6 @@
 //! A cursor over the bytes of one value, and the unsigned varint of Kafka's flexible message versions.
 //!
-//! The offsets log has a reader of its own, so that this one stays small in the hot path of a replay.
+//! `offsets_log` has a separate reader, so that this reader stays small in the hot path of a replay.
 
 use super::schema::ValueError;
 

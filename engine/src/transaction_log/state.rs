@@ -7,13 +7,13 @@ use std::str::FromStr;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum TransactionState {
-    /// A producer id is assigned, no transaction was started since. The only state without a partition list.
+    /// A producer id is assigned, and no transaction has started since. This is the only state without a partition list.
     Empty = 0,
     /// A transaction is open.
     Ongoing = 1,
-    /// The decision to commit is logged, its markers may not all be written.
+    /// The decision to commit is logged, but some markers may not be written yet.
     PrepareCommit = 2,
-    /// The decision to abort is logged, its markers may not all be written.
+    /// The decision to abort is logged, but some markers may not be written yet.
     PrepareAbort = 3,
     /// Committed, all markers written.
     CompleteCommit = 4,

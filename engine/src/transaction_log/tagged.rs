@@ -1,4 +1,5 @@
-//! Tagged fields of the flexible value version (KIP-482).
+//! Reads the tagged fields of a version 1 value (KIP-482). A tagged field is optional, and has a number and a size, so a reader
+//! can skip and preserve the fields that it does not know.
 
 use super::reader::Reader;
 use super::schema::ValueError;

@@ -48,7 +48,7 @@ fn malformed_bytes(malformed: &[u8], error_len: Option<usize>) -> usize {
     match malformed {
         [0xed, 0xa0..=0xbf, 0x80..=0xbf, ..] => 3,
         [0xed, 0xa0..=0xbf, ..] => 2,
-        // No length means that the text ends inside a character: all of it is one malformed part.
+        // Without a length, the text ends inside a character, and that incomplete character is one malformed part.
         _ => error_len.unwrap_or(malformed.len()),
     }
 }

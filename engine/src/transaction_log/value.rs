@@ -1,4 +1,5 @@
-//! Parsing and validation of record values.
+//! The full parser for the values of `__transaction_state`. It borrows the value's bytes, and reports the field and position of
+//! any error. The module's front page has the layout.
 
 use super::reader::Reader;
 use super::schema::{ValueError, ValueVersion};
@@ -16,7 +17,7 @@ pub(super) const TAG_NEXT_PRODUCER_ID: u32 = 1;
 pub(super) const TAG_CLIENT_TRANSACTION_VERSION: u32 = 2;
 pub(super) const TAG_NEXT_PRODUCER_EPOCH: u32 = 3;
 pub(super) const UNKNOWN_TAGS_FROM: u32 = 4;
-/// It is stored with the unknown fields.
+/// Kafka adds this tag after 4.4. The field is kept among the unknown fields.
 pub(crate) const TAG_LAST_PRODUCER_EPOCH: u32 = 4;
 /// The size of each known field, by its tag.
 pub(super) const KNOWN_TAG_SIZES: [u8; UNKNOWN_TAGS_FROM as usize] = [8, 8, 2, 2];
@@ -141,6 +142,7 @@ impl<'a> ValueFields<'a> {
         let (topics, repeated_in_topic) = read_topics(&mut reader, version)?;
         let last_update_timestamp_ms = reader.i64("last update timestamp")?;
         let start_timestamp_ms = reader.i64("start timestamp")?;
+
         let mut fields = Self {
             version,
             producer_id,
@@ -157,12 +159,14 @@ impl<'a> ValueFields<'a> {
             topics,
             tagged_fields: TaggedFields::NONE,
         };
+
         let mut repeated_in_value = false;
         if version >= ValueVersion::V1 {
             let known = |field| fields.read_known_tag(field);
             (fields.tagged_fields, repeated_in_value) =
                 read_tagged_fields(&mut reader, &KNOWN_TAG_SIZES, known)?;
         }
+
         fields.warnings = ValueWarnings {
             trailing_bytes: reader.left(),
             partitions_with_empty: status == TransactionState::Empty.code()
@@ -198,7 +202,7 @@ impl<'a> ValueFields<'a> {
         self.tagged_fields
     }
 
-    /// The epoch before the last bump, which Kafka stores after version 4.4. `None` without an i16 under its tag.
+    /// The epoch before the last bump, which Kafka stores after version 4.4. `None` unless tag 4 is present with an i16.
     pub fn last_producer_epoch(&self) -> Option<i16> {
         last_producer_epoch(self.tagged_fields)
     }
