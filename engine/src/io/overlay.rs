@@ -54,7 +54,7 @@ enum Override {
 
 /// The result of a path lookup.
 #[derive(Debug)]
-enum Found {
+enum PathKind {
     Nothing,
     Directory,
     File(Arc<OverlayInode>),
@@ -132,20 +132,20 @@ impl Overlay {
     }
 
     /// Looks up a path. A regular file is registered on first use.
-    fn lookup(&self, state: &mut OverlayState, path: &Path) -> io::Result<Found> {
+    fn lookup(&self, state: &mut OverlayState, path: &Path) -> io::Result<PathKind> {
         match state.nodes.get(path) {
-            Some(Override::Gone) => return Ok(Found::Nothing),
-            Some(Override::Directory) => return Ok(Found::Directory),
-            Some(Override::File(inode)) => return Ok(Found::File(Arc::clone(inode))),
-            Some(Override::Through(base, kind)) => return Ok(Found::Through(base.clone(), *kind)),
-            None if state.hides(path) => return Ok(Found::Nothing),
+            Some(Override::Gone) => return Ok(PathKind::Nothing),
+            Some(Override::Directory) => return Ok(PathKind::Directory),
+            Some(Override::File(inode)) => return Ok(PathKind::File(Arc::clone(inode))),
+            Some(Override::Through(base, kind)) => return Ok(PathKind::Through(base.clone(), *kind)),
+            None if state.hides(path) => return Ok(PathKind::Nothing),
             None => {}
         }
 
         let resolved = match self.base.resolve(path) {
             Ok(resolved) => resolved,
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-                return Ok(Found::Nothing);
+                return Ok(PathKind::Nothing);
             }
             Err(e) => return Err(e),
         };
@@ -154,18 +154,18 @@ impl Overlay {
         if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
             && self.base.resolve(&parent.join("."))?.join(name) != resolved
         {
-            return Ok(Found::Through(path.to_path_buf(), EntryKind::Link));
+            return Ok(PathKind::Through(path.to_path_buf(), EntryKind::Link));
         }
 
         match self.base.open(path) {
             Ok(file) => {
                 let inode = OverlayInode::new(Some((path.to_path_buf(), file.id())), file.size()?);
                 state.nodes.insert(path.to_path_buf(), Override::File(Arc::clone(&inode)));
-                Ok(Found::File(inode))
+                Ok(PathKind::File(inode))
             }
-            Err(_) if self.base.list(path).is_ok() => Ok(Found::Directory),
+            Err(_) if self.base.list(path).is_ok() => Ok(PathKind::Directory),
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
-                Ok(Found::Through(path.to_path_buf(), EntryKind::Other))
+                Ok(PathKind::Through(path.to_path_buf(), EntryKind::Other))
             }
             Err(e) => Err(e),
         }
@@ -219,13 +219,13 @@ impl Overlay {
             let path = directory.join(&entry.name);
             let relative = under.join(&entry.name);
             match self.lookup(state, &path)? {
-                Found::Nothing => {}
-                Found::Directory => {
+                PathKind::Nothing => {}
+                PathKind::Directory => {
                     found.push((relative.clone(), Override::Directory));
                     self.collect(state, &path, &relative, found)?;
                 }
-                Found::File(inode) => found.push((relative, Override::File(inode))),
-                Found::Through(base, kind) => found.push((relative, Override::Through(base, kind))),
+                PathKind::File(inode) => found.push((relative, Override::File(inode))),
+                PathKind::Through(base, kind) => found.push((relative, Override::Through(base, kind))),
             }
         }
         Ok(())
@@ -269,7 +269,7 @@ impl Overlay {
         mut content: OverlayContent,
     ) -> io::Result<Arc<OverlayInode>> {
         self.check_parent(state, path)?;
-        let Found::Nothing = self.lookup(state, path)? else {
+        let PathKind::Nothing = self.lookup(state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         content.touch();
@@ -340,10 +340,10 @@ impl Storage for Overlay {
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
-            Found::File(inode) => Ok(Box::new(self.handle(inode)?)),
-            Found::Through(base, _) => self.base.open(&base),
-            Found::Directory => Err(not_regular()),
-            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::File(inode) => Ok(Box::new(self.handle(inode)?)),
+            PathKind::Through(base, _) => self.base.open(&base),
+            PathKind::Directory => Err(not_regular()),
+            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -354,7 +354,7 @@ impl Storage for Overlay {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         self.check_parent(&state, path)?;
-        let Found::Nothing = self.lookup(&mut state, path)? else {
+        let PathKind::Nothing = self.lookup(&mut state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         state.nodes.insert(path.to_path_buf(), Override::Directory);
@@ -370,7 +370,7 @@ impl Storage for Overlay {
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, from)? {
-            Found::File(inode) => {
+            PathKind::File(inode) => {
                 let content = {
                     let content = inode.content.lock();
                     if content.len < len {
@@ -381,7 +381,7 @@ impl Storage for Overlay {
                 let copy = self.create_with(&mut state, to, inode.base.clone(), content)?;
                 Ok(Arc::new(self.handle(copy)?))
             }
-            Found::Through(base, _) => {
+            PathKind::Through(base, _) => {
                 let from = self.base.open(&base)?;
                 if from.size()? < len {
                     return Err(io::ErrorKind::UnexpectedEof.into());
@@ -390,17 +390,17 @@ impl Storage for Overlay {
                 copy_pieces(&*from, &copy, len)?;
                 Ok(Arc::new(copy))
             }
-            Found::Directory => Err(not_regular()),
-            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::Directory => Err(not_regular()),
+            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
-            Found::File(inode) => Ok(Arc::new(self.handle(inode)?)),
-            Found::Through(..) | Found::Directory => Err(not_regular()),
-            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::File(inode) => Ok(Arc::new(self.handle(inode)?)),
+            PathKind::Through(..) | PathKind::Directory => Err(not_regular()),
+            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -409,29 +409,31 @@ impl Storage for Overlay {
         self.check_parent(state, to)?;
         let moved = self.lookup(state, from)?;
         let target = self.lookup(state, to)?;
-        if from == to && !matches!(moved, Found::Nothing) {
+        if from == to && !matches!(moved, PathKind::Nothing) {
             return Ok(());
         }
 
         match (&moved, &target) {
-            (Found::Nothing, _) => return Err(io::ErrorKind::NotFound.into()),
-            (Found::Directory, _) if to.starts_with(from) => return Err(io::ErrorKind::InvalidInput.into()),
-            (Found::Directory, Found::Directory) if !self.list_with(state, to)?.is_empty() => {
+            (PathKind::Nothing, _) => return Err(io::ErrorKind::NotFound.into()),
+            (PathKind::Directory, _) if to.starts_with(from) => {
+                return Err(io::ErrorKind::InvalidInput.into());
+            }
+            (PathKind::Directory, PathKind::Directory) if !self.list_with(state, to)?.is_empty() => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }
-            (Found::Directory, Found::File(_) | Found::Through(..)) => {
+            (PathKind::Directory, PathKind::File(_) | PathKind::Through(..)) => {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
-            (Found::File(_) | Found::Through(..), Found::Directory) => {
+            (PathKind::File(_) | PathKind::Through(..), PathKind::Directory) => {
                 return Err(io::ErrorKind::IsADirectory.into());
             }
             _ => {}
         }
 
         let (node, below) = match moved {
-            Found::File(inode) => (Override::File(inode), Vec::new()),
-            Found::Through(base, kind) => (Override::Through(base, kind), Vec::new()),
-            Found::Directory | Found::Nothing => {
+            PathKind::File(inode) => (Override::File(inode), Vec::new()),
+            PathKind::Through(base, kind) => (Override::Through(base, kind), Vec::new()),
+            PathKind::Directory | PathKind::Nothing => {
                 let mut below = Vec::new();
                 self.collect(state, from, Path::new(""), &mut below)?;
                 state.forget_below(from);
@@ -448,9 +450,9 @@ impl Storage for Overlay {
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            Found::Nothing => Err(io::ErrorKind::NotFound.into()),
-            Found::Directory => Err(io::ErrorKind::IsADirectory.into()),
-            Found::File(_) | Found::Through(..) => {
+            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::Directory => Err(io::ErrorKind::IsADirectory.into()),
+            PathKind::File(_) | PathKind::Through(..) => {
                 state.nodes.insert(path.to_path_buf(), Override::Gone);
                 Ok(())
             }
@@ -460,9 +462,9 @@ impl Storage for Overlay {
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            Found::Nothing => return Err(io::ErrorKind::NotFound.into()),
-            Found::File(_) | Found::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
-            Found::Directory => {}
+            PathKind::Nothing => return Err(io::ErrorKind::NotFound.into()),
+            PathKind::File(_) | PathKind::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
+            PathKind::Directory => {}
         }
         if !self.list_with(&state, path)?.is_empty() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
@@ -480,9 +482,9 @@ impl Storage for Overlay {
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            Found::File(_) => {}
-            Found::Nothing => drop(self.create(&mut state, path)?),
-            Found::Directory | Found::Through(..) => return Err(not_regular()),
+            PathKind::File(_) => {}
+            PathKind::Nothing => drop(self.create(&mut state, path)?),
+            PathKind::Directory | PathKind::Through(..) => return Err(not_regular()),
         }
         if self.is_locked_with(&state, path)? {
             return Err(io::ErrorKind::WouldBlock.into());

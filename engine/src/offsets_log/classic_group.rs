@@ -3,6 +3,10 @@
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 
+const VERSION_MAX: i16 = 4;
+/// The first version with varint lengths and tagged fields.
+const FLEXIBLE_SINCE: i16 = 4;
+
 /// A classic group after a rebalance, or after its last member left.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClassicGroup {
@@ -47,7 +51,7 @@ impl ClassicGroup {
     /// # Errors
     /// [`FormatError`].
     pub fn parse(value: &[u8]) -> Result<Self, FormatError> {
-        let (version, mut reader) = Reader::of_value(value, 4, 4)?;
+        let (version, mut reader) = Reader::of_value(value, VERSION_MAX, FLEXIBLE_SINCE)?;
         let mut group = Self {
             protocol_type: reader.text("protocolType")?,
             generation: reader.i32("generation")?,

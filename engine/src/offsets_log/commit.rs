@@ -4,6 +4,10 @@
 use super::wire::{FormatError, Reader, atomically, write_string};
 use crate::transaction_log::decode_utf8;
 
+const VERSION_MAX: i16 = 4;
+/// The first version with varint lengths and tagged fields.
+const FLEXIBLE_SINCE: i16 = 4;
+
 /// A group's position in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OffsetCommit {
@@ -71,7 +75,7 @@ impl OffsetCommit {
     /// Decodes a value, and converts its metadata with `text`.
     #[inline(always)]
     fn read(value: &[u8], text: impl FnOnce(&[u8]) -> String) -> Result<Self, FormatError> {
-        let (version, mut reader) = Reader::of_value(value, 4, 4)?;
+        let (version, mut reader) = Reader::of_value(value, VERSION_MAX, FLEXIBLE_SINCE)?;
         let offset = reader.i64("offset")?;
         let leader_epoch = if version >= 3 { reader.i32("leaderEpoch")? } else { -1 };
         let metadata = reader.sized(true, "metadata")?;
@@ -100,8 +104,12 @@ impl OffsetCommit {
     /// # Errors
     /// [`FormatError::TooLong`]. `out` is then unchanged.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), FormatError> {
-        let topic_id = self.topic_id.filter(|_| self.expire_timestamp_ms.is_none());
-        let version = if self.expire_timestamp_ms.is_some() { 1 } else { 3 + i16::from(topic_id.is_some()) };
+        let (version, topic_id): (i16, _) = match (self.expire_timestamp_ms, self.topic_id) {
+            (Some(_), _) => (1, None),
+            (None, None) => (3, None),
+            (None, topic_id) => (4, topic_id),
+        };
+
         atomically(out, |out| {
             out.extend(version.to_be_bytes());
             out.extend(self.offset.to_be_bytes());

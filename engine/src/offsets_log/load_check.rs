@@ -78,7 +78,7 @@ struct ModernGroup {
 
 /// The part of a [`ModernGroup`] that a record describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum GroupPart {
     Group,
     Member,
     CurrentAssignment,
@@ -88,7 +88,7 @@ enum Part {
     Other,
 }
 
-impl Part {
+impl GroupPart {
     fn of(record_type: i16) -> Self {
         match record_type {
             3 | 11 | 17 => Self::Group,
@@ -202,12 +202,12 @@ impl LoadCheck {
         }
 
         let Some(LoadedGroup::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
-        let part = Part::of(record_type);
+        let part = GroupPart::of(record_type);
         match value {
             Some(value) => group.update(part, member, value),
             None => group.delete(part, member).map_err(|text| conflict(id, text))?,
         }
-        if part == Part::Group && value.is_none() {
+        if part == GroupPart::Group && value.is_none() {
             self.groups.remove(id);
         }
         Ok(())
@@ -241,28 +241,28 @@ impl ModernGroup {
     }
 
     /// Applies a value that is known to decode.
-    fn update(&mut self, part: Part, member: &[u8], value: &[u8]) {
+    fn update(&mut self, part: GroupPart, member: &[u8], value: &[u8]) {
         // The values that have an epoch begin with it, after their version.
         let epoch = value[2..].first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes));
         match part {
-            Part::Member => {
+            GroupPart::Member => {
                 self.member_epochs.entry(member.into()).or_insert(0);
             }
-            Part::CurrentAssignment => {
+            GroupPart::CurrentAssignment => {
                 self.member_epochs.insert(member.into(), epoch);
             }
-            Part::MemberTarget => {
+            GroupPart::MemberTarget => {
                 self.targets.insert(member.into());
             }
-            Part::TargetAssignment => self.assignment_epoch = epoch,
-            Part::Group | Part::Other => {}
+            GroupPart::TargetAssignment => self.assignment_epoch = epoch,
+            GroupPart::Group | GroupPart::Other => {}
         }
     }
 
     /// Applies a tombstone. The error continues a sentence about the group.
-    fn delete(&mut self, part: Part, member: &[u8]) -> Result<(), &'static str> {
+    fn delete(&mut self, part: GroupPart, member: &[u8]) -> Result<(), &'static str> {
         match part {
-            Part::Member => {
+            GroupPart::Member => {
                 let Some(epoch) = self.member_epochs.remove(member) else { return Ok(()) };
                 if epoch != DELETED_EPOCH {
                     return Err("loses a member before the tombstone of its current assignment");
@@ -271,29 +271,29 @@ impl ModernGroup {
                     return Err("loses a member before the tombstone of its target assignment");
                 }
             }
-            Part::CurrentAssignment => {
+            GroupPart::CurrentAssignment => {
                 if let Some(epoch) = self.member_epochs.get_mut(member) {
                     *epoch = DELETED_EPOCH;
                 }
             }
-            Part::MemberTarget => {
+            GroupPart::MemberTarget => {
                 self.targets.remove(member);
             }
-            Part::TargetAssignment if !self.targets.is_empty() => {
+            GroupPart::TargetAssignment if !self.targets.is_empty() => {
                 return Err("loses its target assignment while that still has members");
             }
-            Part::TargetAssignment => self.assignment_epoch = DELETED_EPOCH,
-            Part::Group if !self.member_epochs.is_empty() => {
+            GroupPart::TargetAssignment => self.assignment_epoch = DELETED_EPOCH,
+            GroupPart::Group if !self.member_epochs.is_empty() => {
                 return Err("is deleted while it still has members");
             }
-            Part::Group => {
+            GroupPart::Group => {
                 // Kafka does not check the members' target assignments when it deletes a streams group.
                 let has_targets = !self.targets.is_empty() && self.group_type != GroupType::Streams;
                 if has_targets || self.assignment_epoch != DELETED_EPOCH {
                     return Err("is deleted before the tombstone of its target assignment");
                 }
             }
-            Part::Other => {}
+            GroupPart::Other => {}
         }
         Ok(())
     }

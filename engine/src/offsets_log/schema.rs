@@ -8,7 +8,7 @@ use super::wire::{FormatError, Reader};
 
 /// Type of a field.
 #[derive(Debug)]
-pub(super) enum Kind {
+pub(super) enum FieldKind {
     Int8,
     Int16,
     Uint16,
@@ -17,22 +17,22 @@ pub(super) enum Kind {
     /// 16 bytes, shown as 22 characters.
     Uuid,
     String,
-    /// A string. If it is `consumer`, the [`Kind::Embedded`] fields after it can be decoded.
+    /// A string. If it is `consumer`, the [`FieldKind::Embedded`] fields after it can be decoded.
     ProtocolType,
     /// Shown in base64.
     Bytes,
     /// Bytes. If the group's protocol type is `consumer`, they hold a version and this message. They are shown as that message
     /// if they can be decoded, and otherwise in base64.
     Embedded(&'static Message),
-    Array(&'static Kind),
-    Struct(&'static [Field]),
+    Array(&'static FieldKind),
+    Struct(&'static [MessageField]),
 }
 
 /// A field of a message or structure.
 #[derive(Debug)]
-pub(super) struct Field {
+pub(super) struct MessageField {
     name: &'static str,
-    kind: Kind,
+    kind: FieldKind,
     /// The first and the last version that have the field.
     versions: (i16, i16),
     nullable_since: i16,
@@ -41,11 +41,11 @@ pub(super) struct Field {
 }
 
 /// A mandatory field of every version.
-pub(super) const fn field(name: &'static str, kind: Kind) -> Field {
-    Field { name, kind, versions: (0, i16::MAX), nullable_since: i16::MAX, tag: None }
+pub(super) const fn field(name: &'static str, kind: FieldKind) -> MessageField {
+    MessageField { name, kind, versions: (0, i16::MAX), nullable_since: i16::MAX, tag: None }
 }
 
-impl Field {
+impl MessageField {
     /// Only from this version on.
     pub(super) const fn since(mut self, version: i16) -> Self {
         self.versions.0 = version;
@@ -78,13 +78,13 @@ pub struct Message {
     pub version_max: i16,
     /// First version with varint lengths and tagged fields.
     pub(super) flexible_since: i16,
-    pub(super) fields: &'static [Field],
+    pub(super) fields: &'static [MessageField],
     /// The incompatible layout that a preview release wrote under the same version.
     preview: Option<&'static Message>,
 }
 
 /// A message that has only version 0 and is not flexible.
-pub(super) const fn message(fields: &'static [Field]) -> Message {
+pub(super) const fn message(fields: &'static [MessageField]) -> Message {
     Message { version_max: 0, flexible_since: i16::MAX, fields, preview: None }
 }
 
@@ -204,7 +204,11 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    fn fields<V: Visitor>(&mut self, fields: &'static [Field], out: &mut V) -> Result<(), FormatError> {
+    fn fields<V: Visitor>(
+        &mut self,
+        fields: &'static [MessageField],
+        out: &mut V,
+    ) -> Result<(), FormatError> {
         out.token(Token::StartStruct);
         for field in fields.iter().filter(|field| field.tag.is_none()) {
             if (field.versions.0..=field.versions.1).contains(&self.version) {
@@ -240,11 +244,15 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn tagged_value(&mut self, field: &'static Field, out: &mut impl Visitor) -> Result<(), FormatError> {
+    fn tagged_value(
+        &mut self,
+        field: &'static MessageField,
+        out: &mut impl Visitor,
+    ) -> Result<(), FormatError> {
         let nullable = self.version >= field.nullable_since;
         match &field.kind {
             // A tagged field marks a null structure with a varint. Other fields use a byte.
-            Kind::Struct(fields) if nullable => {
+            FieldKind::Struct(fields) if nullable => {
                 if self.reader.varint(field.name)? == 0 {
                     out.token(Token::Null);
                     return Ok(());
@@ -257,37 +265,43 @@ impl Decoder<'_> {
 
     fn value<V: Visitor>(
         &mut self,
-        kind: &'static Kind,
+        kind: &'static FieldKind,
         nullable: bool,
         name: &'static str,
         out: &mut V,
     ) -> Result<(), FormatError> {
+        let is_string = matches!(kind, FieldKind::String | FieldKind::ProtocolType);
         let reader = &mut self.reader;
         let token = match kind {
-            Kind::Int8 => Token::Integer(i8::from_be_bytes(reader.array(name)?).into()),
-            Kind::Int16 => Token::Integer(i16::from_be_bytes(reader.array(name)?).into()),
-            Kind::Uint16 => Token::Integer(u16::from_be_bytes(reader.array(name)?).into()),
-            Kind::Int32 => Token::Integer(reader.i32(name)?.into()),
-            Kind::Int64 => Token::Integer(reader.i64(name)?),
-            Kind::Uuid => Token::Uuid(reader.array(name)?),
-            Kind::Struct(_) if !self.has_structures => return Err(FormatError::Version(self.version)),
-            Kind::Struct(_) if nullable && i8::from_be_bytes(reader.array(name)?) < 0 => Token::Null,
-            Kind::Struct(fields) => return self.fields(fields, out),
-            _ => match (reader.length(matches!(kind, Kind::String | Kind::ProtocolType), name)?, kind) {
+            FieldKind::Int8 => Token::Integer(i8::from_be_bytes(reader.array(name)?).into()),
+            FieldKind::Int16 => Token::Integer(i16::from_be_bytes(reader.array(name)?).into()),
+            FieldKind::Uint16 => Token::Integer(u16::from_be_bytes(reader.array(name)?).into()),
+            FieldKind::Int32 => Token::Integer(reader.i32(name)?.into()),
+            FieldKind::Int64 => Token::Integer(reader.i64(name)?),
+            FieldKind::Uuid => Token::Uuid(reader.array(name)?),
+
+            FieldKind::Struct(_) if !self.has_structures => return Err(FormatError::Version(self.version)),
+            FieldKind::Struct(_) if nullable && i8::from_be_bytes(reader.array(name)?) < 0 => Token::Null,
+            FieldKind::Struct(fields) => return self.fields(fields, out),
+
+            // The other kinds start with their length, which may stand for null.
+            _ => match (reader.length(is_string, name)?, kind) {
                 (None, _) if nullable => Token::Null,
                 (None, _) => return Err(FormatError::Null(name)),
-                (Some(count), Kind::Array(element)) => {
+                (Some(count), FieldKind::Array(element)) => {
                     out.token(Token::StartArray);
                     (0..count).try_for_each(|_| self.value(element, false, name, out))?;
                     Token::EndArray
                 }
-                (Some(length), Kind::Embedded(message)) if self.is_consumer && !V::ONLY_VALIDATES => {
+                (Some(length), FieldKind::Embedded(message)) if self.is_consumer && !V::ONLY_VALIDATES => {
                     return message.visit_embedded(reader.take(length, name)?, out);
                 }
-                (Some(length), Kind::Bytes | Kind::Embedded(_)) => Token::Bytes(reader.take(length, name)?),
+                (Some(length), FieldKind::Bytes | FieldKind::Embedded(_)) => {
+                    Token::Bytes(reader.take(length, name)?)
+                }
                 (Some(length), _) => {
                     let text = reader.take(length, name)?;
-                    self.is_consumer |= matches!(kind, Kind::ProtocolType) && text == b"consumer";
+                    self.is_consumer |= matches!(kind, FieldKind::ProtocolType) && text == b"consumer";
                     Token::Text(text)
                 }
             },

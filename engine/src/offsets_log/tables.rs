@@ -2,10 +2,10 @@
 //! the consumer protocol inside them, and the control records of KRaft. Names, types and versions match Kafka's message
 //! definitions.
 
-use super::schema::Kind::{
+use super::schema::FieldKind::{
     Array, Bytes, Embedded, Int8, Int16, Int32, Int64, ProtocolType, String as Str, Struct, Uint16, Uuid,
 };
-use super::schema::{Field, Message, field, message};
+use super::schema::{Message, MessageField, field, message};
 
 /// The key and value messages of a record type of `__consumer_offsets`. The type is the i16 at the start of the key. `None` for a
 /// type that Kafka 4.4 does not define.
@@ -49,23 +49,23 @@ pub fn kraft_record(control_type: i16) -> Option<&'static Message> {
     })
 }
 
-const TOPIC_PARTITION: &[Field] = &[field("topic", Str), field("partitions", Array(&Int32))];
+const TOPIC_PARTITION: &[MessageField] = &[field("topic", Str), field("partitions", Array(&Int32))];
 
-const VOTER: &[Field] = &[field("voterId", Int32), field("voterDirectoryId", Uuid).since(1)];
+const VOTER: &[MessageField] = &[field("voterId", Int32), field("voterDirectoryId", Uuid).since(1)];
 
-const ENDPOINT: &[Field] = &[field("name", Str), field("host", Str), field("port", Uint16)];
+const ENDPOINT: &[MessageField] = &[field("name", Str), field("host", Str), field("port", Uint16)];
 
-const KRAFT_VERSION_FEATURE: &[Field] =
+const KRAFT_VERSION_FEATURE: &[MessageField] =
     &[field("minSupportedVersion", Int16), field("maxSupportedVersion", Int16)];
 
-const VOTER_WITH_ENDPOINTS: &[Field] = &[
+const VOTER_WITH_ENDPOINTS: &[MessageField] = &[
     field("voterId", Int32),
     field("voterDirectoryId", Uuid),
     field("endpoints", Array(&Struct(ENDPOINT))),
     field("kRaftVersionFeature", Struct(KRAFT_VERSION_FEATURE)),
 ];
 
-const MEMBER_METADATA: &[Field] = &[
+const MEMBER_METADATA: &[MessageField] = &[
     field("memberId", Str),
     field("groupInstanceId", Str).since(3).nullable(),
     field("clientId", Str),
@@ -76,59 +76,59 @@ const MEMBER_METADATA: &[Field] = &[
     field("assignment", Embedded(&CONSUMER_PROTOCOL_ASSIGNMENT)),
 ];
 
-const PARTITION_METADATA: &[Field] = &[field("partition", Int32), field("racks", Array(&Str))];
+const PARTITION_METADATA: &[MessageField] = &[field("partition", Int32), field("racks", Array(&Str))];
 
-const TOPIC_METADATA: &[Field] = &[
+const TOPIC_METADATA: &[MessageField] = &[
     field("topicId", Uuid),
     field("topicName", Str),
     field("numPartitions", Int32),
     field("partitionMetadata", Array(&Struct(PARTITION_METADATA))),
 ];
 
-const CLASSIC_PROTOCOL: &[Field] = &[field("name", Str), field("metadata", Bytes)];
+const CLASSIC_PROTOCOL: &[MessageField] = &[field("name", Str), field("metadata", Bytes)];
 
-const CLASSIC_MEMBER_METADATA: &[Field] =
+const CLASSIC_MEMBER_METADATA: &[MessageField] =
     &[field("sessionTimeoutMs", Int32), field("supportedProtocols", Array(&Struct(CLASSIC_PROTOCOL)))];
 
-const ASSIGNED_TOPIC: &[Field] = &[field("topicId", Uuid), field("partitions", Array(&Int32))];
+const ASSIGNED_TOPIC: &[MessageField] = &[field("topicId", Uuid), field("partitions", Array(&Int32))];
 
-const ASSIGNED_TOPIC_WITH_EPOCHS: &[Field] = &[
+const ASSIGNED_TOPIC_WITH_EPOCHS: &[MessageField] = &[
     field("topicId", Uuid),
     field("partitions", Array(&Int32)),
     field("assignmentEpochs", Array(&Int32)).nullable().tagged(0, "[]"),
 ];
 
-const TOPIC_PARTITIONS_INFO: &[Field] =
+const TOPIC_PARTITIONS_INFO: &[MessageField] =
     &[field("topicId", Uuid), field("topicName", Str), field("partitions", Array(&Int32))];
 
-const TOPIC_INFO: &[Field] = &[field("topicId", Uuid), field("topicName", Str)];
+const TOPIC_INFO: &[MessageField] = &[field("topicId", Uuid), field("topicName", Str)];
 
-const USER_ENDPOINT: &[Field] = &[field("host", Str), field("port", Uint16)];
+const USER_ENDPOINT: &[MessageField] = &[field("host", Str), field("port", Uint16)];
 
-const KEY_VALUE: &[Field] = &[field("key", Str), field("value", Str)];
+const KEY_VALUE: &[MessageField] = &[field("key", Str), field("value", Str)];
 
-const TASK_IDS: &[Field] = &[field("subtopologyId", Str), field("partitions", Array(&Int32))];
+const TASK_IDS: &[MessageField] = &[field("subtopologyId", Str), field("partitions", Array(&Int32))];
 
-const TASK_IDS_WITH_EPOCHS: &[Field] = &[
+const TASK_IDS_WITH_EPOCHS: &[MessageField] = &[
     field("subtopologyId", Str),
     field("partitions", Array(&Int32)),
     field("assignmentEpochs", Array(&Int32)).nullable().tagged(0, "[]"),
 ];
 
-const TOPOLOGY_TOPIC: &[Field] = &[
+const TOPOLOGY_TOPIC: &[MessageField] = &[
     field("name", Str),
     field("partitions", Int32),
     field("replicationFactor", Int16),
     field("topicConfigs", Array(&Struct(KEY_VALUE))),
 ];
 
-const COPARTITION_GROUP: &[Field] = &[
+const COPARTITION_GROUP: &[MessageField] = &[
     field("sourceTopics", Array(&Int16)),
     field("sourceTopicRegex", Array(&Int16)),
     field("repartitionSourceTopics", Array(&Int16)),
 ];
 
-const SUBTOPOLOGY: &[Field] = &[
+const SUBTOPOLOGY: &[MessageField] = &[
     field("subtopologyId", Str),
     field("sourceTopics", Array(&Str)),
     field("sourceTopicRegex", Array(&Str)),
@@ -337,7 +337,7 @@ static STREAMS_GROUP_TOPOLOGY_VALUE: Message =
 
 // The consumer group preview of Kafka 3.7.
 
-const PREVIEW_ASSIGNOR: &[Field] = &[
+const PREVIEW_ASSIGNOR: &[MessageField] = &[
     field("name", Str),
     field("minimumVersion", Int16),
     field("maximumVersion", Int16),

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::reader::Reader;
+use super::reader::ValueReader;
 use super::schema::{ValueError, ValueVersion};
 use super::state::TransactionState;
 use super::tagged::TaggedFields;
@@ -21,6 +21,14 @@ use crate::types::ProducerId;
 /// The smallest unsigned varint that takes two bytes.
 const ONE_BYTE_LIMIT: u8 = 0x80;
 
+// The positions of the fixed fields, which are the same in both versions.
+const PRODUCER_ID_AT: usize = 2;
+const PRODUCER_EPOCH_AT: usize = 10;
+const TIMEOUT_AT: usize = 12;
+const TOPICS_AT: usize = STATUS_POSITION + 1;
+/// The size of the two timestamps that follow the topics.
+const TIMESTAMPS_LEN: usize = 2 * size_of::<i64>();
+
 /// The state of a plain value. After `None`, the slow path must decide.
 ///
 /// `accepts_tags` checks the tagged fields, which run from the position that it gets to the end of the value.
@@ -29,16 +37,15 @@ pub(crate) fn plain_state(
     value: &[u8],
     accepts_tags: impl FnOnce(usize) -> bool,
 ) -> Option<TransactionState> {
-    let head = value.first_chunk::<21>()?;
-    let state = TransactionState::from_code(head[16].cast_signed())?;
+    let head = value.first_chunk::<{ TOPICS_AT + 4 }>()?;
+    let state = TransactionState::from_code(head[STATUS_POSITION].cast_signed())?;
     let is_empty = state == TransactionState::Empty;
-    // Two timestamps follow the topics.
     let is_plain = match u16::from_be_bytes([head[0], head[1]]) {
         1 => {
-            let tags_at = topics_end_v1(value, is_empty)? + 16;
+            let tags_at = topics_end_v1(value, is_empty)? + TIMESTAMPS_LEN;
             tags_at < value.len() && accepts_tags(tags_at)
         }
-        0 => skip_topics_v0(&value[17..], is_empty)?.len() == 16,
+        0 => skip_topics_v0(&value[TOPICS_AT..], is_empty)?.len() == TIMESTAMPS_LEN,
         _ => false,
     };
     is_plain.then_some(state)
@@ -66,9 +73,10 @@ fn skip_topics_v0(bytes: &[u8], is_empty: bool) -> Option<&[u8]> {
 #[inline(always)]
 fn topics_end_v1(value: &[u8], is_empty: bool) -> Option<usize> {
     if is_empty {
-        return (*value.get(17)? <= 1).then_some(18);
+        // The list is null (0) or empty (1).
+        return (*value.get(TOPICS_AT)? <= 1).then_some(TOPICS_AT + 1);
     }
-    let (count, mut at) = compact_length(value, 17)?;
+    let (count, mut at) = compact_length(value, TOPICS_AT)?;
     for _ in 0..count {
         let (name, name_at) = compact_length(value, at)?;
         let (ids, ids_at) = compact_length(value, name_at + name)?;
@@ -152,7 +160,7 @@ pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
         },
     )?;
     let id = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    (!has_next).then_some([id(2)?, previous_at.map_or(Some(-1), id)?])
+    (!has_next).then_some([id(PRODUCER_ID_AT)?, previous_at.map_or(Some(-1), id)?])
 }
 
 /// [`Value::parse`] and [`ValueFields::transaction`], with a fast path.
@@ -200,15 +208,14 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
     let tagged = |tag: u32| Some(known[tag as usize]).filter(|at| *at > 0);
 
     let version = ValueVersion::from_code(short(0)?)?;
-    let count_at = STATUS_POSITION + 1;
     // The plain value is valid, so a count that cannot be read is null.
     let topic_count = match version {
-        ValueVersion::V0 => usize::try_from(int(count_at)?).ok().map(|count| (count, count_at + 4)),
-        ValueVersion::V1 => compact_length(value, count_at),
+        ValueVersion::V0 => usize::try_from(int(TOPICS_AT)?).ok().map(|count| (count, TOPICS_AT + 4)),
+        ValueVersion::V1 => compact_length(value, TOPICS_AT),
     };
     let tagged_fields = match value.get(tags_at) {
         Some(&count) => TaggedFields {
-            reader: Reader::at(value, tags_at + 1),
+            reader: ValueReader::at(value, tags_at + 1),
             left: count.into(),
             known_sizes: &KNOWN_TAG_SIZES,
         },
@@ -217,12 +224,12 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
 
     let fields = ValueFields {
         version,
-        producer_id: ProducerId(long(2)?),
-        producer_epoch: short(10)?,
-        transaction_timeout_ms: int(12)?,
+        producer_id: ProducerId(long(PRODUCER_ID_AT)?),
+        producer_epoch: short(PRODUCER_EPOCH_AT)?,
+        transaction_timeout_ms: int(TIMEOUT_AT)?,
         status: state.code(),
-        last_update_timestamp_ms: long(tags_at - 16)?,
-        start_timestamp_ms: long(tags_at - 8)?,
+        last_update_timestamp_ms: long(tags_at - TIMESTAMPS_LEN)?,
+        start_timestamp_ms: long(tags_at - size_of::<i64>())?,
         previous_producer_id: tagged(TAG_PREVIOUS_PRODUCER_ID)
             .and_then(long)
             .map_or(ProducerId::NONE, ProducerId),
@@ -233,7 +240,7 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
             .unwrap_or(CLIENT_TRANSACTION_VERSION_DEFAULT),
         warnings: ValueWarnings::default(),
         topics: topic_count.map(|(count, at)| Topics {
-            reader: Reader::at(value, at),
+            reader: ValueReader::at(value, at),
             left: count as u32,
             version,
         }),

@@ -6,12 +6,12 @@ use super::schema::ValueError;
 
 /// Reads forward through a value; every failure names the field and its byte position in the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Reader<'a> {
+pub(super) struct ValueReader<'a> {
     bytes: &'a [u8],
     position: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ValueReader<'a> {
     pub(super) const fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, position: 0 }
     }
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn unsigned_varints_follow_the_format() {
         let read = |bytes: &[u8]| {
-            let mut reader = Reader::new(bytes);
+            let mut reader = ValueReader::new(bytes);
             reader.unsigned_varint("x").map(|value| (value, reader.left()))
         };
         for (value, bytes) in [

@@ -1,7 +1,7 @@
 //! Reads the tagged fields of a version 1 value (KIP-482). A tagged field is optional, and has a number and a size, so a reader
 //! can skip and preserve the fields that it does not know.
 
-use super::reader::Reader;
+use super::reader::ValueReader;
 use super::schema::ValueError;
 use crate::cold::ColdSort;
 
@@ -27,14 +27,14 @@ pub struct TaggedField {
 /// last one takes effect. The bytes were validated during parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaggedFields<'a> {
-    pub(super) reader: Reader<'a>,
+    pub(super) reader: ValueReader<'a>,
     pub(super) left: u32,
     pub(super) known_sizes: &'static [u8],
 }
 
 impl<'a> TaggedFields<'a> {
     /// The empty section, for versions without tagged fields.
-    pub(super) const NONE: Self = Self { reader: Reader::new(&[]), left: 0, known_sizes: &[] };
+    pub(super) const NONE: Self = Self { reader: ValueReader::new(&[]), left: 0, known_sizes: &[] };
 
     /// Copies the fields in canonical order: ascending by tag, keeping the last of any duplicates.
     pub(super) fn to_owned_fields(self) -> Vec<TaggedField> {
@@ -69,7 +69,10 @@ impl<'a> Iterator for TaggedFields<'a> {
 }
 
 #[inline(always)]
-fn read_field<'a>(reader: &mut Reader<'a>, known_sizes: &[u8]) -> Result<TaggedFieldView<'a>, ValueError> {
+fn read_field<'a>(
+    reader: &mut ValueReader<'a>,
+    known_sizes: &[u8],
+) -> Result<TaggedFieldView<'a>, ValueError> {
     let tag = reader.unsigned_varint("tag of a tagged field")?;
     let declared = reader.unsigned_varint("size of a tagged field")?;
     // Kafka reads a field that it knows by its type, whatever size is declared.
@@ -82,7 +85,7 @@ fn read_field<'a>(reader: &mut Reader<'a>, known_sizes: &[u8]) -> Result<TaggedF
 /// Returns the unknown fields and whether any tag is repeated.
 #[inline]
 pub(super) fn read_tagged_fields<'a>(
-    reader: &mut Reader<'a>,
+    reader: &mut ValueReader<'a>,
     known_sizes: &'static [u8],
     mut known: impl FnMut(TaggedFieldView<'a>) -> Result<(), ValueError>,
 ) -> Result<(TaggedFields<'a>, bool), ValueError> {

@@ -1,7 +1,7 @@
 //! Zero-copy views of a transaction's partitions, grouped by topic.
 
 use super::key::STRING_BYTES_MAX;
-use super::reader::Reader;
+use super::reader::ValueReader;
 use super::schema::{ValueError, ValueVersion};
 use super::tagged::{TaggedFields, read_tagged_fields};
 use super::text::decode_utf8;
@@ -61,7 +61,7 @@ impl ExactSizeIterator for PartitionIds<'_> {}
 /// Iterator over the topics of a value, in stored order. The bytes were checked when the value was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Topics<'a> {
-    pub(super) reader: Reader<'a>,
+    pub(super) reader: ValueReader<'a>,
     pub(super) left: u32,
     pub(super) version: ValueVersion,
 }
@@ -85,7 +85,7 @@ impl ExactSizeIterator for Topics<'_> {}
 /// Reads the partition array (`None` if null). Also returns whether any topic repeats a tag.
 #[inline]
 pub(super) fn read_topics<'a>(
-    reader: &mut Reader<'a>,
+    reader: &mut ValueReader<'a>,
     version: ValueVersion,
 ) -> Result<(Option<Topics<'a>>, bool), ValueError> {
     let Some(left) = read_count(reader, version, TOPICS)? else {
@@ -100,7 +100,7 @@ pub(super) fn read_topics<'a>(
 }
 
 fn read_topic<'a>(
-    reader: &mut Reader<'a>,
+    reader: &mut ValueReader<'a>,
     version: ValueVersion,
 ) -> Result<(TopicView<'a>, bool), ValueError> {
     let position = reader.position();
@@ -130,7 +130,7 @@ fn read_topic<'a>(
 /// remaining bytes is rejected and callers can trust the result.
 #[inline]
 fn read_count(
-    reader: &mut Reader<'_>,
+    reader: &mut ValueReader<'_>,
     version: ValueVersion,
     field: &'static str,
 ) -> Result<Option<u32>, ValueError> {

@@ -1,7 +1,7 @@
 //! The full parser for the values of `__transaction_state`. It borrows the value's bytes, and reports the field and position of
 //! any error. The module's front page has the layout.
 
-use super::reader::Reader;
+use super::reader::ValueReader;
 use super::schema::{ValueError, ValueVersion};
 use super::state::TransactionState;
 use super::tagged::{TaggedFieldView, TaggedFields, read_tagged_fields};
@@ -124,7 +124,7 @@ impl<'a> Value<'a> {
     /// # Errors
     /// [`ValueError`] if the bytes do not match the schema.
     pub fn parse(value: &'a [u8]) -> Result<Self, ValueError> {
-        let mut reader = Reader::new(value);
+        let mut reader = ValueReader::new(value);
         let version = reader.i16("version")?;
         match ValueVersion::from_code(version) {
             Some(version) => ValueFields::read(reader, version).map(Self::Known),
@@ -134,7 +134,7 @@ impl<'a> Value<'a> {
 }
 
 impl<'a> ValueFields<'a> {
-    fn read(mut reader: Reader<'a>, version: ValueVersion) -> Result<Self, ValueError> {
+    fn read(mut reader: ValueReader<'a>, version: ValueVersion) -> Result<Self, ValueError> {
         let producer_id = ProducerId(reader.i64("producer id")?);
         let producer_epoch = reader.i16("producer epoch")?;
         let transaction_timeout_ms = reader.i32("transaction timeout")?;
@@ -181,7 +181,7 @@ impl<'a> ValueFields<'a> {
 
     fn read_known_tag(&mut self, field: TaggedFieldView<'a>) -> Result<(), ValueError> {
         const NAME: &str = "tagged field";
-        let mut data = Reader::new(field.data);
+        let mut data = ValueReader::new(field.data);
         match field.tag {
             TAG_PREVIOUS_PRODUCER_ID => self.previous_producer_id = ProducerId(data.i64(NAME)?),
             TAG_NEXT_PRODUCER_ID => self.next_producer_id = ProducerId(data.i64(NAME)?),
