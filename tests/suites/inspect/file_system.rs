@@ -130,12 +130,7 @@ fn a_locked_directory_is_not_mapped_and_is_reported_as_moving() {
     Root::of(&log(&["a", "b"])).file(".lock", &b""[..]).on_disk(dir.path());
     let lock = dir.path().join(".lock");
     let holder = Holder::of(&lock);
-    for (io, used) in
-        [(IoChoice::Auto, IoUsed::Pread), (IoChoice::Pread, IoUsed::Pread), (IoChoice::Uring, IoUsed::Uring)]
-    {
-        if io == IoChoice::Uring && !redrive_tests::harness::replay::has_uring(dir.path()) {
-            continue;
-        }
+    for (io, used) in [(IoChoice::Auto, IoUsed::Pread), (IoChoice::Pread, IoUsed::Pread)] {
         let loaded = replay(&[dir.path()]).io(io).run().expect("a load");
         assert_eq!((loaded.io, loaded.is_moving, ids(&loaded).len()), (used, true, 2));
     }
@@ -156,6 +151,23 @@ fn a_locked_directory_is_not_mapped_and_is_reported_as_moving() {
     holder.end();
     assert!(!replay(&[dir.path()]).run().expect("a load").is_moving);
     assert!(replay(&[dir.path()]).io(IoChoice::Mmap).run().is_ok());
+}
+
+#[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
+fn io_uring_reads_a_locked_directory_and_follows_a_link_inside_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
+    Root::of(&log(&["a"])).file(".lock", &b""[..]).on_disk(root);
+    redrive_tests::harness::replay::require_uring(root);
+    fs::write(root.join("elsewhere"), batch(1, "inside")).expect("written");
+    symlink(root.join("elsewhere"), root.join(PARTITION).join("00000000000000000001.log")).expect("a link");
+
+    let holder = Holder::of(&root.join(".lock"));
+    let loaded = replay(&[root]).io(IoChoice::Uring).run().expect("a load");
+    assert_eq!((loaded.io, loaded.is_moving), (IoUsed::Uring, true));
+    assert_eq!(ids(&loaded), ["a", "inside"]);
+    holder.end();
 }
 
 /// Kafka uses fcntl(2) locks.
@@ -234,10 +246,7 @@ fn a_segment_that_is_not_a_regular_file_in_the_log_directory_is_refused() {
     symlink(outside.path(), root.join("lost+found")).expect("a link");
     fs::write(outside.path().join("points"), "0\n1\n__transaction_state 0 99\n").expect("written");
     symlink(outside.path().join("points"), root.join("log-start-offset-checkpoint")).expect("a link");
-    for io in [IoChoice::Mmap, IoChoice::Pread, IoChoice::Uring] {
-        if io == IoChoice::Uring && !redrive_tests::harness::replay::has_uring(root) {
-            continue;
-        }
+    for io in [IoChoice::Mmap, IoChoice::Pread] {
         let loaded = replay(&[root]).io(io).run().expect("a load");
         assert_eq!(ids(&loaded), ["a", "b", "inside"]);
         let notices = &loaded.partitions[0].notices;

@@ -58,11 +58,21 @@ fn cases_with_map() -> Vec<(Case, Vec<MapEntry>)> {
 }
 
 #[test]
-fn every_map_equals_kafkas_for_every_number_of_threads_and_every_io_mode() {
+fn every_map_equals_kafkas_for_every_number_of_threads_with_mmap_and_pread() {
+    assert_maps_equal_kafkas(&[IoChoice::Mmap, IoChoice::Pread]);
+}
+
+#[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
+fn every_map_equals_kafkas_for_every_number_of_threads_with_io_uring() {
+    assert_maps_equal_kafkas(&[IoChoice::Uring]);
+}
+
+fn assert_maps_equal_kafkas(modes: &[IoChoice]) {
     for (number, (case, expected)) in cases_with_map().into_iter().enumerate() {
-        for io in [IoChoice::Mmap, IoChoice::Pread, IoChoice::Uring] {
-            if io == IoChoice::Uring && !harness::has_uring(&case.data_dirs[0]) {
-                continue;
+        for &io in modes {
+            if io == IoChoice::Uring {
+                harness::require_uring(&case.data_dirs[0]);
             }
             // A short run rotates the thread counts and settings over the cases.
             for threads in [1, 2, 3, 8].into_iter().skip(scaled(number % 4, 0)).step_by(scaled(4, 1)) {

@@ -277,7 +277,7 @@ fn evict(root: &Path) {
 }
 
 #[test]
-#[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+#[ignore = "needs io_uring and a page cache that can be dropped; run by .ci/run external"]
 fn auto_mode_is_chosen_by_page_cache_residency() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 4000), segment(4000, 10), segment(4010, 0)]).clean().on_disk(disk.path());
@@ -292,14 +292,11 @@ fn auto_mode_is_chosen_by_page_cache_residency() {
     assert_eq!(run(IoChoice::Pread).0, Cache::Cold);
     assert_eq!(run(IoChoice::Auto), (Cache::Warm, IoUsed::Mmap), "positioned reads have warmed it");
 
+    harness::require_uring(disk.path());
     evict(disk.path());
-    let cold = if harness::has_uring(disk.path()) { IoUsed::Uring } else { IoUsed::Pread };
-    evict(disk.path());
-    assert_eq!(run(IoChoice::Auto), (Cache::Cold, cold));
-    if cold == IoUsed::Uring {
-        assert_eq!(run(IoChoice::Auto), (Cache::Cold, cold), "direct I/O does not fill the page cache");
-        assert_eq!(run(IoChoice::Uring), (Cache::Cold, IoUsed::Uring));
-    }
+    assert_eq!(run(IoChoice::Auto), (Cache::Cold, IoUsed::Uring));
+    assert_eq!(run(IoChoice::Auto), (Cache::Cold, IoUsed::Uring), "direct I/O does not fill the page cache");
+    assert_eq!(run(IoChoice::Uring), (Cache::Cold, IoUsed::Uring));
 
     evict(disk.path());
     fs::read(path(disk.path(), 0)).expect("readable");

@@ -49,6 +49,26 @@ fn random_logs_load_as_the_reference_model_loads_them() {
 
 #[test]
 fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
+    assert_real_files_load_alike(&[
+        (1, IoChoice::Mmap, 256 << 10),
+        (2, IoChoice::Pread, 256 << 10),
+        (5, IoChoice::Mmap, 256 << 10),
+        (16, IoChoice::Pread, 256 << 10),
+    ]);
+}
+
+#[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
+fn random_logs_load_alike_through_io_uring() {
+    assert_real_files_load_alike(&[
+        (1, IoChoice::Uring, 256 << 10),
+        (1, IoChoice::Uring, 61),
+        (3, IoChoice::Uring, 1500),
+    ]);
+}
+
+/// Each load has a number of threads, an I/O mode and a chunk size.
+fn assert_real_files_load_alike(loads: &[(usize, IoChoice, usize)]) {
     let reference_dir = ReferenceDir::new();
     for seed in 1000..scaled(1004, 1040) {
         let logs: Vec<_> = (0..5).map(|n| random_log(seed * 10 + n, &shape(seed + n))).collect();
@@ -60,18 +80,9 @@ fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
         // A corrupt index must not affect the result.
         root = root.file("__transaction_state-0/00000000000000000000.index", vec![0xff; 77]);
         root.on_disk(disk.path());
-        let has_uring = harness::has_uring(disk.path());
-        for (threads, io, chunk_bytes) in [
-            (1, IoChoice::Mmap, 256 << 10),
-            (2, IoChoice::Pread, 256 << 10),
-            (5, IoChoice::Mmap, 256 << 10),
-            (16, IoChoice::Pread, 256 << 10),
-            (1, IoChoice::Uring, 256 << 10),
-            (1, IoChoice::Uring, 61),
-            (3, IoChoice::Uring, 1500),
-        ] {
-            if io == IoChoice::Uring && !has_uring {
-                continue;
+        for &(threads, io, chunk_bytes) in loads {
+            if io == IoChoice::Uring {
+                harness::require_uring(disk.path());
             }
             let replay = Replay::open(Arc::new(FileSystem), [disk.path()]).expect("a log directory");
             let replay = replay.threads(NonZero::new(threads).expect("threads")).io(io);

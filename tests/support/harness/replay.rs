@@ -100,8 +100,8 @@ pub fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
         .into_iter()
 }
 
-/// Returns whether the kernel allows io_uring, and direct I/O on the segments under `root`.
-pub fn has_uring(root: &Path) -> bool {
+/// Fails the calling test unless the kernel allows io_uring, and direct I/O on the segments under `root`.
+pub fn require_uring(root: &Path) {
     use std::os::unix::fs::OpenOptionsExt as _;
     let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     let refuses_direct_io =
@@ -109,7 +109,8 @@ pub fn has_uring(root: &Path) -> bool {
             let opened = fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
             opened.is_err_and(|error| error.raw_os_error() == Some(nix::libc::EINVAL))
         });
-    crate::kernel_probe::has_uring() && !refuses_direct_io
+    crate::kernel_probe::require_uring();
+    assert!(!refuses_direct_io, "this test needs direct I/O in {}", root.display());
 }
 
 /// The only partition of a load.

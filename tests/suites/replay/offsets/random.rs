@@ -5,7 +5,7 @@ use std::num::NonZero;
 use redrive::replay::{IoChoice, load_offsets};
 use redrive::{Error, Offset};
 use redrive_tests::harness::log::{self, follow};
-use redrive_tests::harness::replay::has_uring;
+use redrive_tests::harness::replay::require_uring;
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 use redrive_tests::scale::scaled;
 
@@ -33,11 +33,23 @@ fn random_logs_equal_the_model_on_every_cpu_path() {
 }
 
 #[test]
+fn positioned_reads_on_several_threads_equal_the_model() {
+    assert_several_threads_equal_the_model(IoChoice::Pread);
+}
+
+#[test]
+#[ignore = "needs io_uring; run by .ci/run external"]
 fn direct_io_on_several_threads_equals_the_model() {
+    assert_several_threads_equal_the_model(IoChoice::Uring);
+}
+
+fn assert_several_threads_equal_the_model(io: IoChoice) {
     for seed in 0..scaled(2, 40) {
         let (batches, disk) = (random_batches(seed, 300), tempfile::tempdir().expect("a directory"));
         root(&segments(&batches, 25)).on_disk(disk.path());
-        let io = if has_uring(disk.path()) { IoChoice::Uring } else { IoChoice::Pread };
+        if io == IoChoice::Uring {
+            require_uring(disk.path());
+        }
         let replay = redrive::replay(disk.path()).expect("opened").io(io).chunk_bytes(1500);
         let outcome = load_one(&replay.threads(NonZero::new(3).expect("threads")));
         assert_state(&outcome, &expected(&batches), &format!("seed {seed}"));
