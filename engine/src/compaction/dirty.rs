@@ -111,15 +111,13 @@ pub(super) fn find_keys(
                     }
                 })?,
             }
-            if !is_full {
-                let end = batch.last_offset().next();
-                dirty.end_offset = dirty.end_offset.max(end);
-                dirty.known_end = dirty.marks.len();
-            }
 
             if is_full {
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
+            dirty.end_offset = dirty.end_offset.max(batch.last_offset().next());
+            dirty.known_end = dirty.marks.len();
+
             let cpu = map.cpu();
             let run = cpu.run(ScanSingles { bytes: after, map, dirty: &mut dirty });
             pace.spend(run as u64)?;

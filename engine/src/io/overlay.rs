@@ -576,9 +576,11 @@ impl OverlayFile {
         if range.end > content.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
         let from = usize::try_from(range.start).map_err(too_long)?;
         let to = usize::try_from(range.end).map_err(too_long)?;
+        // A range within the base file is borrowed from its mapping. Any other range is copied, and the last copy is reused.
         let bytes = if range.end <= content.kept {
             let map = self.base_map(content.kept, pattern)?;
             if map.len() < to {

@@ -103,6 +103,7 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
     let size = batch(10, 0).len();
     bytes[6 * size + 70] ^= 1;
     storage.write(&path, bytes);
+
     let aborted = |offset| AbortedTransaction {
         producer_id: ProducerId(1),
         first_offset: Offset(3),
@@ -116,6 +117,7 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
             Ok((seen == 4).then(|| aborted(frame.last_offset())))
         })
         .unwrap();
+
     let cut = recovered.cut.unwrap();
     assert_eq!((cut.position, cut.bytes), (6 * size as u64, 3 * size as u64));
     assert!(matches!(cut.reason, TruncationReason::Crc(_)));

@@ -247,6 +247,7 @@ impl LogLoader {
         if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
             return Ok(());
         }
+
         let expiration_ms = self.config.producer_id_expiration_ms;
         if let Some((RecoveryCheckpoint { point, producers }, file)) =
             RecoveryCheckpoint::read(&self.storage, status, &self.directory, expiration_ms, self.state.now_ms)
@@ -254,6 +255,7 @@ impl LogLoader {
                 self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
             && self.matches(segment, &point)?
         {
+            // A large checkpoint in the previous segment, without a snapshot after it, means that the crash has interrupted a roll.
             if let [.., sealed, active] = &self.segments[..] {
                 self.is_roll_unfinished = !self.state.clean_shutdown
                     // A new segment may have no index files yet.
@@ -263,6 +265,7 @@ impl LogLoader {
                     && !self.snapshots.contains(&active.base_offset())
                     && can_rebuild_snapshot(sealed.base_offset(), self.log_start());
             }
+
             self.writer.savepoints.push(producers);
             self.writer.recovery_checkpoint = file;
             self.writer.checkpoint_status = Arc::clone(status);
