@@ -2,9 +2,9 @@
 //!
 //! Clients choose the ids, so every hasher has random keys, which follow from its [`Seed`].
 //!
-//! There are two hashes. The *quick hash* is used where a collision is harmless: a map that also compares the ids only loses
-//! time, and statistics merge two counts. It is [`Cpu::nh32`] over the id's 64-byte blocks and its length, followed by a fixed
-//! mixing step.
+//! There are two hashes. The *quick hash* is used where a collision is harmless: a map that also compares the ids only
+//! loses time, and statistics merge two counts. It is [`Cpu::nh32`] over the id's 64-byte blocks and its length,
+//! followed by a fixed mixing step.
 //!
 //! A *digest* replaces the id in a map, so it is stronger and has keys of its own:
 //!
@@ -13,8 +13,8 @@
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
 //!
-//! A hasher with digests also ends its quick hash with step 2. Two ids are then confused only if both their digests and their
-//! positions in a table collide, and the two probabilities multiply.
+//! A hasher with digests also ends its quick hash with step 2. Two ids are then confused only if both their digests and
+//! their positions in a table collide, and the two probabilities multiply.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -190,8 +190,8 @@ impl IdHasher {
         self.cpu
     }
 
-    /// The quick hash of the first `len` bytes, and whether they are ASCII. If `bytes` extends to the end of the id's last block,
-    /// that block need not be copied. `cpu` must be the hasher's own [path](Self::cpu).
+    /// The quick hash of the first `len` bytes, and whether they are ASCII. If `bytes` extends to the end of the id's
+    /// last block, that block need not be copied. `cpu` must be the hasher's own [path](Self::cpu).
     #[inline(always)]
     pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
         let (sum, is_ascii) = self.position.quick_sum(cpu, bytes, len);

@@ -59,7 +59,8 @@ pub(crate) fn is_pool_thread() -> bool {
 
 /// Maps `items` on this thread and on up to `threads - 1` others, starting them in order.
 ///
-/// The calling thread starts on the items at once, and can finish them alone. So this also suits work of less than a millisecond.
+/// The calling thread starts on the items at once, and can finish them alone. So this also suits work of less than a
+/// millisecond.
 pub(crate) fn map_on_threads<T: Sync, U: Send>(
     items: &[T],
     threads: usize,

@@ -6,7 +6,8 @@ use super::{Compression, layout};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::types::{Offset, ProducerId};
 
-/// Bytes of the base offset and the length field, which every message format starts with. The length counts the bytes after them.
+/// Bytes of the base offset and the length field, which every message format starts with. The length counts the bytes
+/// after them.
 pub const LOG_OVERHEAD: usize = 12;
 /// Bytes needed to read the size and the magic of a batch.
 pub const PREFIX_LEN: usize = 17;

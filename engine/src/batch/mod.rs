@@ -26,8 +26,8 @@
 //!
 //! [`BatchBuilder`] encodes batches, and [`legacy`] reads magic 0 and 1. This module uses no files, threads or clock.
 
-// Reading order: `layout`, `frame` and `records` decode any batch, and `builder` encodes one. The fast paths for common shapes
-// are `single` and `spans` for decoding, and `coordinator` and `marker` for encoding.
+// Reading order: `layout`, `frame` and `records` decode any batch, and `builder` encodes one. The fast paths for common
+// shapes are `single` and `spans` for decoding, and `coordinator` and `marker` for encoding.
 
 mod builder;
 mod compat;

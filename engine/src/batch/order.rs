@@ -1,8 +1,9 @@
 //! The rule for the offsets of a segment's batches.
 //!
-//! No CRC covers a base offset, so only the neighbouring batches can confirm it. A batch that starts exactly where the previous
-//! batch ended is accepted. A batch that starts after a gap must also end before the next batch starts. Every batch must end within
-//! the segment's range. So in a log without gaps, a corrupt base offset is detected at the batch that has it.
+//! No CRC covers a base offset, so only the neighbouring batches can confirm it. A batch that starts exactly where the
+//! previous batch ended is accepted. A batch that starts after a gap must also end before the next batch starts. Every
+//! batch must end within the segment's range. So in a log without gaps, a corrupt base offset is detected at the batch
+//! that has it.
 
 use crate::types::Offset;
 

@@ -1,6 +1,7 @@
 //! Iterates over the records of a batch, and checks each one. A record is a view that borrows the batch's bytes.
 //!
-//! This parser handles every form of record and reports errors. The fast paths in `single.rs` and `spans.rs` fall back to it.
+//! This parser handles every form of record and reports errors. The fast paths in `single.rs` and `spans.rs` fall back
+//! to it.
 
 use super::frame::{Batch, BatchFrame, HEADER_LEN};
 use super::varint::{read_varint, read_varlong};

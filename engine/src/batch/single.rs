@@ -90,7 +90,8 @@ pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i6
 #[inline(always)]
 pub(crate) fn single_timestamp(batch: &[u8]) -> Option<i64> {
     let head = batch.first_chunk::<HEADER_LEN>()?;
-    // The record's timestamp delta is 0, so the header has the timestamp: in the base field, or in the max field with LogAppendTime.
+    // The record's timestamp delta is 0, so the header has the timestamp: in the base field, or in the max field with
+    // LogAppendTime.
     let is_log_append_time = head[layout::FLAGS_AT] & layout::LOG_APPEND_TIME as u8 != 0;
     let at = if is_log_append_time { layout::MAX_TIMESTAMP.start } else { layout::BASE_TIMESTAMP.start };
     Some(i64::from_be_bytes(*head[at..].first_chunk()?))
@@ -106,7 +107,8 @@ pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {
 /// A position in a batch, and a length.
 type FieldSpan = (usize, usize);
 
-/// Locates the key and value of a whole batch whose header [`single_header`] accepted. After `None`, the slow path must decide.
+/// Locates the key and value of a whole batch whose header [`single_header`] accepted. After `None`, the slow path must
+/// decide.
 #[inline(always)]
 pub(crate) fn only_record(batch: &[u8]) -> Option<(FieldSpan, Option<FieldSpan>)> {
     // Lengths stay zigzag-encoded: 2n for n bytes, and 1 for null. The record fills the batch, so the expected bytes of its

@@ -16,8 +16,8 @@
 //! fixed size, one at its start and one after its key. Two bounds checks then replace a check for each field. Lengths stay
 //! zigzag-encoded (2n for n bytes, and 1 for null), and one comparison shows that the fields fill the record.
 //!
-//! The widths of the varints rarely change within a batch. The CPU therefore predicts their branches, and can start on the next
-//! record early. A record of any other form is parsed by [`Records`], and the loop then continues.
+//! The widths of the varints rarely change within a batch. The CPU therefore predicts their branches, and can start on
+//! the next record early. A record of any other form is parsed by [`Records`], and the loop then continues.
 
 use super::frame::BatchFrame;
 use super::records::Records;
@@ -64,7 +64,8 @@ impl RecordSpan {
 
 /// Calls `visit` with each record of a batch. `records` is the batch's bytes after its header, decompressed.
 ///
-/// Returns whether all records are well-formed, in order, and fill `records` exactly. If not, `visit` may have seen some of them.
+/// Returns whether all records are well-formed, in order, and fill `records` exactly. If not, `visit` may have seen
+/// some of them.
 #[inline(always)]
 pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl FnMut(&RecordSpan)) -> bool {
     let mut at = 0;
@@ -72,7 +73,8 @@ pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl 
     // The count is not trusted, but each record moves the position forward.
     for _ in 0..frame.records_count() {
         let delta;
-        // The branches are not merged: the compiler would pass a shared `span` through memory, which doubles the loop's time.
+        // The branches are not merged: the compiler would pass a shared `span` through memory, which doubles the loop's
+        // time.
         if let Some(span) = common_span(records, at) {
             visit(&span);
             delta = span.offset_delta;
@@ -128,8 +130,8 @@ pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
     })
 }
 
-/// The position and length of the key of a record that was validated earlier. It reads only the record's start. After `None`,
-/// the caller must use the full parser.
+/// The position and length of the key of a record that was validated earlier. It reads only the record's start. After
+/// `None`, the caller must use the full parser.
 #[inline(always)]
 pub(crate) fn known_key(record: &[u8]) -> Option<(usize, usize)> {
     let head: &[u8; HEAD_LEN] = record.first_chunk()?;
@@ -142,7 +144,8 @@ pub(crate) fn known_key(record: &[u8]) -> Option<(usize, usize)> {
 
 /// Reads an unsigned varint of at most three bytes, and returns it with the position after it.
 ///
-/// `% N` never changes an index, because `view` has space for the longest fields. It lets the compiler drop the bounds checks.
+/// `% N` never changes an index, because `view` has space for the longest fields. It lets the compiler drop the bounds
+/// checks.
 #[inline(always)]
 fn varint<const N: usize>(view: &[u8; N], at: usize) -> Option<(usize, usize)> {
     let first = usize::from(view[at % N]);

@@ -1,5 +1,5 @@
-//! The contents of a checkpoint, in blocks that are read and checked when they are first used. So opening a large checkpoint reads
-//! only its header.
+//! The contents of a checkpoint, in blocks that are read and checked when they are first used. So opening a large
+//! checkpoint reads only its header.
 //!
 //! ```text
 //! │ header │ n × checksum u32 │ zeros up to a multiple of the block size │ contents, in n blocks │
@@ -7,8 +7,9 @@
 //! layout, in the header   length of the contents u64 │ log2 of the block size u8 │ digest u32
 //! ```
 //!
-//! The digest is the CRC-32C of all the blocks' CRCs. Each stored checksum is its block's CRC XOR the digest, so a block from
-//! another file does not match this header. The checksums need no check of their own: a wrong checksum makes its block fail.
+//! The digest is the CRC-32C of all the blocks' CRCs. Each stored checksum is its block's CRC XOR the digest, so a
+//! block from another file does not match this header. The checksums need no check of their own: a wrong checksum makes
+//! its block fail.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -189,7 +190,8 @@ impl CheckedBlocks {
         }
     }
 
-    /// Like [`get`](Self::get), for a pass over a long range. It prefetches checked blocks too, because they may have been evicted.
+    /// Like [`get`](Self::get), for a pass over a long range. It prefetches checked blocks too, because they may have
+    /// been evicted.
     pub(crate) fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = Result<&[u8], Mismatch>> {
         range.clone().step_by(PREFETCH_BYTES).map(move |start| {
             let ahead = start..range.end.min(start + 2 * PREFETCH_BYTES);

@@ -1,5 +1,5 @@
-//! The six kinds of checkpoint: files that redrive derives from a log to shorten a restart. This file has their names and format
-//! versions, and opens, replaces and removes them.
+//! The six kinds of checkpoint: files that redrive derives from a log to shorten a restart. This file has their names
+//! and format versions, and opens, replaces and removes them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,8 @@ use crate::error::Error;
 use crate::io::storage::{remove_if_there, temporary_path};
 use crate::io::{Storage, WritableFile};
 
-/// A cache file in a partition's directory. Only the versions that this release writes are read. A file of another version is rebuilt.
+/// A cache file in a partition's directory. Only the versions that this release writes are read. A file of another
+/// version is rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Checkpoint {
     /// The map of a partition of `__transaction_state`.
@@ -32,8 +33,8 @@ pub enum Checkpoint {
 enum Syncs {
     /// For a file that is checked whole before any of it is used.
     Nothing,
-    /// The directory is not synced, because after a power loss the previous file is good enough. The kernel may also report a
-    /// directory's failure to only one sync, and the log's own sync must be the one that sees it.
+    /// The directory is not synced, because after a power loss the previous file is good enough. The kernel may also
+    /// report a directory's failure to only one sync, and the log's own sync must be the one that sees it.
     File,
     FileAndDirectory,
 }

@@ -1,5 +1,5 @@
-//! Records that a checkpoint has turned out to be damaged after it was loaded, which can happen because its blocks are checked
-//! only when they are first read.
+//! Records that a checkpoint has turned out to be damaged after it was loaded, which can happen because its blocks are
+//! checked only when they are first read.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::checkpoint::Checkpoint;
 
-/// The first mismatch in a loaded checkpoint, shared by all its readers. From then on, the checkpoint's owner reads the log instead.
+/// The first mismatch in a loaded checkpoint, shared by all its readers. From then on, the checkpoint's owner reads the
+/// log instead.
 #[derive(Debug, Default)]
 pub(crate) struct Damage {
     reason: OnceLock<String>,

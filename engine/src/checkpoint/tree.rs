@@ -1,4 +1,5 @@
-//! A tree of blocks in a checkpoint file, for sorted data. Lookups read it block by block, so opening the file reads only the header.
+//! A tree of blocks in a checkpoint file, for sorted data. Lookups read it block by block, so opening the file reads
+//! only the header.
 //!
 //! A *leaf* holds sorted data. An inner block holds references to other blocks, and so does the *root*, which is in the file's
 //! header. A reference includes the checksum of its block. So the header's checksum covers the whole tree, and a block from
@@ -10,8 +11,8 @@
 //! reference   position after the header u64 │ length u32 │ CRC-32C u32 │ height u8, 0 for a leaf │ summary
 //! ```
 //!
-//! Blocks are copied by positioned reads, not mapped. So a lookup reads only the pages that it needs, a read of all leaves gets
-//! the kernel's read-ahead, and a bad sector is an error that the caller can handle with a rebuild.
+//! Blocks are copied by positioned reads, not mapped. So a lookup reads only the pages that it needs, a read of all
+//! leaves gets the kernel's read-ahead, and a bad sector is an error that the caller can handle with a rebuild.
 //!
 //! The checkpoints of hash tables use [fixed blocks](super::blocks) instead. Their lookups compute a position, so fixed-size
 //! blocks suffice. Sorted data of variable size needs the summaries of this tree to find its block.
@@ -42,7 +43,8 @@ pub(crate) trait Leaf: Sized {
     fn parse(bytes: Region) -> Option<Self>;
 }
 
-/// The facts about a block's data that are stored in its reference, such as its range of keys. They guide a lookup to the right block.
+/// The facts about a block's data that are stored in its reference, such as its range of keys. They guide a lookup to
+/// the right block.
 pub(crate) trait Summary: Clone + Debug {
     fn write(&self, out: &mut Vec<u8>);
 
@@ -245,7 +247,8 @@ impl<S: Summary> TreeWriter<S> {
         }
     }
 
-    /// Groups the current level under new parents. Every parent but the last has at least two children, so the levels shrink.
+    /// Groups the current level under new parents. Every parent but the last has at least two children, so the levels
+    /// shrink.
     fn add_level(&mut self) {
         let mut children = std::mem::take(&mut self.level).into_iter();
         while let Some(first) = children.next() {

@@ -1,7 +1,8 @@
 //! Copy-on-write changes of a [tree](super::tree).
 //!
-//! A changed leaf and its ancestors are replaced by *unwritten* blocks, which are only in memory. The new tree shares all other
-//! blocks with the old tree, even blocks that were never read. So an [update](super::updates) appends only the unwritten blocks.
+//! A changed leaf and its ancestors are replaced by *unwritten* blocks, which are only in memory. The new tree shares
+//! all other blocks with the old tree, even blocks that were never read. So an [update](super::updates) appends only
+//! the unwritten blocks.
 
 use std::sync::Arc;
 

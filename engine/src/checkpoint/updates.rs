@@ -97,7 +97,8 @@ impl Updatable {
         Ok(Self { start: first_header.len() as u64, len: header_position + header.len() as u64 })
     }
 
-    /// Opens the file for an update. Returns `None` if another program has deleted or changed it, so that it must be written whole.
+    /// Opens the file for an update. Returns `None` if another program has deleted or changed it, so that it must be
+    /// written whole.
     pub(crate) fn open(
         &self,
         storage: &dyn Storage,

@@ -1,8 +1,8 @@
 //! The sweep of a normal compaction pass, which decides by key which records to keep.
 //!
-//! The *dirty range* is the part of the log that no pass has compacted yet. An earlier step has put its keys into the key map, and
-//! has given each of its records *marks* that say whether the record is superseded or a tombstone. The sweep gives the older
-//! records marks too, by looking up their keys, and then copies, rewrites or drops each batch.
+//! The *dirty range* is the part of the log that no pass has compacted yet. An earlier step has put its keys into the
+//! key map, and has given each of its records *marks* that say whether the record is superseded or a tombstone. The
+//! sweep gives the older records marks too, by looking up their keys, and then copies, rewrites or drops each batch.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -98,8 +98,9 @@ impl<'a> ByKeys<'a> {
         Ok(marks)
     }
 
-    /// The fast path for consecutive single-record batches from byte `position` on. It drops superseded batches and keeps live ones,
-    /// and stops at a live tombstone or any other batch. `number` is the first record's index in the dirty range.
+    /// The fast path for consecutive single-record batches from byte `position` on. It drops superseded batches and
+    /// keeps live ones, and stops at a live tombstone or any other batch. `number` is the first record's index in the
+    /// dirty range.
     fn sweep_singles(
         &mut self,
         sweep: &mut SegmentSweep<'_, '_, '_>,
@@ -247,7 +248,8 @@ impl Liveness for ByKeys<'_> {
             number += singles.records;
             report.records_before += singles.records as u64;
             report.records_after += (left + singles.left) as u64;
-            // `next_offset` may be too low after skipped batches, but the key scan has checked their offsets and the next batch's.
+            // `next_offset` may be too low after skipped batches, but the key scan has checked their offsets and the
+            // next batch's.
             Ok(ControlFlow::Continue(Consumed { bytes: singles.bytes, end_offset: Some(sweep.next_offset) }))
         })?;
         sweep.end(pace)

@@ -1,5 +1,5 @@
-//! The sweep of a compaction pass whose caller already knows the positions of the live records, as a coordinator's index does.
-//! It needs no key map, and reads only the batches that have a live record.
+//! The sweep of a compaction pass whose caller already knows the positions of the live records, as a coordinator's
+//! index does. It needs no key map, and reads only the batches that have a live record.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -57,8 +57,8 @@ impl<'a> ByPositions<'a> {
         &self.live[from..to]
     }
 
-    /// The slow path: filters the batch that holds the records `live`. Returns the batch's old range and its position in the output,
-    /// even if nothing of it is retained.
+    /// The slow path: filters the batch that holds the records `live`. Returns the batch's old range and its position
+    /// in the output, even if nothing of it is retained.
     fn filter_batch(
         &mut self,
         segment: &Segment,

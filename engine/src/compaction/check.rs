@@ -1,8 +1,8 @@
 //! Verifies before a swap that the new segments hold exactly the latest record of each key, unchanged.
 //!
-//! The check looks up each key in the key map itself, and reads the old and the new files again. So it does not depend on the
-//! sweep's marks, rules or writer. It reads the old files with the general record parser, so it also catches a fault in the
-//! single-record parser. The records are compared by order-independent sums of their hashes.
+//! The check looks up each key in the key map itself, and reads the old and the new files again. So it does not depend
+//! on the sweep's marks, rules or writer. It reads the old files with the general record parser, so it also catches a
+//! fault in the single-record parser. The records are compared by order-independent sums of their hashes.
 
 use std::ops::ControlFlow;
 
@@ -76,8 +76,8 @@ impl Check<'_> {
         })
     }
 
-    /// Whether a record comes after the point at which the key map became full. Such a record is always retained. `own` is its
-    /// index in the dirty range, or `None` if it is older.
+    /// Whether a record comes after the point at which the key map became full. Such a record is always retained. `own`
+    /// is its index in the dirty range, or `None` if it is older.
     #[inline(always)]
     fn is_unmapped(&self, own: Option<usize>) -> bool {
         own.is_some_and(|own| own >= self.dirty.known_end)

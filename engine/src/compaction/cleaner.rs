@@ -1,7 +1,8 @@
 //! One compaction pass on one log (Kafka's Cleaner).
 //!
-//! A pass first maps the keys of the dirty range. It then divides the segments into *groups*, each small enough to become one
-//! segment. For each group it writes the retained records to new files (the *sweep*), checks them, and swaps them in.
+//! A pass first maps the keys of the dirty range. It then divides the segments into *groups*, each small enough to
+//! become one segment. For each group it writes the retained records to new files (the *sweep*), checks them, and swaps
+//! them in.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -162,8 +163,8 @@ impl Cleaner {
         let end = range.first_uncleanable_offset;
         let is_boundary = view.pinned_segments().iter().any(|segment| segment.base_offset() == end);
         if end > view.offsets().last_stable_offset || !is_boundary {
-            // The log was truncated after the range was chosen. The records appended since may be truncated too, so they must not
-            // supersede anything.
+            // The log was truncated after the range was chosen. The records appended since may be truncated too, so
+            // they must not supersede anything.
             return Err(Error::Cancelled);
         }
 
@@ -404,7 +405,8 @@ impl<L: Liveness> Round<'_, L> {
                 Err(Error::Cancelled)
             }
             Err(error) => {
-                // A poisoned log may be in the middle of a swap. Keep the output, so that the next startup can complete the swap.
+                // A poisoned log may be in the middle of a swap. Keep the output, so that the next startup can complete
+                // the swap.
                 if !self.log.is_poisoned() {
                     output.discard();
                 }

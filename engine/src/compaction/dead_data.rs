@@ -1,15 +1,15 @@
-//! Decides when a store's log is mostly *dead* (superseded records and expired tombstones), and then rolls it for a compaction
-//! pass. So the log's size follows its live data.
+//! Decides when a store's log is mostly *dead* (superseded records and expired tombstones), and then rolls it for a
+//! compaction pass. So the log's size follows its live data.
 //!
 //! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. This rule applies in addition. It
 //! estimates the live bytes from a sample of the keys.
 //!
-//! A pass is due when the dead bytes exceed the `L` live bytes. The cleaner then writes at most one byte for each superseded byte,
-//! as with Kafka's default ratio on a log of updates. Just before the old segments are freed, the disk holds at most `3 × L`,
-//! plus what was appended during the pass.
+//! A pass is due when the dead bytes exceed the `L` live bytes. The cleaner then writes at most one byte for each
+//! superseded byte, as with Kafka's default ratio on a log of updates. Just before the old segments are freed, the disk
+//! holds at most `3 × L`, plus what was appended during the pass.
 //!
-//! A pass also has a fixed cost, so it waits for a minimum of dead bytes. The store has one allowance of dead bytes, and each log
-//! that is large enough gets an equal *share* of it.
+//! A pass also has a fixed cost, so it waits for a minimum of dead bytes. The store has one allowance of dead bytes,
+//! and each log that is large enough gets an equal *share* of it.
 //!
 //! A tombstone takes two passes: the first gives it a delete horizon, and the second removes it. It counts as dead once
 //! `delete.retention.ms` has passed since it was written, and again once its horizon has passed.
@@ -32,15 +32,15 @@ use crate::types::{Offset, TopicPartition};
 
 /// No pass runs for fewer dead bytes, and a smaller log is not even read.
 pub(super) const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);
-/// The allowance of dead bytes that the logs share, as a multiple of `BYTES_MIN`. A pass takes over a dozen syncs, so a store
-/// with few large logs lets each collect more dead bytes. No share is below `BYTES_MIN`.
+/// The allowance of dead bytes that the logs share, as a multiple of `BYTES_MIN`. A pass takes over a dozen syncs, so a
+/// store with few large logs lets each collect more dead bytes. No share is below `BYTES_MIN`.
 const SHARED_MINIMUMS: Threshold<u64> = Threshold::new(16, &[1, 2]);
 /// This long after the last pass, `BYTES_MIN` of expired tombstones are enough for the next.
 const RARE_PASS_MS: i64 = 10_000;
 /// A log of the minimum size gets a sample of this many records.
 const SAMPLED_RECORDS_MIN: u64 = 256;
-/// The first estimate reads the whole log. It starts only if the log is at most this many times as large as its growth in this
-/// run, or as `BYTES_MIN`. So opening a large store does not read its logs.
+/// The first estimate reads the whole log. It starts only if the log is at most this many times as large as its growth
+/// in this run, or as `BYTES_MIN`. So opening a large store does not read its logs.
 const READ_PER_APPENDED: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A running store saves an estimate whenever it has read this multiple of `BYTES_MIN`.
 const SAVED_MINIMUMS: u64 = 8;
@@ -116,8 +116,8 @@ impl DeadData {
             .retain(|_, watched| watched.log.upgrade().is_some_and(|log| !log.compaction.is_closed()));
     }
 
-    /// Gives a share to a log that the rule covers, and returns whether it had none before. The first call also gives a share to each
-    /// covered log in `all_logs`, because a short run never examines the logs that it has not changed.
+    /// Gives a share to a log that the rule covers, and returns whether it had none before. The first call also gives a
+    /// share to each covered log in `all_logs`, because a short run never examines the logs that it has not changed.
     pub(super) fn add_share(&self, log: &Arc<Log>, all_logs: impl FnOnce() -> Vec<Arc<Log>>) -> bool {
         let is_new = !std::mem::replace(&mut self.watch(log).progress.lock().is_sharing, true);
         if self.has_counted.set(()).is_ok() {
@@ -130,7 +130,8 @@ impl DeadData {
         is_new
     }
 
-    /// The logs that are larger than the current share, and whose pass may have been waiting for an earlier, larger share. It does no I/O.
+    /// The logs that are larger than the current share, and whose pass may have been waiting for an earlier, larger
+    /// share. It does no I/O.
     pub(super) fn larger_than_share(&self) -> Vec<Arc<Log>> {
         // A log above this range that is mostly dead has more dead bytes than any share, so its pass has not waited.
         let sizes = self.dead_bytes_min()..2 * SHARED_MINIMUMS.get() * BYTES_MIN.get();
@@ -235,14 +236,15 @@ impl DeadData {
         self.watch(log).progress.lock().rolled.is_some_and(|roll| roll.end <= range.first_uncleanable_offset)
     }
 
-    /// Records a pass that began at `started_ms`. The estimate is dropped, because it includes records that the pass has removed.
+    /// Records a pass that began at `started_ms`. The estimate is dropped, because it includes records that the pass
+    /// has removed.
     pub(super) fn compacted(&self, log: &Arc<Log>, report: &CleaningReport, started_ms: i64) {
         let watched = self.watch(log);
         watched.progress.lock().rolled.take_if(|roll| roll.end <= report.end_offset);
 
-        // A tombstone whose horizon is before `compacted_ms` counts as one that the pass had to keep. With a `delete.retention.ms` of 0,
-        // the horizons that the pass has just set equal its start time, and need another pass. A pass that changed nothing has set no
-        // horizon, so it had to keep the tombstones with that horizon too.
+        // A tombstone whose horizon is before `compacted_ms` counts as one that the pass had to keep. With a
+        // `delete.retention.ms` of 0, the horizons that the pass has just set equal its start time, and need another
+        // pass. A pass that changed nothing has set no horizon, so it had to keep the tombstones with that horizon too.
         let compacted_ms = started_ms.saturating_add((report.replaced == 0).into());
         let mut learned = watched.learned(log);
         learned.state = CleanerState { compacted_ms, ..CleanerState::default() };
@@ -251,7 +253,8 @@ impl DeadData {
         }
     }
 
-    /// The bytes of a log that wait for the cleaner: all dirty bytes if a pass is due, and otherwise the bytes not yet examined.
+    /// The bytes of a log that wait for the cleaner: all dirty bytes if a pass is due, and otherwise the bytes not yet
+    /// examined.
     pub(super) fn backlog_bytes(&self, log: &Arc<Log>, first_dirty: Offset) -> Result<u64, Error> {
         if !Self::covers(log) {
             return Ok(0);
@@ -283,7 +286,8 @@ impl DeadData {
         self.watch(log).learned(log).state.neglected_bytes
     }
 
-    /// Stores whether a run has ended before the cleaner could deal with a log. Repeated calls keep the size from the first call.
+    /// Stores whether a run has ended before the cleaner could deal with a log. Repeated calls keep the size from the
+    /// first call.
     pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
         let watched = self.watch(log);
         let mut learned = watched.learned(log);
@@ -342,7 +346,8 @@ impl Learned {
 
         if estimate.is_none() {
             let is_affordable = written_bytes(view) / READ_PER_APPENDED.get() <= growth.max(BYTES_MIN.get());
-            // Read the log anyway if a pass has read it before, or if it is neglected, which means that earlier runs have appended.
+            // Read the log anyway if a pass has read it before, or if it is neglected, which means that earlier runs
+            // have appended.
             let is_needed = *compacted_ms > i64::MIN || neglected_bytes.is_some();
             if !is_affordable && !is_needed {
                 return Ok(());
@@ -359,7 +364,8 @@ impl Learned {
 
     /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
     fn save(&mut self, log: &Log) {
-        // The gate keeps a deletion from moving the directory. Do not wait for it: its holder may be writing a large checkpoint.
+        // The gate keeps a deletion from moving the directory. Do not wait for it: its holder may be writing a large
+        // checkpoint.
         let Some(_gate) = log.compaction.try_enter() else { return };
         self.unsaved_bytes = 0;
         let has_contents = self.state.estimate.is_some() || self.state.neglected_bytes.is_some();

@@ -1,8 +1,8 @@
 //! The first step of a pass: scans the *dirty range*, which no pass has compacted yet, and builds the key map (Kafka's
 //! Cleaner.buildOffsetMap).
 //!
-//! The data records are numbered in log order. When a key is seen again, its earlier record is marked as superseded at once. The
-//! sweep then needs only these marks, and does not hash the dirty range's keys again.
+//! The data records are numbered in log order. When a key is seen again, its earlier record is marked as superseded at
+//! once. The sweep then needs only these marks, and does not hash the dirty range's keys again.
 
 use std::ops::ControlFlow;
 

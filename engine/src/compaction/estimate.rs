@@ -44,9 +44,9 @@ pub(super) struct Estimate {
     pub(super) sample: LiveSample,
     /// The size of the batches that the sample has read.
     pub(super) sampled_bytes: u64,
-    /// The real size of the compacted part of the log, minus the sample's figure for it. With this correction, data that the last
-    /// pass had to keep, such as unexpired markers, never counts as dead and cannot cause another pass. `None` until the compacted
-    /// part has been read.
+    /// The real size of the compacted part of the log, minus the sample's figure for it. With this correction, data
+    /// that the last pass had to keep, such as unexpired markers, never counts as dead and cannot cause another pass.
+    /// `None` until the compacted part has been read.
     correction: Option<i64>,
 }
 
@@ -61,7 +61,8 @@ impl Estimate {
         Self { first_dirty, sample, sampled_bytes: 0, correction: None }
     }
 
-    /// Adds the new batches below the last stable offset. After an error, a later call continues where this call has stopped.
+    /// Adds the new batches below the last stable offset. After an error, a later call continues where this call has
+    /// stopped.
     pub(super) fn extend(&mut self, view: &LogView, now_ms: i64, pace: &mut Pace<'_>) -> Result<(), Error> {
         let extended = self.extend_sample(view, now_ms, pace);
         self.sampled_bytes = written_below(view, self.sample.next_offset())?;

@@ -149,8 +149,8 @@ impl KeyMap {
         }
         around.iter().for_each(|(at, _)| set(lines, *at, FREE));
 
-        // Shift all entries to the end of the table, and then reinsert them in order. An insert never reaches an entry that is still
-        // waiting: a key's slot moves by at most `more`, and only earlier keys can displace it.
+        // Shift all entries to the end of the table, and then reinsert them in order. An insert never reaches an entry
+        // that is still waiting: a key's slot moves by at most `more`, and only earlier keys can displace it.
         for at in (0..before).rev() {
             let own = slot(lines, at);
             set(lines, at, FREE);
@@ -197,8 +197,8 @@ impl KeyMap {
         self.usable.saturating_sub(self.len).min(QUEUE)
     }
 
-    /// Like [`put`](Self::put), for consecutive records from index `first` on, whose marks have been pushed. `cpu` must match
-    /// [`cpu`](Self::cpu).
+    /// Like [`put`](Self::put), for consecutive records from index `first` on, whose marks have been pushed. `cpu` must
+    /// match [`cpu`](Self::cpu).
     #[inline(always)]
     pub(super) fn put_all(
         &mut self,

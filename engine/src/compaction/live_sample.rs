@@ -113,8 +113,8 @@ impl LiveSample {
         expiries
     }
 
-    /// Adds the batches below `end`, which is at most the last stable offset. An estimate never deletes a record, so the CRCs are
-    /// not checked, and most bytes of large values are never read.
+    /// Adds the batches below `end`, which is at most the last stable offset. An estimate never deletes a record, so
+    /// the CRCs are not checked, and most bytes of large values are never read.
     pub(super) fn extend(
         &mut self,
         view: &LogView,
@@ -176,7 +176,8 @@ impl LiveSample {
                 (None, Some(delete_horizon_ms)) => SampledKind::OldTombstone { delete_horizon_ms },
             };
             let len = RECORD_OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
-            // The rank comes from the high bits. For numbered keys, the quick hash spreads those too evenly to be random, so mix again.
+            // The rank comes from the high bits. For numbered keys, the quick hash spreads those too evenly to be
+            // random, so mix again.
             keys.push((mix(self.hasher.hash(key)), len, kind));
         })?;
 

@@ -1,5 +1,5 @@
-//! The *marks* of a compaction pass: two bits per record that say whether it is dead and whether it is a tombstone. The key scan
-//! sets them, and the sweep decides from them which records to keep.
+//! The *marks* of a compaction pass: two bits per record that say whether it is dead and whether it is a tombstone. The
+//! key scan sets them, and the sweep decides from them which records to keep.
 
 use std::ops::Range;
 

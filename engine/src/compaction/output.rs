@@ -1,7 +1,7 @@
 //! Writes the output of a compaction pass: the `.cleaned` segments that will replace one group of old segments.
 //!
-//! [`SegmentSweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those runs. No file is
-//! created for a single segment until one of its batches changes.
+//! [`SegmentSweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those
+//! runs. No file is created for a single segment until one of its batches changes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -129,7 +129,8 @@ impl<'a> Output<'a> {
             batches = &batches[written..];
             write_back(writer, written as u64)?;
             if written < piece {
-                // The segment is full, so roll. Recompression can grow batches, and merged segments can overflow relative offsets.
+                // The segment is full, so roll. Recompression can grow batches, and merged segments can overflow
+                // relative offsets.
                 let base_offset = match BatchFrame::parse(batches) {
                     Ok((frame, _)) => frame.base_offset(),
                     // A compressed message of magic 0 or 1 stores only its last offset.

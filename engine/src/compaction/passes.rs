@@ -1,5 +1,5 @@
-//! What both background cleaners share: runs a pass on a claimed log under the throttle, advances the log's cleaner checkpoint,
-//! and records the result for the backoff and the metrics.
+//! What both background cleaners share: runs a pass on a claimed log under the throttle, advances the log's cleaner
+//! checkpoint, and records the result for the backoff and the metrics.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -165,8 +165,8 @@ impl PassRunner {
                     || log.compaction.is_closed()
                     || log.truncations().ok() != Some(truncations)
                     || log.last_stable_offset() < range.first_uncleanable_offset => {}
-            // The high watermark may have been lowered and raised again. A second such cancellation is a failure, so that the
-            // thread cannot spin.
+            // The high watermark may have been lowered and raised again. A second such cancellation is a failure, so
+            // that the thread cannot spin.
             Err(Error::Cancelled) if !was_cancelled => {
                 self.cancelled.lock().insert(log.topic_partition().clone());
             }

@@ -1,4 +1,5 @@
-//! Gives compaction one view of the batches and records of every message format, and rebuilds a batch from its retained records.
+//! Gives compaction one view of the batches and records of every message format, and rebuilds a batch from its retained
+//! records.
 
 use std::ops::Range;
 

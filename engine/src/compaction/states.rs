@@ -1,5 +1,5 @@
-//! Tracks which partitions are paused, busy or backing off after a failure (Kafka's LogCleanerManager). A thread claims a partition
-//! here before it compacts it or applies retention, so the two never overlap.
+//! Tracks which partitions are paused, busy or backing off after a failure (Kafka's LogCleanerManager). A thread claims
+//! a partition here before it compacts it or applies retention, so the two never overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

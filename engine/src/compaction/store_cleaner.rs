@@ -307,7 +307,8 @@ impl StoreCleaner {
         self.passes.states.reopen();
     }
 
-    /// Runs the short passes on `logs`, which this run has changed, and all passes on those that were neglected for too long.
+    /// Runs the short passes on `logs`, which this run has changed, and all passes on those that were neglected for too
+    /// long.
     pub(crate) fn before_close(&self, mut logs: Vec<Arc<Log>>) {
         // A throttle must not make the close slow.
         let throttled_bytes = (self.passes.config.io_max_bytes_per_second / 10.0) as u64;
@@ -334,20 +335,22 @@ impl StoreCleaner {
         for (_, log) in &logs {
             let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
-                // Only the mark bounds the disk usage, so it must be written. Wait for the log's gate, which a checkpoint may hold.
+                // Only the mark bounds the disk usage, so it must be written. Wait for the log's gate, which a
+                // checkpoint may hold.
                 let _gate = log.compaction.hurry(|| log.compaction.enter());
                 self.set_neglected(log, true);
             }
         }
     }
 
-    /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. Otherwise `after_crash` could have to wait
-    /// for a throttled step.
+    /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. Otherwise `after_crash` could
+    /// have to wait for a throttled step.
     pub(crate) fn expect_catch_up(&self) {
         self.awaits_catch_up.store(true, Ordering::Release);
     }
 
-    /// Marks the large logs as neglected, because the crashed run could not. First compacts the logs that were neglected for too long.
+    /// Marks the large logs as neglected, because the crashed run could not. First compacts the logs that were
+    /// neglected for too long.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
             if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.has_work(log) {
@@ -381,8 +384,8 @@ impl StoreCleaner {
         self.run_passes(log, &Allowance::unlimited())
     }
 
-    /// Runs passes until none is due or the allowance is spent. The throttle is lifted, because a cancelled pass may have left it
-    /// with minutes to wait.
+    /// Runs passes until none is due or the allowance is spent. The throttle is lifted, because a cancelled pass may
+    /// have left it with minutes to wait.
     fn run_passes(&self, log: &Arc<Log>, allowance: &Allowance) -> Step {
         log.compaction.hurry(|| {
             loop {

@@ -1,5 +1,5 @@
-//! An order-independent digest of records. Before a swap, the digest of the new segments must equal the digest of the records
-//! that the pass should have retained.
+//! An order-independent digest of records. Before a swap, the digest of the new segments must equal the digest of the
+//! records that the pass should have retained.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Tracks the open transactions during a compaction scan (Kafka's CleanedTransactionMetadata). The scan needs to know whether a
-//! batch's data was aborted, and whether a marker's transaction has any data left.
+//! Tracks the open transactions during a compaction scan (Kafka's CleanedTransactionMetadata). The scan needs to know
+//! whether a batch's data was aborted, and whether a marker's transaction has any data left.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -67,8 +67,8 @@ impl CleanedTransactions {
         }
     }
 
-    /// Stops counting the batch that was observed last, because this pass deletes it. Its marker can then be removed in the same
-    /// pass, whereas Kafka waits for the next.
+    /// Stops counting the batch that was observed last, because this pass deletes it. Its marker can then be removed in
+    /// the same pass, whereas Kafka waits for the next.
     pub(super) fn discount(&mut self, frame: &BatchFrame<'_>) {
         if frame.is_transactional() && !frame.is_control() {
             let aborted = self.aborted.get_mut(&frame.producer_id()).map(|(_, batches)| batches);

@@ -1,5 +1,5 @@
-//! Group commit lets many appends share one sync. This file has the thresholds at which a log's sync is due, and the [`Syncer`]
-//! that runs those syncs. `log/core.rs` queues a log here.
+//! Group commit lets many appends share one sync. This file has the thresholds at which a log's sync is due, and the
+//! [`Syncer`] that runs those syncs. `log/core.rs` queues a log here.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -52,8 +52,8 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 ///
 /// Dropping the last handle completes all requested syncs and stops the threads.
 ///
-/// It uses threads, which were measured to be as fast as io_uring. With 8 threads or 8 rings on ext4, syncing 50 files takes 8 to
-/// 9 times as long as one sync. Syncing them one after another takes 19 times as long.
+/// It uses threads, which were measured to be as fast as io_uring. With 8 threads or 8 rings on ext4, syncing 50 files
+/// takes 8 to 9 times as long as one sync. Syncing them one after another takes 19 times as long.
 #[derive(Debug)]
 pub struct Syncer {
     queue: Arc<SyncQueue>,
@@ -94,8 +94,8 @@ impl Syncer {
         Arc::new(Self { queue: SyncQueue::new(wake), scheduler: None })
     }
 
-    /// Starts a syncer with up to `threads` threads, which run only while there is work. One log needs only one thread, because
-    /// its syncs are serial. 50 logs benefit from up to 8.
+    /// Starts a syncer with up to `threads` threads, which run only while there is work. One log needs only one thread,
+    /// because its syncs are serial. 50 logs benefit from up to 8.
     ///
     /// # Errors
     /// [`Error::Threads`]. No thread is left running.
@@ -163,7 +163,8 @@ impl SyncQueue {
     /// Syncs one queued log, and returns whether there was one.
     fn sync_next(&self) -> bool {
         let Some(next) = self.due.pop() else { return false };
-        // Start writeback on all due logs, so that the disk works on them during this sync. A lone log gains nothing from it.
+        // Start writeback on all due logs, so that the disk works on them during this sync. A lone log gains nothing
+        // from it.
         while let Some(target) = self.unstarted.pop() {
             if !(Arc::ptr_eq(&target, &next) && self.due.is_empty()) {
                 target.start_writeback();

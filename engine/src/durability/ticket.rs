@@ -1,7 +1,7 @@
 //! Lets a caller wait for an append to become durable.
 //!
-//! An append returns a [`Ticket`] for its end offset. The tickets of a log share one [`Progress`], which has the durable offset and
-//! the waiters. After a sync, the log advances that offset and notifies the waiters at or below it.
+//! An append returns a [`Ticket`] for its end offset. The tickets of a log share one [`Progress`], which has the
+//! durable offset and the waiters. After a sync, the log advances that offset and notifies the waiters at or below it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -192,7 +192,8 @@ impl Notification {
     }
 }
 
-/// The durable offset of a log, and the waiters for higher offsets. A truncation starts a new instance, because it reuses offsets.
+/// The durable offset of a log, and the waiters for higher offsets. A truncation starts a new instance, because it
+/// reuses offsets.
 #[derive(Debug)]
 pub(crate) struct Progress {
     partition: TopicPartition,

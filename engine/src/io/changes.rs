@@ -6,7 +6,8 @@ use crate::machine::sync::AtomicU64;
 
 /// Counts the changes to one file or directory, and how many of them a sync has covered.
 ///
-/// A dirty flag would not do. While one thread's sync is still running, another thread must not consider the changes durable.
+/// A dirty flag would not do. While one thread's sync is still running, another thread must not consider the changes
+/// durable.
 #[derive(Debug)]
 pub(crate) struct Changes {
     made: AtomicU64,
@@ -46,7 +47,8 @@ impl Changes {
         if self.are_synced() { Ok(()) } else { self.sync(sync) }
     }
 
-    /// Records that a file of [`unknown`](Self::unknown) state had been synced by the other process. Later changes still count.
+    /// Records that a file of [`unknown`](Self::unknown) state had been synced by the other process. Later changes
+    /// still count.
     pub(crate) fn assume_found_synced(&self) {
         self.synced.fetch_max(1, Ordering::AcqRel);
     }

@@ -1,5 +1,5 @@
-//! [`CrashStorage`], a test double that keeps two copies of every file and directory: what the page cache has, and what the disk
-//! has. A sync copies from the cache to the disk, and a simulated power loss reloads the cache from the disk.
+//! [`CrashStorage`], a test double that keeps two copies of every file and directory: what the page cache has, and what
+//! the disk has. A sync copies from the cache to the disk, and a simulated power loss reloads the cache from the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};

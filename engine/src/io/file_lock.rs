@@ -3,9 +3,9 @@
 //! A broker takes a Java `FileChannel` lock, which is a POSIX record lock. An open file description lock conflicts with
 //! that, and unlike a process lock it survives the closing of another descriptor of the file.
 //!
-//! A lock on a file excludes nothing once the file is removed. So the holder also locks one byte of the parent directory,
-//! chosen by the file's name. A directory can have only shared locks, so each holder first takes its own lock and then checks
-//! that there is no other. Brokers do not see the directory lock.
+//! A lock on a file excludes nothing once the file is removed. So the holder also locks one byte of the parent
+//! directory, chosen by the file's name. A directory can have only shared locks, so each holder first takes its own
+//! lock and then checks that there is no other. Brokers do not see the directory lock.
 
 use std::fs::{File, OpenOptions};
 use std::io;

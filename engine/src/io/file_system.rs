@@ -138,8 +138,8 @@ struct SystemFile {
     is_writable: bool,
     /// Raised after the bytes below it are written.
     written: Arc<AtomicU64>,
-    /// The only process that may write. A forked child would overwrite its parent's appends, and its sync could consume an error
-    /// that the parent must see.
+    /// The only process that may write. A forked child would overwrite its parent's appends, and its sync could consume
+    /// an error that the parent must see.
     process: Process,
 }
 
@@ -158,8 +158,8 @@ impl SystemFile {
         })
     }
 
-    /// Whether disk space is allocated ahead of appends, which is done only on ext4. XFS allocates ahead by itself, and freeing the
-    /// space there would wait for its dirty pages. Btrfs would stop compressing the file.
+    /// Whether disk space is allocated ahead of appends, which is done only on ext4. XFS allocates ahead by itself, and
+    /// freeing the space there would wait for its dirty pages. Btrfs would stop compressing the file.
     #[cfg(target_os = "linux")]
     fn allocates_ahead(&self) -> bool {
         use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
@@ -189,8 +189,8 @@ impl SystemFile {
 
         let len = len.min(self.size()?);
         if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
-            // A writer is going to fill the preallocated space, so it cannot be lent out. Return a copy, whose untouched pages
-            // take no memory.
+            // A writer is going to fill the preallocated space, so it cannot be lent out. Return a copy, whose
+            // untouched pages take no memory.
             let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
             let end = self.data_end().unwrap_or(len).clamp(written, len);
             read_full_at(self, 0, &mut copy[..end as usize])?;

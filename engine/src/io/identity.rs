@@ -45,7 +45,8 @@ impl FileId {
         Self { kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), content), len: None }
     }
 
-    /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an overlay.
+    /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an
+    /// overlay.
     pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
         match self.kind {
             FileIdKind::Inode(_) => self.persistent(),

@@ -1,5 +1,5 @@
-//! [`MemoryStorage`], a test double for the file system that records every change and can inject faults. It has no page cache; for
-//! crashes, see `crash.rs`.
+//! [`MemoryStorage`], a test double for the file system that records every change and can inject faults. It has no page
+//! cache; for crashes, see `crash.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -175,7 +175,8 @@ impl MemoryContent {
     }
 }
 
-/// Like `Vec::resize` with zeros. That method writes byte by byte in test builds, which is slow for a preallocated index of 10 MiB.
+/// Like `Vec::resize` with zeros. That method writes byte by byte in test builds, which is slow for a preallocated
+/// index of 10 MiB.
 pub(super) fn resize_zeroed(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     if len / 2 > bytes.len() {
@@ -508,7 +509,8 @@ impl WritableFile for MemoryFile {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
-        // Two references are the inode's own and this handle's. Regions are copies or frozen here, so they never see the change.
+        // Two references are the inode's own and this handle's. Regions are copies or frozen here, so they never see
+        // the change.
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }

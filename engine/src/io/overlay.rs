@@ -1,5 +1,5 @@
-//! [`Overlay`], a storage that reads from a base storage and keeps every change in memory. A dry run of recovery or compaction
-//! runs the real code on an overlay, and so changes no file.
+//! [`Overlay`], a storage that reads from a base storage and keeps every change in memory. A dry run of recovery or
+//! compaction runs the real code on an overlay, and so changes no file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

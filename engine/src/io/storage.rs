@@ -307,9 +307,9 @@ pub trait WritableFile: StorageFile {
     /// Writes all of `bytes` at a position, which may be past the end of the file.
     ///
     /// # Errors
-    /// `InvalidInput` if the write could change a [`Region`]. While any region of a handle is alive, all bytes between the first and
-    /// the last that this handle has lent out are protected. After any other I/O error, some bytes may be in the file, but they do
-    /// not count as written.
+    /// `InvalidInput` if the write could change a [`Region`]. While any region of a handle is alive, all bytes between
+    /// the first and the last that this handle has lent out are protected. After any other I/O error, some bytes may be
+    /// in the file, but they do not count as written.
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Truncates the file, or extends it with a hole.
@@ -365,8 +365,8 @@ pub trait WritableFile: StorageFile {
     /// `InvalidInput` for a range beyond [`written`](Self::written), or any error from mapping the file.
     fn region(&self, range: Range<u64>) -> io::Result<Region>;
 
-    /// Like [`region`](Self::region), but without read-ahead, as in [`map_for_lookups`](StorageFile::map_for_lookups). The default
-    /// calls `region`.
+    /// Like [`region`](Self::region), but without read-ahead, as in [`map_for_lookups`](StorageFile::map_for_lookups).
+    /// The default calls `region`.
     ///
     /// # Errors
     /// The same as for `region`.
@@ -389,8 +389,8 @@ pub trait WritableFile: StorageFile {
     /// process left. The default does nothing.
     fn free_unused(&self) {}
 
-    /// Sets the expected final length. A mapping normally takes up to twice the file's length in address space. While the file is
-    /// within `len`, its mapping is too.
+    /// Sets the expected final length. A mapping normally takes up to twice the file's length in address space. While
+    /// the file is within `len`, its mapping is too.
     fn reserve(&self, len: u64) {
         let _ = len;
     }

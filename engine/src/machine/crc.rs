@@ -1,7 +1,8 @@
 //! CRC-32C kernels: carry-less multiplication, CRC instructions, or the portable crate.
 //!
-//! Typical messages have 100 to 400 bytes and are already in the cache, so the fixed costs of a kernel matter most. Each kernel
-//! handles the *odd bytes*, which do not fill a whole block, in one masked step. It branches only on the number of whole blocks.
+//! Typical messages have 100 to 400 bytes and are already in the cache, so the fixed costs of a kernel matter most.
+//! Each kernel handles the *odd bytes*, which do not fill a whole block, in one masked step. It branches only on the
+//! number of whole blocks.
 //!
 //! # Arithmetic
 //!
@@ -140,8 +141,9 @@ const fn x_to(n: u32) -> u32 {
     result
 }
 
-/// The two factors that move a 128-bit lane `bits` to the left: one for its first eight bytes, and one for its last eight. Each is
-/// divided by x, and stored in the upper half of a reflected 64-bit register (points 3 and 4 of the module's description).
+/// The two factors that move a 128-bit lane `bits` to the left: one for its first eight bytes, and one for its last
+/// eight. Each is divided by x, and stored in the upper half of a reflected 64-bit register (points 3 and 4 of the
+/// module's description).
 #[cfg(target_arch = "x86_64")]
 const fn fold_by(bits: u32) -> [u64; 2] {
     let last = over_x(x_to(bits));
@@ -151,8 +153,8 @@ const fn fold_by(bits: u32) -> [u64; 2] {
 /// The longest input for which each block has its own factors.
 const SHORT_MAX: usize = 511;
 
-/// `START[n]` is `ones · x^(8n - 32) mod P`. The start value adds `START[n]` to a *block* that ends after n bytes, or equivalently
-/// `START[n + 4]` to the *CRC* of n bytes.
+/// `START[n]` is `ones · x^(8n - 32) mod P`. The start value adds `START[n]` to a *block* that ends after n bytes, or
+/// equivalently `START[n + 4]` to the *CRC* of n bytes.
 static START: [u32; SHORT_MAX + 6] = {
     let mut table = [0; SHORT_MAX + 6];
     let mut value = u32::MAX;
@@ -284,9 +286,9 @@ pub(super) mod x86 {
         const BY_2048: [u64; 2] = fold_by(2048);
         let by_512 = broadcast(BY_512);
         let by_2048 = broadcast(BY_2048);
-        // SAFETY: `next` reads the 64 bytes at `at`. After the odd bytes, the message has length / 64 >= 4 whole blocks, which are
-        // read in order. The first loop takes `single` blocks, which leaves a non-zero multiple of four. The rest is read four at a
-        // time, until `at` reaches `end`.
+        // SAFETY: `next` reads the 64 bytes at `at`. After the odd bytes, the message has length / 64 >= 4 whole
+        // blocks, which are read in order. The first loop takes `single` blocks, which leaves a non-zero multiple of
+        // four. The rest is read four at a time, until `at` reaches `end`.
         unsafe {
             let odd = length % 64;
             let end = start.add(length);
@@ -354,7 +356,8 @@ pub(super) mod x86 {
         )
     }
 
-    /// Adds four lanes that have been folded onto the last lane's position, and returns the sum times x^32, mod P, in the low 32 bits.
+    /// Adds four lanes that have been folded onto the last lane's position, and returns the sum times x^32, mod P, in
+    /// the low 32 bits.
     #[inline]
     #[target_feature(enable = "avx512f,sse4.2")]
     fn finish(lanes: __m512i) -> u64 {
@@ -424,7 +427,8 @@ pub(super) mod scalar {
         }
     }
 
-    /// Sums the bytes before a message's whole 16-byte blocks, and returns that sum and the blocks. There must be at least one block.
+    /// Sums the bytes before a message's whole 16-byte blocks, and returns that sum and the blocks. There must be at
+    /// least one block.
     ///
     /// # Safety
     /// The CPU has CRC instructions.
@@ -436,7 +440,8 @@ pub(super) mod scalar {
         let second = word(head[odd..].as_chunks().0[0]);
         // SAFETY: guaranteed by the caller.
         unsafe {
-            // First the odd bytes, zero-padded in front and with the start value added. Then a whole word, if one is left over.
+            // First the odd bytes, zero-padded in front and with the start value added. Then a whole word, if one is
+            // left over.
             let sum = step(0, first.wrapping_mul(PAD[odd][0]) ^ PAD[odd][1]);
             (select_unpredictable(bytes.len() & 8 != 0, step(sum, second), sum), bytes.as_rchunks().1)
         }
@@ -450,8 +455,8 @@ pub(super) mod scalar {
         unsafe { step(step(sum, word(block.as_chunks().0[0])), word(block.as_chunks().0[1])) }
     }
 
-    /// Returns `sum` unchanged. The compiler cannot reorder these calls, which stops it from finishing one message before it starts
-    /// the next.
+    /// Returns `sum` unchanged. The compiler cannot reorder these calls, which stops it from finishing one message
+    /// before it starts the next.
     #[inline(always)]
     fn in_order(sum: u64) -> u64 {
         #[cfg(not(miri))]
@@ -470,7 +475,8 @@ pub(super) mod scalar {
     /// The CPU has CRC instructions.
     #[inline(always)]
     pub(crate) unsafe fn padded<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
-        /// For each length of padding: the masks of the first four words, and then what the start value adds after those words.
+        /// For each length of padding: the masks of the first four words, and then what the start value adds after
+        /// those words.
         static FIRST: [[u64; 8]; 32] = {
             let mut table = [[0; 8]; 32];
             let mut at = 0;

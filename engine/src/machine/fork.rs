@@ -1,7 +1,7 @@
 //! Detecting that this process is the child of a `fork`.
 //!
-//! A child shares its parent's descriptors and file locks. It has none of the parent's other threads, so any mutex that those
-//! threads held stays locked. A value that the child has inherited must therefore not write, wait or clean up.
+//! A child shares its parent's descriptors and file locks. It has none of the parent's other threads, so any mutex that
+//! those threads held stays locked. A value that the child has inherited must therefore not write, wait or clean up.
 //!
 //! The C library reports each `fork`. It does not report a raw `clone` system call.
 #![expect(unsafe_code, reason = "pthread_atfork and a conditional drop have no safe form")]

@@ -1,4 +1,5 @@
-//! Zeroed memory for hash tables, as an array of cache lines. Large arrays use huge pages where available, to avoid TLB misses.
+//! Zeroed memory for hash tables, as an array of cache lines. Large arrays use huge pages where available, to avoid TLB
+//! misses.
 #![expect(unsafe_code, reason = "a mapping is bytes; seeing it as words takes a cast")]
 
 use std::io;

@@ -1,8 +1,9 @@
 //! Memory-mapped files whose borrowed bytes cannot be changed through this crate.
 //!
-//! Rust requires that bytes behind a `&[u8]` never change. To ensure that, all handles to a file share one [`SharedInode`], whatever
-//! path they were opened by. A handle records the range that it has lent out in a [`RangeLease`], and a write or truncation that would
-//! touch a leased range fails. The table of inodes is process-wide, because any code in the process can open any path.
+//! Rust requires that bytes behind a `&[u8]` never change. To ensure that, all handles to a file share one
+//! [`SharedInode`], whatever path they were opened by. A handle records the range that it has lent out in a
+//! [`RangeLease`], and a write or truncation that would touch a leased range fails. The table of inodes is
+//! process-wide, because any code in the process can open any path.
 //!
 //! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
 //!
@@ -217,8 +218,8 @@ impl MappedFile {
         }
     }
 
-    /// Like [`advise`](Self::advise), for the whole mapping. A lasting hint for only a range would split the mapping in two, and
-    /// both halves would count towards `vm.max_map_count`.
+    /// Like [`advise`](Self::advise), for the whole mapping. A lasting hint for only a range would split the mapping in
+    /// two, and both halves would count towards `vm.max_map_count`.
     pub(crate) fn advise_all(&self, advice: Advice) {
         if let Some(map) = self.map.load_full() {
             let _ = map.raw.advise(advice);
@@ -238,7 +239,8 @@ impl MappedFile {
             _ => self.mapping(range.end, Pattern::Scan)?,
         };
 
-        // Count the part before reading the lease. `RangeLease::try_release` does the reverse, so one of the two sees the other.
+        // Count the part before reading the lease. `RangeLease::try_release` does the reverse, so one of the two sees
+        // the other.
         let RangeLease { start, end, parts, .. } = &*self.lease;
         parts.fetch_add(1, Ordering::SeqCst);
         let part = MappedPart { mapping, range: range.start as usize..range.end as usize };
@@ -315,7 +317,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // Otherwise `munmap` would drop the pages, under a lock that every other `mmap` and `munmap` of the process waits for.
+        // Otherwise `munmap` would drop the pages, under a lock that every other `mmap` and `munmap` of the process
+        // waits for.
         if self.len() >= DROP_PAGES_FROM {
             self.drop_pages();
         }
@@ -403,7 +406,8 @@ impl Drop for SharedInode {
     }
 }
 
-/// Adds a weak reference to a list. Dead references are removed only when the list is full, so that the total time stays linear.
+/// Adds a weak reference to a list. Dead references are removed only when the list is full, so that the total time
+/// stays linear.
 fn push_weak<T>(list: &mut Vec<Weak<T>>, item: &Arc<T>) {
     if list.len() == list.capacity() {
         list.retain(|other| other.strong_count() > 0);
@@ -440,7 +444,8 @@ pub(crate) fn mapped_bytes() -> u64 {
     MAPPED_BYTES.load(Ordering::Relaxed)
 }
 
-/// Evicts the clean pages of a file from the page cache, as memory pressure would. That includes pages that this crate has mapped.
+/// Evicts the clean pages of a file from the page cache, as memory pressure would. That includes pages that this crate
+/// has mapped.
 ///
 /// # Errors
 /// Any I/O error.

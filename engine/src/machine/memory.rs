@@ -1,5 +1,5 @@
-//! Finds how much memory is free in this process's container (cgroup), so that a load can refuse to exceed it instead of being
-//! killed.
+//! Finds how much memory is free in this process's container (cgroup), so that a load can refuse to exceed it instead
+//! of being killed.
 
 use std::fs;
 use std::path::Path;
@@ -9,8 +9,8 @@ use super::memory_bound::memory_headroom;
 /// The minimum memory that is reserved for everything except a load's maps.
 const RESERVE_MIN: u64 = 128 << 20;
 
-/// The key in cgroup version 1's `memory.stat` that gives the lowest limit of a group and its ancestors. A container may be unable
-/// to see the ancestors themselves.
+/// The key in cgroup version 1's `memory.stat` that gives the lowest limit of a group and its ancestors. A container
+/// may be unable to see the ancestors themselves.
 const INHERITED_LIMIT: &str = "hierarchical_memory_limit";
 
 /// The files of a cgroup's memory controller.

@@ -96,8 +96,8 @@ pub fn refuse_if_bounded() {
     (bound.refuse)()
 }
 
-/// Blocks every thread but the refusing one forever. The others must not use up the refusal's memory, or create files while it
-/// deletes them.
+/// Blocks every thread but the refusing one forever. The others must not use up the refusal's memory, or create files
+/// while it deletes them.
 #[cold]
 fn stop_unless_refusing() {
     while !IS_REFUSING.get() {

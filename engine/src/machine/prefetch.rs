@@ -13,7 +13,8 @@ pub(crate) fn prefetch_at<T>(slice: &[T], at: usize) {
     hint::<false>(slice.as_ptr().wrapping_add(at).cast());
 }
 
-/// Like [`prefetch_at`], for a line that will be written. If another core holds the line, this saves a second request for ownership.
+/// Like [`prefetch_at`], for a line that will be written. If another core holds the line, this saves a second request
+/// for ownership.
 #[inline(always)]
 pub(crate) fn prefetch_for_write<T>(slice: &[T], at: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -42,8 +43,8 @@ pub(crate) fn prefetch_far(bytes: &[u8], ahead: usize, lines: usize) {
     }
 }
 
-/// Touches a mapped file ahead of byte `at` to take its page faults early, because the CPU drops a prefetch of an unmapped page.
-/// Call it at least every 64 KiB, which is the least that one fault maps.
+/// Touches a mapped file ahead of byte `at` to take its page faults early, because the CPU drops a prefetch of an
+/// unmapped page. Call it at least every 64 KiB, which is the least that one fault maps.
 #[inline(always)]
 pub(crate) fn fault_ahead(bytes: &[u8], at: usize) {
     const FAULT_BYTES: usize = 64 << 10;

@@ -1,8 +1,9 @@
 //! Locks, atomics and other shared cells at which the simulation can switch threads.
 //!
-//! Each type wraps the standard or `parking_lot` type of the same name, and dereferences to it. With debug assertions, each
-//! dereference first calls the simulation's hook, if one is set. Without them, the wrapper compiles to the plain type. Releasing a
-//! lock needs no hook, because other threads cannot observe a thread's progress between two uses of shared state.
+//! Each type wraps the standard or `parking_lot` type of the same name, and dereferences to it. With debug assertions,
+//! each dereference first calls the simulation's hook, if one is set. Without them, the wrapper compiles to the plain
+//! type. Releasing a lock needs no hook, because other threads cannot observe a thread's progress between two uses of
+//! shared state.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -82,8 +83,8 @@ macro_rules! atomics {
                 Self(atomic::$name::new(value))
             }
 
-            /// Puts the preemption point after the evaluation of `value`. Through `Deref` it would come before, and the simulation
-            /// could never switch threads between the two accesses of `count.store(count.load() + 1)`.
+            /// Puts the preemption point after the evaluation of `value`. Through `Deref` it would come before, and the
+            /// simulation could never switch threads between the two accesses of `count.store(count.load() + 1)`.
             #[inline(always)]
             #[cfg_attr(debug_assertions, track_caller)]
             pub(crate) fn store(&self, value: $value, order: Ordering) {

@@ -35,7 +35,8 @@ impl ThreadProbe {
     /// Returns once the thread sleeps in the kernel or has ended.
     #[track_caller]
     pub fn wait_until_blocked(&self) {
-        /// The number of samples in a row that must find the thread asleep, because a call that is not blocked may also sleep briefly.
+        /// The number of samples in a row that must find the thread asleep, because a call that is not blocked may also
+        /// sleep briefly.
         const SAMPLES: usize = 50;
         let mut asleep = 0;
         eventually(|| {

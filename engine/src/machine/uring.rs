@@ -90,8 +90,8 @@ pub(crate) struct DirectFile {
 const BUFFER_ALIGNMENT: usize = 4096;
 
 impl DirectFile {
-    /// Opens a file for reading with `O_DIRECT`, and asks `statx` which alignment the reads need. Before Linux 6.1, and on file
-    /// systems that do not say, it assumes 4096 bytes, which is enough for all common file systems.
+    /// Opens a file for reading with `O_DIRECT`, and asks `statx` which alignment the reads need. Before Linux 6.1, and
+    /// on file systems that do not say, it assumes 4096 bytes, which is enough for all common file systems.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -157,8 +157,8 @@ pub(crate) struct Block<'a> {
     pub(crate) position: u64,
     /// The bytes kept from the previous block, then the new ones.
     pub(crate) bytes: &'a [u8],
-    /// Whether these are the last bytes of the file's range. Every file has exactly one last block, which is empty if the range
-    /// is empty. No bytes can be kept from a last block.
+    /// Whether these are the last bytes of the file's range. Every file has exactly one last block, which is empty if
+    /// the range is empty. No bytes can be kept from a last block.
     pub(crate) last: bool,
 }
 
@@ -409,8 +409,9 @@ impl DirectReader {
                 .offset(slot.position + slot.present as u64)
                 .build()
                 .user_data(index as u64);
-            // SAFETY: `lend` has marked the memory as the kernel's, so `buffers` neither reuses nor frees it until the read
-            // completes. The descriptor stays open: its source is dropped only after its last block was returned, or with the reader.
+            // SAFETY: `lend` has marked the memory as the kernel's, so `buffers` neither reuses nor frees it until the
+            // read completes. The descriptor stays open: its source is dropped only after its last block was returned,
+            // or with the reader.
             let pushed = unsafe { self.ring.submission().push(&read) };
             // There are as many entries as buffers, and each buffer has one read at most.
             pushed.expect("an entry for every buffer");

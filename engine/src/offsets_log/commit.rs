@@ -1,5 +1,5 @@
-//! Decodes and encodes the value of an offset commit, the most frequent record of `__consumer_offsets`. The module's front page
-//! has the layout.
+//! Decodes and encodes the value of an offset commit, the most frequent record of `__consumer_offsets`. The module's
+//! front page has the layout.
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 use crate::transaction_log::decode_utf8;
@@ -47,16 +47,16 @@ impl OffsetCommit {
         Self::read(value, |metadata| decode_utf8(metadata).into_owned())
     }
 
-    /// The fast path of [`check`](Self::check): whether a value is valid, has version 3 or 4, short metadata, and no tag but the topic
-    /// id. After `false`, the value may still be valid.
+    /// The fast path of [`check`](Self::check): whether a value is valid, has version 3 or 4, short metadata, and no
+    /// tag but the topic id. After `false`, the value may still be valid.
     #[inline(always)]
     pub(super) fn is_common(value: &[u8]) -> bool {
         // The version, the offset and the leader epoch. The metadata and the commit time follow.
         let Some((head, rest)) = value.split_first_chunk::<{ 2 + 8 + 4 }>() else { return false };
         match (head, rest) {
             ([0, 3, ..], [0, len, rest @ ..]) => rest.len() == usize::from(*len) + 8,
-            // Version 4 stores the length plus one, which is the size of the length byte and the metadata together. The tagged fields
-            // follow the commit time: none, or one with tag 0 and 16 bytes.
+            // Version 4 stores the length plus one, which is the size of the length byte and the metadata together. The
+            // tagged fields follow the commit time: none, or one with tag 0 and 16 bytes.
             ([0, 4, ..], [len @ 1..0x80, ..]) => match rest.get(usize::from(*len) + 8..) {
                 Some([0]) => true,
                 Some([1, 0, 16, topic_id @ ..]) => topic_id.len() == 16,

@@ -1,5 +1,5 @@
-//! Decodes the keys of `__consumer_offsets`, whose record type says what the value is. It also encodes the keys of offset commits
-//! and classic groups.
+//! Decodes the keys of `__consumer_offsets`, whose record type says what the value is. It also encodes the keys of
+//! offset commits and classic groups.
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 

@@ -54,7 +54,8 @@ pub enum LoadFailure {
 #[derive(Debug, Default)]
 pub struct LoadCheck {
     groups: HashMap<Box<[u8]>, LoadedGroup>,
-    /// The group of the last commit, which is known to be in `groups`. It saves a lookup, and any record about a group clears it.
+    /// The group of the last commit, which is known to be in `groups`. It saves a lookup, and any record about a group
+    /// clears it.
     committer: Option<Vec<u8>>,
     has_preview_records: bool,
 }
@@ -105,7 +106,8 @@ impl LoadCheck {
     /// Applies the next record that is not a control record.
     ///
     /// # Errors
-    /// The reason why Kafka's load ends at this record. After an error, later records may be refused although they are valid.
+    /// The reason why Kafka's load ends at this record. After an error, later records may be refused although they are
+    /// valid.
     pub fn apply(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let key = key.ok_or(LoadFailure::NullKey)?;
         match Key::parse(key).map_err(LoadFailure::Key)? {
@@ -122,8 +124,8 @@ impl LoadCheck {
         }
     }
 
-    /// A fast path: whether a record is a valid commit of the same group as the last commit, so that applying it would change nothing.
-    /// After `false`, the caller must [`apply`](Self::apply) the record.
+    /// A fast path: whether a record is a valid commit of the same group as the last commit, so that applying it would
+    /// change nothing. After `false`, the caller must [`apply`](Self::apply) the record.
     #[inline(always)]
     pub(crate) fn is_further_commit(&self, key: &[u8], value: &[u8]) -> bool {
         let ([0, 1, ..], Ok(Key::Offset(names))) = (key, Key::parse(key)) else { return false };

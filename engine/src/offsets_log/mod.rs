@@ -44,8 +44,8 @@
 //! # Ok::<(), redrive::offsets_log::FormatError>(())
 //! ```
 
-// `wire` has the primitive types. `key`, `commit` and `classic_group` are the codecs that a coordinator needs. `schema` decodes
-// any record from its description in `tables`, for display and for `load_check`.
+// `wire` has the primitive types. `key`, `commit` and `classic_group` are the codecs that a coordinator needs. `schema`
+// decodes any record from its description in `tables`, for display and for `load_check`.
 
 mod classic_group;
 mod commit;

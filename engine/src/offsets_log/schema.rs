@@ -21,8 +21,8 @@ pub(super) enum FieldKind {
     ProtocolType,
     /// Shown in base64.
     Bytes,
-    /// Bytes. If the group's protocol type is `consumer`, they hold a version and this message. They are shown as that message
-    /// if they can be decoded, and otherwise in base64.
+    /// Bytes. If the group's protocol type is `consumer`, they hold a version and this message. They are shown as that
+    /// message if they can be decoded, and otherwise in base64.
     Embedded(&'static Message),
     Array(&'static FieldKind),
     Struct(&'static [MessageField]),
@@ -178,8 +178,8 @@ impl Message {
 
     /// Visits a message that is stored in a bytes field, or visits the raw bytes if they cannot be decoded.
     ///
-    /// As in Kafka's tool, a negative version is read as 0, and a version that is too high as the highest. With a version that is
-    /// too high, a message that contains structures is shown as raw bytes.
+    /// As in Kafka's tool, a negative version is read as 0, and a version that is too high as the highest. With a
+    /// version that is too high, a message that contains structures is shown as raw bytes.
     fn visit_embedded(&self, bytes: &[u8], out: &mut impl Visitor) -> Result<(), FormatError> {
         if let Some((version, body)) = bytes.split_first_chunk() {
             let stated = i16::from_be_bytes(*version);

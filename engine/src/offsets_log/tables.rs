@@ -1,14 +1,14 @@
-//! The field tables from which [`super::schema`] decodes messages: the keys and values of `__consumer_offsets` up to Kafka 4.4,
-//! the consumer protocol inside them, and the control records of KRaft. Names, types and versions match Kafka's message
-//! definitions.
+//! The field tables from which [`super::schema`] decodes messages: the keys and values of `__consumer_offsets` up to
+//! Kafka 4.4, the consumer protocol inside them, and the control records of KRaft. Names, types and versions match
+//! Kafka's message definitions.
 
 use super::schema::FieldKind::{
     Array, Bytes, Embedded, Int8, Int16, Int32, Int64, ProtocolType, String as Str, Struct, Uint16, Uuid,
 };
 use super::schema::{Message, MessageField, field, message};
 
-/// The key and value messages of a record type of `__consumer_offsets`. The type is the i16 at the start of the key. `None` for a
-/// type that Kafka 4.4 does not define.
+/// The key and value messages of a record type of `__consumer_offsets`. The type is the i16 at the start of the key.
+/// `None` for a type that Kafka 4.4 does not define.
 pub fn group_record(record_type: i16) -> Option<(&'static Message, &'static Message)> {
     Some(match record_type {
         0 => (&OFFSET_COMMIT_KEY, &LEGACY_OFFSET_COMMIT_VALUE),

@@ -23,8 +23,8 @@ pub(crate) struct Discount {
 impl Payoff {
     /// When to write the checkpoint, or `None` if the log must grow first.
     ///
-    /// A checkpoint that saves less than `bytes_min` is written only if the user asks. A close ignores the cost, because it is paid
-    /// only once and the next startup is certain to benefit.
+    /// A checkpoint that saves less than `bytes_min` is written only if the user asks. A close ignores the cost,
+    /// because it is paid only once and the next startup is certain to benefit.
     pub(crate) fn due(self, occasion: Occasion, bytes_min: u64) -> Option<Due> {
         let saves = |bytes: u64| self.saved_bytes >= bytes.max(1);
         match (occasion, self.discount) {

@@ -1,4 +1,5 @@
-//! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock, so it can be tested step by step.
+//! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock, so it can be tested step
+//! by step.
 //!
 //! A job waits for a deadline, then joins the ready jobs of its lane, and is taken by one of that lane's threads.
 
@@ -24,7 +25,8 @@ pub(super) struct JobQueue<J> {
     wall_deadlines: BTreeSet<(i64, J)>,
     /// Selects the jobs that no longer start.
     is_retired: fn(&J) -> bool,
-    /// The monotonic and the wall-clock deadline until which the dispatcher sleeps. Only an earlier deadline needs to wake it.
+    /// The monotonic and the wall-clock deadline until which the dispatcher sleeps. Only an earlier deadline needs to
+    /// wake it.
     awaited: (Option<Instant>, Option<i64>),
     /// Whether the dispatcher must wake, because a deadline is earlier than `awaited` or a lane needs a thread.
     pub(super) needs_dispatcher: bool,
@@ -273,7 +275,8 @@ impl<J: Job> JobQueue<J> {
         let entry = self.entry(job);
         entry.running_on.push(thread);
         let policy = entry.policy;
-        // This run does the work that the deadlines were set for. Only a job that empties a queue may still have items for later.
+        // This run does the work that the deadlines were set for. Only a job that empties a queue may still have items
+        // for later.
         if policy.role != Role::Queue {
             self.take_deadlines(job);
         }

@@ -1,5 +1,5 @@
-//! The scheduler's threads. One *dispatcher* sleeps until the next deadline, and starts threads for the *lanes* that have ready
-//! jobs. A lane's thread runs jobs until none is left, waits briefly for another, and ends.
+//! The scheduler's threads. One *dispatcher* sleeps until the next deadline, and starts threads for the *lanes* that
+//! have ready jobs. A lane's thread runs jobs until none is left, waits briefly for another, and ends.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -38,7 +38,8 @@ struct SchedulerState<J> {
     /// Set by `start` and cleared by `close`, which breaks the cycle with a runner that has a handle of the scheduler.
     runner: Option<Arc<dyn Runner<J>>>,
     threads: Vec<JoinHandle<()>>,
-    /// The thread that ended last. The next thread to end joins it, so a close has to wait only for this one and the live ones.
+    /// The thread that ended last. The next thread to end joins it, so a close has to wait only for this one and the
+    /// live ones.
     ended: Option<JoinHandle<()>>,
     /// The latest reading of the wall clock, which shows when it is set back.
     latest_wall_ms: i64,
@@ -73,8 +74,8 @@ impl<J: Job> Scheduler<J> {
         }))
     }
 
-    /// Starts the dispatcher, which lives until [`close`](Self::close). The dispatcher starts all other threads. So they inherit
-    /// the affinity and priority of this thread, not of whichever thread schedules a job.
+    /// Starts the dispatcher, which lives until [`close`](Self::close). The dispatcher starts all other threads. So
+    /// they inherit the affinity and priority of this thread, not of whichever thread schedules a job.
     pub(crate) fn start(&self, runner: Arc<dyn Runner<J>>) -> Result<(), Error> {
         let mut state = self.0.state.lock();
         assert!(state.runner.is_none(), "a scheduler starts once");
@@ -96,8 +97,8 @@ impl<J: Job> Scheduler<J> {
         self.wake_dispatcher(&mut state);
     }
 
-    /// Runs a job on this thread, even if it is retired or backing off. The job may be running on another thread too, and its
-    /// work must allow that.
+    /// Runs a job on this thread, even if it is retired or backing off. The job may be running on another thread too,
+    /// and its work must allow that.
     pub(crate) fn run_here(&self, job: &J, occasion: Occasion) {
         let mut state = self.0.state.lock();
         let Some(runner) = state.runner.clone() else { return };
@@ -129,7 +130,8 @@ impl<J: Job> Scheduler<J> {
         self.0.finished.wait_while(&mut self.0.state.lock(), |state| state.queue.has_retired_run(caller));
     }
 
-    /// Retires all jobs, and waits for the threads to end. A job may call this, and its own thread then ends once the job returns.
+    /// Retires all jobs, and waits for the threads to end. A job may call this, and its own thread then ends once the
+    /// job returns.
     pub(crate) fn close(&self) {
         let mut state = self.0.state.lock();
         state.queue.retire(|_| true);

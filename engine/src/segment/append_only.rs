@@ -116,7 +116,8 @@ impl<S: AtomicSlot> AppendOnlyVec<S> {
         self.partition_point_from(0, is_before)
     }
 
-    /// Like [`partition_point`](Self::partition_point), but assumes that `is_before` is true below index `from`, and does not read there.
+    /// Like [`partition_point`](Self::partition_point), but assumes that `is_before` is true below index `from`, and
+    /// does not read there.
     pub(super) fn partition_point_from(
         &self,
         mut from: usize,

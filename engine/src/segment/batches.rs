@@ -21,8 +21,8 @@ const PREFETCH_BYTES: usize = 1536;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Consumed {
     pub(crate) bytes: usize,
-    /// The offset after these batches, if the visitor has checked that their offsets increase. Their headers then need not be
-    /// read again. If an earlier walk has checked these batches and the next one, a lower bound is enough.
+    /// The offset after these batches, if the visitor has checked that their offsets increase. Their headers then need
+    /// not be read again. If an earlier walk has checked these batches and the next one, a lower bound is enough.
     pub(crate) end_offset: Option<Offset>,
 }
 
@@ -74,8 +74,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Like [`visit_from`](Self::visit_from), but with the rules of Kafka's recovery: an incomplete batch ends the segment, and offsets
-    /// may be in any order.
+    /// Like [`visit_from`](Self::visit_from), but with the rules of Kafka's recovery: an incomplete batch ends the
+    /// segment, and offsets may be in any order.
     ///
     /// # Errors
     /// Same as [`visit_from`](Self::visit_from).

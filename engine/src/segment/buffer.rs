@@ -36,9 +36,11 @@ pub(super) struct WriteBuffer {
     /// `written` plus the buffered bytes.
     appended: AtomicU64,
     bytes: Mutex<Vec<u8>>,
-    /// The first error from writing the buffer out, and the lock for doing so. A failure leaves a gap, so nothing is written after it.
+    /// The first error from writing the buffer out, and the lock for doing so. A failure leaves a gap, so nothing is
+    /// written after it.
     failure: Mutex<Option<io::Error>>,
-    /// The store's commit journal, if the segment uses one. The buffered bytes are then in the journal's queue, not in `bytes`.
+    /// The store's commit journal, if the segment uses one. The buffered bytes are then in the journal's queue, not in
+    /// `bytes`.
     journal: OnceLock<Arc<Journal>>,
     /// Counts the writes and truncations of the file, so that a sync of an unchanged file can be skipped.
     pub(super) changes: Changes,
@@ -81,7 +83,8 @@ impl WriteBuffer {
         Ok(())
     }
 
-    /// Appends whole batches to the journal's queue. The journal's next flush passes them to `sink`, which [writes](Self::write) them.
+    /// Appends whole batches to the journal's queue. The journal's next flush passes them to `sink`, which
+    /// [writes](Self::write) them.
     pub(super) fn queue(
         &self,
         log: &JournaledLog,

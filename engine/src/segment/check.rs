@@ -44,8 +44,8 @@ fn position_of(entry: Option<&OffsetIndexEntry>) -> u64 {
 }
 
 impl Segment {
-    /// Checks the ends of the three indexes against the batches. Costs a few small reads, and neither maps the segment nor loads
-    /// its offset and time indexes.
+    /// Checks the ends of the three indexes against the batches. Costs a few small reads, and neither maps the segment
+    /// nor loads its offset and time indexes.
     pub(crate) fn check_indexes(&self) -> Result<IndexCheck, Error> {
         let Some((offsets, mut reader)) = self.check_offset_index()? else {
             return Ok(IndexCheck::Wrong(SegmentFileKind::OffsetIndex));
@@ -81,15 +81,16 @@ impl Segment {
             max_timestamp = max_timestamp.max(found.frame.max_timestamp());
         }
 
-        // The entry's offset may be in any of these batches: older brokers index the last offset of an append at the position of
-        // its first batch.
+        // The entry's offset may be in any of these batches: older brokers index the last offset of an append at the
+        // position of its first batch.
         if entries.last().is_some_and(|last| !(first.unwrap_or(end)..end).contains(&last.offset)) {
             return Ok(None);
         }
         Ok(Some((CheckedOffsetIndex { entries, skipped, end, max_timestamp }, reader)))
     }
 
-    /// Whether the time index's last entry agrees with the batches. If so, that entry becomes the segment's largest timestamp.
+    /// Whether the time index's last entry agrees with the batches. If so, that entry becomes the segment's largest
+    /// timestamp.
     fn check_time_index(
         &self,
         offsets: &CheckedOffsetIndex,
@@ -106,7 +107,8 @@ impl Segment {
             return Ok(false);
         }
 
-        // The entry's batch must have the entry's timestamp. That is checked only if the loaded offset entries lead to the batch.
+        // The entry's batch must have the entry's timestamp. That is checked only if the loaded offset entries lead to
+        // the batch.
         let start = offsets.entries.iter().rfind(|entry| entry.offset <= offset);
         if !bytes.is_empty() && (start.is_some() || offsets.skipped == 0) {
             reader.skip_to(position_of(start));
@@ -128,7 +130,8 @@ impl Segment {
         Ok(true)
     }
 
-    /// Whether the markers in the transaction index are in order, below `end`, and each after its transaction's first offset.
+    /// Whether the markers in the transaction index are in order, below `end`, and each after its transaction's first
+    /// offset.
     fn check_transaction_index(&self, end: Offset) -> Result<bool, Error> {
         let mut next = self.base_offset();
         for aborted in self.aborted_transactions()? {
@@ -140,8 +143,8 @@ impl Segment {
         Ok(true)
     }
 
-    /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict the last batch, but the
-    /// previous batch and the recovery point can.
+    /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict the
+    /// last batch, but the previous batch and the recovery point can.
     pub(crate) fn check_last_batch(&self, recovery_point: Offset) -> Result<(), Error> {
         let before_last_entry = Offset(self.offset_index_end()?.last_offset().0 - 1);
         let start = self.index_entry(before_last_entry)?;
@@ -164,7 +167,8 @@ impl Segment {
             self.check_crc(&last)?;
         }
 
-        // The base offset is wrong if the batch would end exactly at the recovery point had it followed its predecessor without a gap.
+        // The base offset is wrong if the batch would end exactly at the recovery point had it followed its predecessor
+        // without a gap.
         let last_without_gap = Offset(expected.0.saturating_add(last_offset.0 - found.0));
         if found == expected || last_without_gap.next() != recovery_point {
             return Ok(());
@@ -177,8 +181,8 @@ impl Segment {
         Err(self.corrupt(last.position, expected, reason))
     }
 
-    /// Loads only the last entries of each long index, which [`check_indexes`](Self::check_indexes) has accepted. A short index is
-    /// loaded whole on first use.
+    /// Loads only the last entries of each long index, which [`check_indexes`](Self::check_indexes) has accepted. A
+    /// short index is loaded whole on first use.
     pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
         let base_offset = self.base_offset();
         let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;

@@ -1,4 +1,5 @@
-//! Finds the last readable batch of a segment, and so its end offset. The batches come from a mapping or from positioned reads.
+//! Finds the last readable batch of a segment, and so its end offset. The batches come from a mapping or from
+//! positioned reads.
 
 use super::reader::{Next, SegmentReader};
 use crate::batch::FrameError;
@@ -11,7 +12,8 @@ use crate::types::Offset;
 pub(crate) struct SegmentEnd {
     /// The offset after the highest offset of any readable batch, or the base offset if there is no batch.
     pub(crate) offset: Offset,
-    /// The offset after the last readable batch, from which Kafka continues. It is below `offset` only if the offsets go back.
+    /// The offset after the last readable batch, from which Kafka continues. It is below `offset` only if the offsets
+    /// go back.
     pub(super) next_offset: Offset,
     /// The byte position after the last readable batch.
     pub(super) position: u64,

@@ -1,7 +1,7 @@
 //! Reads, writes and resizes a segment's index files.
 //!
-//! Readers use the indexes in memory. The files get new entries in groups, and at each flush. As in Kafka, the offset and time
-//! index files of an active segment are preallocated with zeros, and are trimmed when the segment is sealed.
+//! Readers use the indexes in memory. The files get new entries in groups, and at each flush. As in Kafka, the offset
+//! and time index files of an active segment are preallocated with zeros, and are trimmed when the segment is sealed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -102,7 +102,8 @@ impl IndexFiles {
         Self { is_detached: false, ..std::mem::replace(self, detached) }
     }
 
-    /// Records how many entries the indexes in memory have loaded from the files, so that those entries are not written again.
+    /// Records how many entries the indexes in memory have loaded from the files, so that those entries are not written
+    /// again.
     pub(super) fn loaded(&mut self, offset_entries: usize, time_entries: usize) {
         self.offset.written = self.offset.written.max(offset_entries);
         self.time.written = self.time.written.max(time_entries);
@@ -137,8 +138,8 @@ impl IndexFiles {
         self.offset.append(storage, location, &self.buffer, offset_index.capacity())
     }
 
-    /// Prepares for a rebuild: removes the offset index and empties the time index. The time index is never mapped, so it can be
-    /// truncated in place.
+    /// Prepares for a rebuild: removes the offset index and empties the time index. The time index is never mapped, so
+    /// it can be truncated in place.
     pub(super) fn reset(&mut self, storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
         self.offset.file = None;
@@ -195,7 +196,8 @@ impl IndexFiles {
             return Ok(());
         }
         match self.write_transactions(storage, location, number, entries) {
-            // Deferring is safe: the markers are in the log, and recovery rebuilds their entries until a flush has written them.
+            // Deferring is safe: the markers are in the log, and recovery rebuilds their entries until a flush has
+            // written them.
             Err(error) if error.is_transient() => self.deferred = Some((number, entries.to_vec())),
             written => written?,
         }
@@ -416,8 +418,8 @@ fn read_index<const N: usize>(
     }
 }
 
-/// Whether an index file has been deleted or replaced. A running broker can do that to a segment that is open here, which must
-/// stay readable without its indexes.
+/// Whether an index file has been deleted or replaced. A running broker can do that to a segment that is open here,
+/// which must stay readable without its indexes.
 fn is_gone(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(error)
 }
@@ -438,8 +440,8 @@ pub(super) fn load_offset_index(
     Ok(index)
 }
 
-/// Finds the entry from which a scan for `target` starts, by a binary search in the file. Like any index entry, the result is
-/// only a hint, which the caller checks against its batch.
+/// Finds the entry from which a scan for `target` starts, by a binary search in the file. Like any index entry, the
+/// result is only a hint, which the caller checks against its batch.
 pub(super) fn search_offset_index(
     storage: &dyn Storage,
     location: &SegmentLocation,

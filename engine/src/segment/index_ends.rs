@@ -3,8 +3,8 @@
 //! Appends and searches near the log end use only the last index entries. So opening a log loads only the end of the active
 //! segment's indexes, and reads a few pages whatever the segment's size.
 //!
-//! In a large segment, the first few searches for an entry that is not loaded read single entries from the file. The next such
-//! search loads the whole index.
+//! In a large segment, the first few searches for an entry that is not loaded read single entries from the file. The
+//! next such search loads the whole index.
 
 use std::sync::atomic::Ordering;
 
@@ -16,9 +16,11 @@ use crate::error::Error;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Only segments of this size have their index searched in the file. A smaller segment's index has a few pages, and is loaded at once.
+/// Only segments of this size have their index searched in the file. A smaller segment's index has a few pages, and is
+/// loaded at once.
 const SEARCHED_SEGMENT_BYTES_MIN: Threshold<u64> = Threshold::new(8 << 20, &[0]);
-/// The number of searches in the file before the index is loaded. Each reads several pages in turn, so many cost more than a load.
+/// The number of searches in the file before the index is loaded. Each reads several pages in turn, so many cost more
+/// than a load.
 const FILE_SEARCHES_MAX: u32 = 4;
 
 impl Segment {

@@ -34,8 +34,8 @@ struct ListedLog {
 impl Listing {
     /// Records the identity of each segment in `entries`, a listing of `directory`.
     ///
-    /// Listing and identifying are not atomic. So this lists the directory again, and fails with [`FileChanged`] if anything but
-    /// an append has happened.
+    /// Listing and identifying are not atomic. So this lists the directory again, and fails with [`FileChanged`] if
+    /// anything but an append has happened.
     pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path, entries: &[Entry]) -> io::Result<Self> {
         let listed = || {
             entries
@@ -57,8 +57,8 @@ impl Listing {
             logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
         }
 
-        // A sealed segment's listed length must belong to the file that was identified. Most file ids include the length, and so
-        // confirm it. For the other sealed segments, the second listing must have the same length.
+        // A sealed segment's listed length must belong to the file that was identified. Most file ids include the
+        // length, and so confirm it. For the other sealed segments, the second listing must have the same length.
         let needs_len = |name: &OsStr| {
             logs.get(name).is_some_and(|log| {
                 !log.is_active && log.id.as_ref().and_then(FileId::len_then) != Some(log.len)
@@ -124,7 +124,8 @@ impl Listing {
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 file => file?,
             };
-            // A later file may get the same id, unless the id is unique. A sealed segment must then also have its listed length.
+            // A later file may get the same id, unless the id is unique. A sealed segment must then also have its
+            // listed length.
             let is_unique = log.id.as_ref().is_some_and(FileId::is_unique);
             if file.id() == log.id && (is_unique || log.is_active || file.size()? == log.len) {
                 return Ok((path, file));
@@ -169,7 +170,8 @@ impl Storage for Listing {
             file => file?,
         };
 
-        // A broker renames the `.log` file before it replaces the indexes. If that file still has its name, this index belongs to it.
+        // A broker renames the `.log` file before it replaces the indexes. If that file still has its name, this index
+        // belongs to it.
         if name.kind != SegmentFileKind::Snapshot
             && let Some(log) = self.log(SegmentFileName { kind: SegmentFileKind::Log, ..name })
             && self.name(&self.find(log)?.0) != Some(log.name)
@@ -189,7 +191,8 @@ impl Storage for Listing {
         };
         let path = self.find(log)?.0;
         let direct = self.storage.open_direct(&path);
-        // A segment never returns to an earlier name. If it has this name before and after the open, the right file was opened.
+        // A segment never returns to an earlier name. If it has this name before and after the open, the right file was
+        // opened.
         if self.find(log)?.0 == path { direct } else { Err(FileChanged::error()) }
     }
 }

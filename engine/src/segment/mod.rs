@@ -13,9 +13,9 @@
 //!
 //! [`SegmentReader`] scans a file that another process may own. To write segments, use a [`Log`](crate::log::Log).
 
-// Reading order: `segment` is the state that readers share, and `writer` appends to it. `walk`, `search`, `batches` and `time`
-// read it. `index`, `index_ends` and `files` keep its indexes. `check`, `recover`, `resume` and `truncate` repair or shorten it.
-// `reader`, `listing`, `end` and `torn_tail` work on files that another process may own.
+// Reading order: `segment` is the state that readers share, and `writer` appends to it. `walk`, `search`, `batches` and
+// `time` read it. `index`, `index_ends` and `files` keep its indexes. `check`, `recover`, `resume` and `truncate`
+// repair or shorten it. `reader`, `listing`, `end` and `torn_tail` work on files that another process may own.
 
 mod aborted;
 mod append_only;

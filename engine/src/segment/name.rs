@@ -1,5 +1,5 @@
-//! Parses and formats the names of a partition's files: a 20-digit offset, a suffix for the kind of file, and possibly a second
-//! suffix for its state, as in `00000000000000000042.log.swap`.
+//! Parses and formats the names of a partition's files: a 20-digit offset, a suffix for the kind of file, and possibly
+//! a second suffix for its state, as in `00000000000000000042.log.swap`.
 
 use std::fmt;
 

@@ -86,7 +86,8 @@ impl SegmentReader {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
 
-        // The file's id usually includes its length at the time of opening, which saves a system call. A read detects later shrinking.
+        // The file's id usually includes its length at the time of opening, which saves a system call. A read detects
+        // later shrinking.
         if source.file.id().and_then(|id| id.len_then()).is_none_or(|found| found < len) {
             source.check_not_shrunk(0)?;
         }

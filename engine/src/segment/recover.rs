@@ -138,8 +138,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes an invalid tail in place, unless a reader holds the file. [`rebuild`](Self::rebuild) then need not copy the file,
-    /// which would fail on a full disk.
+    /// Removes an invalid tail in place, unless a reader holds the file. [`rebuild`](Self::rebuild) then need not copy
+    /// the file, which would fail on a full disk.
     pub(crate) fn truncate_tail(&self, scan: &RecoveryScan) -> Result<(), Error> {
         if scan.is_truncated() { self.truncate_in_place(scan.kept).map(drop) } else { Ok(()) }
     }
@@ -158,8 +158,8 @@ impl Segment {
         let location = self.location();
         append_closing_entry(segment)?;
         {
-            // A crash here is safe. The transaction index is replaced atomically. The offset index is missing until the time index
-            // is complete, so the next startup recovers the segment again.
+            // A crash here is safe. The transaction index is replaced atomically. The offset index is missing until the
+            // time index is complete, so the next startup recovers the segment again.
             let mut files = segment.files.lock();
             files.replace_transactions(&*segment.storage, &location, &transactions)?;
             files.reset(&*segment.storage, &location)?;
@@ -203,8 +203,8 @@ impl Segment {
         }
     }
 
-    /// The read-only first half of [`recover`](Self::recover). It continues the scan whose state is `scan`. A batch that reaches
-    /// `next_base`, the base offset of the next segment, is invalid.
+    /// The read-only first half of [`recover`](Self::recover). It continues the scan whose state is `scan`. A batch
+    /// that reaches `next_base`, the base offset of the next segment, is invalid.
     pub(crate) fn scan_for_recovery(
         &self,
         mut scan: RecoveryScan,

@@ -27,7 +27,8 @@ pub(crate) struct ResumePoint {
     pub(crate) position: u32,
     /// The position in the last offset index entry, or 0.
     pub(crate) last_indexed: u32,
-    /// CRC-32C of the bytes from `last_indexed` to `position`. Unlike a batch's own CRC, it covers base offsets and leader epochs.
+    /// CRC-32C of the bytes from `last_indexed` to `position`. Unlike a batch's own CRC, it covers base offsets and
+    /// leader epochs.
     pub(crate) tail_crc: u32,
     /// Entries in the offset, time and transaction indexes.
     pub(crate) entries: [u32; 3],
@@ -79,7 +80,8 @@ impl Segment {
         let last = offset_index.lookup(offset_index.last_offset());
         let last_time = time_index.last_entry();
         let bytes = self.bytes()?;
-        // Older brokers index the last offset of an append at its first batch. So the entry's offset may be above the batch's, but never below.
+        // Older brokers index the last offset of an append at its first batch. So the entry's offset may be above the
+        // batch's, but never below.
         let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
         let are_aborts_in_order = transactions
             .iter()

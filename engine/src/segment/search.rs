@@ -1,6 +1,7 @@
 //! Finds the batch that holds an offset in an open segment, and reads from there.
 //!
-//! Each search looks up the nearest entry of the offset index, and then [walks](super::walk) over the batch headers from that entry.
+//! Each search looks up the nearest entry of the offset index, and then [walks](super::walk) over the batch headers
+//! from that entry.
 
 use std::sync::atomic::Ordering;
 
@@ -39,8 +40,8 @@ impl Segment {
         }))
     }
 
-    /// Like [`find`](Self::find), for a reader that checks each further batch itself. Returns the segment's bytes, the position of
-    /// the batch (or the end, if there is none), and the offsets that are valid from there on.
+    /// Like [`find`](Self::find), for a reader that checks each further batch itself. Returns the segment's bytes, the
+    /// position of the batch (or the end, if there is none), and the offsets that are valid from there on.
     pub(crate) fn seek(&self, target: Offset) -> Result<(Region, usize, OffsetOrder), Error> {
         let start = self.index_entry(target)?;
         let bytes = self.visible_bytes(start)?;
@@ -64,7 +65,8 @@ impl Segment {
         let bytes = self.visible_bytes(start)?;
         let mut walk = self.walk_from(&bytes, start)?;
         if let Some(divided) = walk.skip_to(limit)?.filter(|found| found.frame.base_offset() < limit) {
-            // A limit is rarely inside a batch, so suspect the batch's last offset: a corrupt one would hide the batches from here on.
+            // A limit is rarely inside a batch, so suspect the batch's last offset: a corrupt one would hide the
+            // batches from here on.
             self.check_crc(&divided)?;
         }
         let position = walk.position();
@@ -74,8 +76,8 @@ impl Segment {
         Ok(position)
     }
 
-    /// The position after the batches that end below `offset`. If a batch starts exactly at `offset`, it is not read, so a follower can
-    /// truncate a corrupt batch.
+    /// The position after the batches that end below `offset`. If a batch starts exactly at `offset`, it is not read,
+    /// so a follower can truncate a corrupt batch.
     pub(super) fn position_of_truncation(&self, offset: Offset) -> Result<u64, Error> {
         if offset <= self.base_offset() {
             return Ok(0);
@@ -94,9 +96,9 @@ impl Segment {
 
     /// Reads from the first batch that ends at or after `start`, or returns `None` if there is no such batch.
     ///
-    /// The result has at most `bytes_max` bytes, or the whole first batch if that is larger and `at_least_one` is set. It ends at
-    /// `position_max` at the latest, and is empty if `position_max` is `None`. It also ends before a corrupt header, which the next
-    /// read reports.
+    /// The result has at most `bytes_max` bytes, or the whole first batch if that is larger and `at_least_one` is set.
+    /// It ends at `position_max` at the latest, and is empty if `position_max` is `None`. It also ends before a corrupt
+    /// header, which the next read reports.
     ///
     /// Cost: a check of every header. Nothing is copied, and only the segment's first read makes system calls.
     ///
@@ -167,7 +169,8 @@ impl Segment {
         Ok(self.end_before_torn_tail(&self.bytes()?, 0)?.offset)
     }
 
-    /// Finds the end by a scan from `position`. An incomplete last batch is tolerated, and any other unreadable batch is an error.
+    /// Finds the end by a scan from `position`. An incomplete last batch is tolerated, and any other unreadable batch
+    /// is an error.
     fn end_before_torn_tail(&self, bytes: &[u8], position: u64) -> Result<SegmentEnd, Error> {
         let end = SegmentEnd::find(BatchCursor::new(bytes, position), self.base_offset())?;
         match end.fault {

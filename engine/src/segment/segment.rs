@@ -1,4 +1,5 @@
-//! The state of a segment that threads share while one of them appends: the `.log` file, the indexes and the largest timestamp.
+//! The state of a segment that threads share while one of them appends: the `.log` file, the indexes and the largest
+//! timestamp.
 //!
 //! Other files of this directory add methods to [`Segment`] for searching, iterating, recovering and truncating.
 
@@ -38,7 +39,8 @@ pub struct Segment {
     /// The largest timestamp so far, and the last offset of the batch that has it.
     max_timestamp: AtomicI64,
     max_timestamp_offset: AtomicI64,
-    /// The last result of `position_of_limit`: the relative offset in the upper 32 bits, and its byte position in the lower 32.
+    /// The last result of `position_of_limit`: the relative offset in the upper 32 bits, and its byte position in the
+    /// lower 32.
     pub(super) read_limit: AtomicU64,
     /// The number of searches that have needed entries of the offset index that were not loaded.
     pub(super) file_searches: AtomicU32,
@@ -419,8 +421,8 @@ impl Segment {
         self.max_timestamp_offset.store(max.offset.0, Ordering::Release);
     }
 
-    /// The largest timestamp so far (−1 for none), and the last offset of the first batch that has it. If nothing was appended
-    /// since the segment was opened, both come from the time index.
+    /// The largest timestamp so far (−1 for none), and the last offset of the first batch that has it. If nothing was
+    /// appended since the segment was opened, both come from the time index.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -498,8 +500,8 @@ impl Segment {
         }
     }
 
-    /// Syncs the batches and then the indexes, except for files that have not changed since their last sync. Concurrent appends are
-    /// allowed, but may not be included.
+    /// Syncs the batches and then the indexes, except for files that have not changed since their last sync. Concurrent
+    /// appends are allowed, but may not be included.
     ///
     /// # Errors
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.

@@ -1,5 +1,5 @@
-//! Appends, reads, truncation and recovery of a segment in memory, small enough for Miri. The comparisons with Kafka's files are
-//! in the integration tests.
+//! Appends, reads, truncation and recovery of a segment in memory, small enough for Miri. The comparisons with Kafka's
+//! files are in the integration tests.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Finds a segment's records by timestamp. The time index gives the place to start, and the batches from there on are scanned.
+//! Finds a segment's records by timestamp. The time index gives the place to start, and the batches from there on are
+//! scanned.
 
 use super::segment::Segment;
 use crate::batch::cursor::{Frame, FrameAt};
@@ -51,7 +52,8 @@ impl Segment {
         self.first_record(from, |batch| batch == max, limits, |record, _| record == max)
     }
 
-    /// The first record from `from` on that `wants_record` accepts. A batch is decoded only if `wants_batch` accepts its max timestamp.
+    /// The first record from `from` on that `wants_record` accepts. A batch is decoded only if `wants_batch` accepts
+    /// its max timestamp.
     fn first_record(
         &self,
         from: Offset,
@@ -75,7 +77,8 @@ impl Segment {
         Ok(None)
     }
 
-    /// The offset at which a search for `timestamp` begins. All records between `start` and that offset have earlier timestamps.
+    /// The offset at which a search for `timestamp` begins. All records between `start` and that offset have earlier
+    /// timestamps.
     fn time_search_start(&self, timestamp: i64, start: Offset) -> Result<Offset, Error> {
         let hint = self.time_index()?.lookup(timestamp);
         if hint.timestamp < 0 {

@@ -1,7 +1,7 @@
 //! Truncates the active segment while readers may still use it.
 //!
-//! A reader that has mapped the file would crash if the file shrank. So the file is truncated in place only if no reader holds
-//! it. Otherwise the retained bytes are copied to a new file, and the readers keep the old one.
+//! A reader that has mapped the file would crash if the file shrank. So the file is truncated in place only if no
+//! reader holds it. Otherwise the retained bytes are copied to a new file, and the readers keep the old one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,12 +17,12 @@ use crate::io::WritableFile;
 use crate::io::storage::remove_if_there;
 use crate::types::Offset;
 
-/// Before a truncation copies a segment that readers hold, it waits for them: 1 ms for each 16 MiB. That is a small fraction of
-/// the time that the copy would take.
+/// Before a truncation copies a segment that readers hold, it waits for them: 1 ms for each 16 MiB. That is a small
+/// fraction of the time that the copy would take.
 const BYTES_PER_WAIT: u64 = 16 << 20;
 
-/// The temporary name of a truncated copy. Recovery removes `.cleaned` files, as Kafka does. The name cannot have the segment's
-/// base offset, because a compaction pass may be writing a file of that name.
+/// The temporary name of a truncated copy. Recovery removes `.cleaned` files, as Kafka does. The name cannot have the
+/// segment's base offset, because a compaction pass may be writing a file of that name.
 const COPY: &str = "09223372036854775807.log.cleaned";
 
 /// Which files a recovery writes.
@@ -67,7 +67,8 @@ impl SegmentWriter {
         let offset_index = prefix.offset_index()?;
         let time_index = prefix.time_index()?;
 
-        // Truncate the indexes before the log file. After a crash in between, they lack some entries, but have no wrong ones.
+        // Truncate the indexes before the log file. After a crash in between, they lack some entries, but have no wrong
+        // ones.
         let mut files = segment.files.lock();
         files.keep(storage, &location, offset_index.len(), time_index.len())?;
         files.write(storage, &location, offset_index, time_index)?;
@@ -87,8 +88,8 @@ impl SegmentWriter {
         Ok(size - kept)
     }
 
-    /// The second half of [`truncate_to`](Self::truncate_to): removes the bytes after the segment's batches. Drop all references to
-    /// the old segment first, or this has to copy the file and replace the segment again.
+    /// The second half of [`truncate_to`](Self::truncate_to): removes the bytes after the segment's batches. Drop all
+    /// references to the old segment first, or this has to copy the file and replace the segment again.
     pub(crate) fn truncate_file(&mut self) -> Result<(), Error> {
         let segment = &self.segment;
         let kept = self.size();

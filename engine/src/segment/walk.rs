@@ -1,7 +1,7 @@
 //! A cursor over the batches of an open segment. Every reader uses it, so all of them detect the same corruption.
 //!
-//! Batches must fill the segment exactly, and their offsets must obey [`OffsetOrder`]. Anything else is [`Error::Corrupt`]. Only
-//! recovery may meet a torn tail, so it uses [`Segment::visit_before_torn_tail`] instead.
+//! Batches must fill the segment exactly, and their offsets must obey [`OffsetOrder`]. Anything else is
+//! [`Error::Corrupt`]. Only recovery may meet a torn tail, so it uses [`Segment::visit_before_torn_tail`] instead.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +16,8 @@ use crate::types::Offset;
 
 /// The distance between the entries of an index that is rebuilt in memory: Kafka's default.
 const INDEX_INTERVAL_BYTES: u64 = 4096;
-/// A search prefetches this far ahead. Each header gives the position of the next, so without it the cache misses could not overlap.
+/// A search prefetches this far ahead. Each header gives the position of the next, so without it the cache misses could
+/// not overlap.
 const SEARCH_AHEAD_BYTES: usize = 1024;
 
 /// A position between two batches of a segment. Advancing it checks lengths and offsets, but no CRC.
@@ -59,8 +60,8 @@ impl<'a> SegmentWalk<'a> {
         Ok(Some(found))
     }
 
-    /// Advances over `bytes` of whole batches. If the caller has checked that their offsets increase up to `end_offset`, only the
-    /// last batch is checked, against the batch after it.
+    /// Advances over `bytes` of whole batches. If the caller has checked that their offsets increase up to
+    /// `end_offset`, only the last batch is checked, against the batch after it.
     pub(super) fn skip_run(&mut self, bytes: usize, end_offset: Option<Offset>) -> Result<(), Error> {
         let end = self.position() + bytes as u64;
         if let Some(end_offset) = end_offset {
@@ -91,8 +92,8 @@ impl<'a> SegmentWalk<'a> {
             *self = ahead;
         };
 
-        // The target is in a gap between batches. A corrupt length or last offset delta in the previous batch could fake such a gap,
-        // so check that batch's CRC.
+        // The target is in a gap between batches. A corrupt length or last offset delta in the previous batch could
+        // fake such a gap, so check that batch's CRC.
         let is_in_gap = found.map_or(target <= self.order.last, |found| target < found.frame.base_offset());
         if is_in_gap && let Some(previous) = previous {
             self.segment.check_crc(&previous)?;
@@ -142,8 +143,8 @@ impl Segment {
             return Ok(walk);
         }
 
-        // The entry does not match its batch. Either is damaged, or an older broker has indexed the last offset of a whole append.
-        // Start from an earlier batch, so that the walk checks this batch against its predecessors.
+        // The entry does not match its batch. Either is damaged, or an older broker has indexed the last offset of a
+        // whole append. Start from an earlier batch, so that the walk checks this batch against its predecessors.
         let mut position = self.checked_start(bytes, entry);
         if position == walk.position() {
             position = self.checked_start(bytes, self.index_entry(Offset(entry.offset.0 - 1))?);

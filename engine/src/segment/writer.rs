@@ -1,7 +1,7 @@
 //! Appends to the last segment of a log, decides when it must roll, and seals it.
 //!
-//! An append has three steps: check that the batches and their index entries fit, write the batches, and index them. So an append
-//! that does not fit changes nothing.
+//! An append has three steps: check that the batches and their index entries fit, write the batches, and index them. So
+//! an append that does not fit changes nothing.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -384,11 +384,12 @@ impl SegmentWriter {
         }
     }
 
-    /// Splits the last element of `facts`, which describes a run of batches with `size` bytes each, one offset each, and the same
-    /// timestamp.
+    /// Splits the last element of `facts`, which describes a run of batches with `size` bytes each, one offset each,
+    /// and the same timestamp.
     ///
-    /// The result is the fewest elements that produce the same index entries as one element per batch would. The first batch gets an
-    /// element of its own, and so does each batch that gets an index entry. The batches between those share an element.
+    /// The result is the fewest elements that produce the same index entries as one element per batch would. The first
+    /// batch gets an element of its own, and so does each batch that gets an index entry. The batches between those
+    /// share an element.
     pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
         let Some(all) = facts.pop() else { return };
         let interval = u64::from(self.config.index_interval_bytes);

@@ -151,7 +151,8 @@ impl TransactionMetadata {
         out.extend_from_slice(&self.last_update_timestamp_ms.to_be_bytes());
         out.extend_from_slice(&self.start_timestamp_ms.to_be_bytes());
 
-        // A known tagged field is written only if it differs from its default. Each row has: whether it does, its name, tag and bytes.
+        // A known tagged field is written only if it differs from its default. Each row has: whether it does, its name,
+        // tag and bytes.
         let previous_producer_id = self.previous_producer_id.0.to_be_bytes();
         let next_producer_id = self.next_producer_id.0.to_be_bytes();
         let client_transaction_version = self.client_transaction_version.to_be_bytes();
@@ -258,8 +259,8 @@ fn refuse_unknown_tags(unknown: &[TaggedField]) -> Result<(), EncodeError> {
     }
 }
 
-/// Writes a tagged-field section in ascending order of tags. The tags of `known` are ascending and below `unknown_from`, so only
-/// the unknown fields need sorting.
+/// Writes a tagged-field section in ascending order of tags. The tags of `known` are ascending and below
+/// `unknown_from`, so only the unknown fields need sorting.
 fn write_tagged_fields(
     known: &[(u32, &[u8])],
     unknown: &[TaggedField],

@@ -56,8 +56,8 @@
 //! [`ValueFields::transaction`] applies the coordinator's rules and returns a [`TransactionView`]. Both are
 //! zero-copy; [`TransactionMetadata`] is the owned form.
 
-// Reading order: `key`, then `value` with its parts `topics` and `tagged`, then `metadata` for the encoder. `plain` and `outline`
-// are the fast paths of a replay.
+// Reading order: `key`, then `value` with its parts `topics` and `tagged`, then `metadata` for the encoder. `plain` and
+// `outline` are the fast paths of a replay.
 
 mod compat;
 mod key;

@@ -1,4 +1,5 @@
-//! Reads the few fields of a value that a load's statistics need. The load has validated the value, so this skips over the rest.
+//! Reads the few fields of a value that a load's statistics need. The load has validated the value, so this skips over
+//! the rest.
 
 use super::value::{STATUS_POSITION, Value};
 
@@ -73,8 +74,8 @@ fn count_v0(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((partitions, rest))
 }
 
-/// Like [`count_v0`], for version 1, which stores each length plus one, and null as 0. Returns `None` for a varint of several
-/// bytes, whose first byte is negative as an `i8`.
+/// Like [`count_v0`], for version 1, which stores each length plus one, and null as 0. Returns `None` for a varint of
+/// several bytes, whose first byte is negative as an `i8`.
 #[inline(always)]
 fn count_v1(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (topics, mut rest) = bytes.split_first()?;

@@ -1,7 +1,7 @@
 //! The fast path for validating and decoding a value of `__transaction_state`.
 //!
-//! It accepts only *plain* values, which have the form that coordinators write: short lengths, tags in order, and nothing that
-//! [`Value::parse`] would warn about. It builds no error. Any other value goes to that parser.
+//! It accepts only *plain* values, which have the form that coordinators write: short lengths, tags in order, and
+//! nothing that [`Value::parse`] would warn about. It builds no error. Any other value goes to that parser.
 
 use std::ops::Range;
 
@@ -100,10 +100,11 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
     (1..1 << 14).contains(&stored).then(|| (stored - 1, after))
 }
 
-/// Whether `bytes` are exactly a plain section of tagged fields: in order, and with a count, tags and sizes of one byte each.
+/// Whether `bytes` are exactly a plain section of tagged fields: in order, and with a count, tags and sizes of one byte
+/// each.
 ///
-/// `free` is called with the tag and the data range of each field that is valid with any data. That is every field but the client
-/// transaction version.
+/// `free` is called with the tag and the data range of each field that is valid with any data. That is every field but
+/// the client transaction version.
 #[inline(always)]
 pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>)) -> bool {
     each_plain_tag(
@@ -117,7 +118,8 @@ pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>
     )
 }
 
-/// Like [`is_plain_tags`], but calls `visit` for every field. If the result is false, a data range may have been past the end.
+/// Like [`is_plain_tags`], but calls `visit` for every field. If the result is false, a data range may have been past
+/// the end.
 #[inline(always)]
 fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> bool {
     let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };

@@ -82,8 +82,8 @@ pub enum ValueError {
         /// Position of the list.
         position: usize,
     },
-    /// A known tagged field has the wrong size for its type. This error is never returned: like Kafka, the parser ignores the
-    /// declared size of such a field.
+    /// A known tagged field has the wrong size for its type. This error is never returned: like Kafka, the parser
+    /// ignores the declared size of such a field.
     #[error("tagged field {tag} ending at byte {end} of the value has {size} bytes, not {expected}")]
     TagSize {
         /// The tag, 0 … 3.

@@ -1,5 +1,5 @@
-//! Reads the tagged fields of a version 1 value (KIP-482). A tagged field is optional, and has a number and a size, so a reader
-//! can skip and preserve the fields that it does not know.
+//! Reads the tagged fields of a version 1 value (KIP-482). A tagged field is optional, and has a number and a size, so
+//! a reader can skip and preserve the fields that it does not know.
 
 use super::reader::ValueReader;
 use super::schema::ValueError;

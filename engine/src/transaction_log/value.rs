@@ -1,5 +1,5 @@
-//! The full parser for the values of `__transaction_state`. It borrows the value's bytes, and reports the field and position of
-//! any error. The module's front page has the layout.
+//! The full parser for the values of `__transaction_state`. It borrows the value's bytes, and reports the field and
+//! position of any error. The module's front page has the layout.
 
 use super::reader::ValueReader;
 use super::schema::{ValueError, ValueVersion};

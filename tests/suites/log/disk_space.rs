@@ -51,8 +51,8 @@ struct UnusedSpace {
     after_ending: u64,
 }
 
-/// Fills a segment and ends it, in each way and on each storage. Checks its length, bytes and modification time, which must hold on
-/// any file system, and returns the measurements of its space.
+/// Fills a segment and ends it, in each way and on each storage. Checks its length, bytes and modification time, which
+/// must hold on any file system, and returns the measurements of its space.
 fn fill_and_end_segments(root: &Path) -> Vec<UnusedSpace> {
     let storages: [Arc<dyn Storage>; 2] =
         [Arc::new(FileSystem), Arc::new(FileCache::new(Arc::new(FileSystem), NonZero::<usize>::MIN))];

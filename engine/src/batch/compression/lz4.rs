@@ -111,7 +111,8 @@ pub(super) fn decompress(
             return Err(damaged("block checksum does not match"));
         }
 
-        // One input byte extends a match by at most 255 bytes, so a small block needs less space than the frame's block size.
+        // One input byte extends a match by at most 255 bytes, so a small block needs less space than the frame's block
+        // size.
         let most =
             if plain { block.len() } else { block_bytes_max.min(block.len().saturating_mul(255) + 64) };
         if out.len() < len + most {

@@ -43,7 +43,8 @@ impl ZstdContext {
         limits: &Limits,
     ) -> Result<(), CompressionError> {
         let decoded = self.decode(stored, out, limits);
-        // The library allocates its window with `malloc`, which fails under the process's memory bound. That is not corruption.
+        // The library allocates its window with `malloc`, which fails under the process's memory bound. That is not
+        // corruption.
         if decoded.as_ref().is_err_and(|error| error.to_string().contains(ALLOCATION_ERROR)) {
             refuse_if_bounded();
         }

@@ -1,5 +1,5 @@
-//! The handle that a [`FileCache`](super::FileCache) returns. Each call gets the open file from the pool, which reopens it if it
-//! was closed. State that must survive a close is in the handle's slot.
+//! The handle that a [`FileCache`](super::FileCache) returns. Each call gets the open file from the pool, which reopens
+//! it if it was closed. State that must survive a close is in the handle's slot.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read};
@@ -83,8 +83,8 @@ impl WritableFile for CachedFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file()?;
         file.write_at(position, bytes).inspect_err(|error| {
-            // Remove a partial append now. If another handle is open during recovery, it could only do so by copying the file,
-            // for which a full disk has no space.
+            // Remove a partial append now. If another handle is open during recovery, it could only do so by copying
+            // the file, for which a full disk has no space.
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
                 && position == self.written()
             {

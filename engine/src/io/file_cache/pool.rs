@@ -1,9 +1,10 @@
-//! The open files of a [`FileCache`](super::FileCache). It closes idle files with the CLOCK algorithm, and reopens them on demand.
+//! The open files of a [`FileCache`](super::FileCache). It closes idle files with the CLOCK algorithm, and reopens them
+//! on demand.
 //!
 //! Each handle has a *slot*, which keeps the file's path and state while its descriptor is closed.
 //!
-//! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`. Eviction only tries to lock
-//! a slot, so it can run while another slot is locked.
+//! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`. Eviction only
+//! tries to lock a slot, so it can run while another slot is locked.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,13 +22,15 @@ use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwL
 
 /// An empty file that tells recovery that a sync failed in its directory.
 pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";
-/// The turns of the clock that an idle file with unsynced writes survives, because closing it costs a sync. Other files survive one.
+/// The turns of the clock that an idle file with unsynced writes survives, because closing it costs a sync. Other files
+/// survive one.
 const DIRTY_TURNS: u8 = 4;
 
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) limit: usize,
-    /// A third of the address space limit, if there is one. That leaves enough for the heap, the stacks and one more segment.
+    /// A third of the address space limit, if there is one. That leaves enough for the heap, the stacks and one more
+    /// segment.
     mapped_bytes_max: Option<u64>,
     /// If there is such a limit, the open files that are mapped, oldest first. Nothing is locked under this lock.
     mapped: Mutex<VecDeque<Weak<FileSlot>>>,
@@ -222,8 +225,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Returns a watch and the size of a file that has no handle here but is still mapped, for example by a value that was read from
-    /// a deleted topic.
+    /// Returns a watch and the size of a file that has no handle here but is still mapped, for example by a value that
+    /// was read from a deleted topic.
     fn watch_if_in_use(&self, path: &Path) -> Option<(InodeWatch, u64)> {
         let watch = self.storage.file_id(path).ok()??.watch().filter(InodeWatch::is_in_use)?;
         Some((watch, self.storage.open(path).ok()?.size().ok()?))
@@ -304,7 +307,8 @@ impl Pool {
         while self.open_files() >= self.limit && self.evict() {}
     }
 
-    /// Closes one file, and returns false if all are in use. It prefers idle files, but on the last turn takes any file that it can.
+    /// Closes one file, and returns false if all are in use. It prefers idle files, but on the last turn takes any file
+    /// that it can.
     fn evict(&self) -> bool {
         let turn = self.open_files();
         let patient_steps = turn * usize::from(DIRTY_TURNS);

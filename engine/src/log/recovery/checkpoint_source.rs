@@ -1,11 +1,11 @@
 //! Reads idle producers from the recovery checkpoint on demand, and rebuilds the producers of a damaged block.
 //!
-//! An idle producer has no open transaction. The checkpoint stores these producers in blocks, and opening a log may leave the
-//! blocks unread until they are needed.
+//! An idle producer has no open transaction. The checkpoint stores these producers in blocks, and opening a log may
+//! leave the blocks unread until they are needed.
 //!
-//! A rebuild starts from the newest snapshot up to the checkpoint's offset, and replays the batches from there to that offset. It
-//! either finds all producers of the block, or fails. The following steps could remove that snapshot, those batches or the
-//! checkpoint, so they read every block first:
+//! A rebuild starts from the newest snapshot up to the checkpoint's offset, and replays the batches from there to that
+//! offset. It either finds all producers of the block, or fails. The following steps could remove that snapshot, those
+//! batches or the checkpoint, so they read every block first:
 //!
 //! - an open, unless it [can leave them unread](can_leave_unread)
 //! - retention, compaction and a truncation
@@ -55,8 +55,8 @@ pub(super) fn can_leave_unread(
     point.base_offset == active_base && keeps_input
 }
 
-/// Flags that a log shares with the [`CheckpointSource`] of its unread blocks. They are atomic, because copies of the producer
-/// state read blocks without the log's writer lock.
+/// Flags that a log shares with the [`CheckpointSource`] of its unread blocks. They are atomic, because copies of the
+/// producer state read blocks without the log's writer lock.
 #[derive(Debug)]
 pub(crate) struct RecoveryCheckpointHealth {
     damage: Damage,
@@ -115,7 +115,8 @@ impl PageSource for CheckpointSource {
     }
 
     fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error> {
-        // After a shortage the block may well be intact. Fail instead of rebuilding, which finds fewer batches of each producer.
+        // After a shortage the block may well be intact. Fail instead of rebuilding, which finds fewer batches of each
+        // producer.
         if is_shortage(&cause) {
             return Err(Error::io("read", &self.path)(cause));
         }
@@ -123,7 +124,8 @@ impl PageSource for CheckpointSource {
         let ids = block.first_id..=block.last_id;
         let pages = self.rebuilt(&cause)?.select(ids, |id| !self.with_open_transaction.contains(&id));
 
-        // A snapshot at the checkpoint's offset may be younger than the checkpoint, and then lacks the producers that expired in between.
+        // A snapshot at the checkpoint's offset may be younger than the checkpoint, and then lacks the producers that
+        // expired in between.
         let has_expired = self.opened_ms.saturating_sub(block.min_timestamp) >= self.expiration_ms;
         let found = pages.producer_count();
         if found < block.len && !has_expired {
@@ -181,7 +183,8 @@ impl CheckpointSource {
         Ok(self.rebuilt.get_or_init(|| replayed))
     }
 
-    /// Rebuilds all producers at the checkpoint's offset, without their open transactions. The result may include expired producers.
+    /// Rebuilds all producers at the checkpoint's offset, without their open transactions. The result may include
+    /// expired producers.
     fn replay(&self) -> Result<IdleProducers, Error> {
         let mut producers = self.load_snapshot()?;
         let from = producers.map_end_offset();
@@ -198,7 +201,8 @@ impl CheckpointSource {
             self.replay_segment(&mut reader, *base_offset, &mut producers)?;
         }
 
-        // The transactions that were really open are in the header. Any other open transaction has lost its marker to compaction.
+        // The transactions that were really open are in the header. Any other open transaction has lost its marker to
+        // compaction.
         for open in Vec::from_iter(producers.ongoing_transactions()) {
             producers.forget_transaction(open.producer_id);
         }
@@ -243,8 +247,8 @@ impl CheckpointSource {
         Ok(segments)
     }
 
-    /// Applies a segment's batches to `producers`, from that state's end offset on. It stops at the checkpoint's offset, because
-    /// appends may be in progress after it.
+    /// Applies a segment's batches to `producers`, from that state's end offset on. It stops at the checkpoint's
+    /// offset, because appends may be in progress after it.
     fn replay_segment(
         &self,
         reader: &mut SegmentReader,

@@ -16,11 +16,11 @@ use crate::segment::Frame;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, ProducerId};
 
-/// Drops the open transactions that have no records left because the cleaner has removed them. The cleaner never passes an open
-/// transaction, so these transactions have ended.
+/// Drops the open transactions that have no records left because the cleaner has removed them. The cleaner never passes
+/// an open transaction, so these transactions have ended.
 ///
-/// If retention has deleted a transaction's records, it is dropped only if the log was compacted before the producer's next batch.
-/// Otherwise it stays open, as in Kafka.
+/// If retention has deleted a transaction's records, it is dropped only if the log was compacted before the producer's
+/// next batch. Otherwise it stays open, as in Kafka.
 ///
 /// The batches after the end offset of `producers` need not have been recovered yet.
 pub(crate) fn forget_cleaned(
@@ -110,7 +110,8 @@ pub(super) fn segments_from(segments: &[Arc<Segment>], offset: Offset) -> &[Arc<
     &segments[segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)..]
 }
 
-/// Whether a transaction has a batch below `end`, or a corrupt batch could hide one. The first batch searched usually decides.
+/// Whether a transaction has a batch below `end`, or a corrupt batch could hide one. The first batch searched usually
+/// decides.
 fn has_records(open: &OpenInState, segments: &[Arc<Segment>], end: Offset) -> Result<bool, Error> {
     let mut is_found = false;
     for segment in segments_from(segments, open.first_offset) {
@@ -130,8 +131,9 @@ fn has_records(open: &OpenInState, segments: &[Arc<Segment>], end: Offset) -> Re
     Ok(is_found)
 }
 
-/// Searches from `from` for the first sign of compaction: an offset gap, or a batch that lacks records. Returns the `producers`
-/// that have no batch before that sign, so that their marker may have been removed there. Without such a sign, returns none.
+/// Searches from `from` for the first sign of compaction: an offset gap, or a batch that lacks records. Returns the
+/// `producers` that have no batch before that sign, so that their marker may have been removed there. Without such a
+/// sign, returns none.
 fn compacted_before_next_batch(
     mut producers: HashSet<ProducerId>,
     segments: &[Arc<Segment>],

@@ -1,8 +1,8 @@
 //! Restores the leader epochs of records whose deletion a crash has undone.
 //!
-//! Raising the log start offset rewrites the epoch file at once. The new start offset itself becomes durable later, with a
-//! checkpoint or with the deletion of the segments. After a crash in between, the log starts with batches that the epoch file
-//! does not cover.
+//! Raising the log start offset rewrites the epoch file at once. The new start offset itself becomes durable later,
+//! with a checkpoint or with the deletion of the segments. After a crash in between, the log starts with batches that
+//! the epoch file does not cover.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -79,19 +79,19 @@ pub(super) struct LogLoader {
     /// End offsets of the segments that were checked or recovered, by base offset.
     ends: BTreeMap<Offset, Offset>,
     abort_counts: AbortCounts,
-    /// The recovery checkpoint's position, where the scan of its segment starts. The writer's newest savepoint (a copy of the
-    /// producer state in memory) has the producers at that position.
+    /// The recovery checkpoint's position, where the scan of its segment starts. The writer's newest savepoint (a copy
+    /// of the producer state in memory) has the producers at that position.
     resume: Option<ResumePoint>,
     /// Whether the scan of the active segment started at the checkpoint. The segment's indexes are then not flushed.
     is_resumed: bool,
     /// Whether the producer state at the log end was derived from the checkpoint, and so needs no snapshot.
     is_state_from_checkpoint: bool,
-    /// Whether the crash came after a roll, but before the roll's producer snapshot was written in the background. Recovery then
-    /// continues from the checkpoint in the previous segment, and defers that snapshot again.
+    /// Whether the crash came after a roll, but before the roll's producer snapshot was written in the background.
+    /// Recovery then continues from the checkpoint in the previous segment, and defers that snapshot again.
     is_roll_unfinished: bool,
     deferred_snapshot: DeferredSnapshot,
-    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. They keep the time linear: if
-    /// the snapshots are lost too, each such segment would otherwise replay all earlier segments.
+    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. They keep the time
+    /// linear: if the snapshots are lost too, each such segment would otherwise replay all earlier segments.
     open_before_rebuilt: Option<ProducerStateManager>,
     writer: Writer,
 }
@@ -255,7 +255,8 @@ impl LogLoader {
                 self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
             && self.matches(segment, &point)?
         {
-            // A large checkpoint in the previous segment, without a snapshot after it, means that the crash has interrupted a roll.
+            // A large checkpoint in the previous segment, without a snapshot after it, means that the crash has
+            // interrupted a roll.
             if let [.., sealed, active] = &self.segments[..] {
                 self.is_roll_unfinished = !self.state.clean_shutdown
                     // A new segment may have no index files yet.
@@ -277,7 +278,8 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Whether the log still has the batches before `point`. At position 0 there are none, so the snapshot there is compared.
+    /// Whether the log still has the batches before `point`. At position 0 there are none, so the snapshot there is
+    /// compared.
     fn matches(&self, segment: &Segment, point: &ResumePoint) -> Result<bool, Error> {
         match point.position {
             0 => Ok(snapshot_crc(&*self.storage, &self.directory, point.base_offset) == Some(point.tail_crc)),
@@ -285,7 +287,8 @@ impl LogLoader {
         }
     }
 
-    /// Whether segment `number` is the active segment, and the producer state at its start can be derived from the checkpoint.
+    /// Whether segment `number` is the active segment, and the producer state at its start can be derived from the
+    /// checkpoint.
     fn follows_checkpoint(&self, number: usize) -> bool {
         let base_offset = self.segments[number].base_offset();
         let is_at_start =
@@ -325,7 +328,8 @@ impl LogLoader {
         }
     }
 
-    /// Repairs overlapping segments. Returns true if a segment was deleted or renamed, so that the segments must be loaded again.
+    /// Repairs overlapping segments. Returns true if a segment was deleted or renamed, so that the segments must be
+    /// loaded again.
     fn repair_overlaps(&mut self) -> Result<bool, Error> {
         for number in 1..self.segments.len() {
             let earlier = &self.segments[number - 1];
@@ -425,8 +429,8 @@ impl LogLoader {
         })
     }
 
-    /// Fails if the segment's bytes from `position` on include records that a store has acknowledged. `fault` is the damage that
-    /// recovery was about to repair.
+    /// Fails if the segment's bytes from `position` on include records that a store has acknowledged. `fault` is the
+    /// damage that recovery was about to repair.
     fn check_may_change(&self, segment: &Segment, position: u64, fault: &str) -> Result<(), Error> {
         let Opener::Store { acknowledged: Some(end), .. } = self.opener else { return Ok(()) };
         if (segment.base_offset(), position) >= (end.segment, end.position) {

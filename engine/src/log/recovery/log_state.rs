@@ -25,12 +25,13 @@ pub struct LogState {
 /// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Opener {
-    /// A caller of `Log::open`. It ignores a store's journal, so it deletes the witness file, which tells the store that no other
-    /// program has written to the log.
+    /// A caller of `Log::open`. It ignores a store's journal, so it deletes the witness file, which tells the store
+    /// that no other program has written to the log.
     Standalone,
     /// A `LogManager`, which has applied and removed any journal.
     Manager { resumes: bool },
-    /// The `LogManager` of a store. It keeps the witness file, and may close a log with a few batches after the last snapshot.
+    /// The `LogManager` of a store. It keeps the witness file, and may close a log with a few batches after the last
+    /// snapshot.
     Store {
         resumes: bool,
         /// The end of the batches that recovery must leave as they are.

@@ -64,8 +64,8 @@ impl Log {
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        // The store has already removed the witness files that are out of date. A witness file in a data partition is left from
-        // a topic's deletion, and is removed.
+        // The store has already removed the witness files that are out of date. A witness file in a data partition is
+        // left from a topic's deletion, and is removed.
         let witnesses: &[&str] = match opener {
             Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
                 &[OPENING_WITNESS, WITNESS]
@@ -87,8 +87,9 @@ impl Log {
             )
             .map_err(note)?;
             opening.load_segments()?;
-            // The partition directory's name must be durable before its first segment is created. A directory without a segment is new,
-            // or an earlier open has failed at this sync. After a crash, another program may have created it without a sync.
+            // The partition directory's name must be durable before its first segment is created. A directory without a
+            // segment is new, or an earlier open has failed at this sync. After a crash, another program may have
+            // created it without a sync.
             let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
             if may_be_unsynced && let Some(root) = directory.parent() {
                 storage.sync_directory(root).map_err(Error::sync(root))?;

@@ -37,7 +37,8 @@ pub(crate) struct Extent {
     pub(crate) log_start: Offset,
     /// The end offset, at a batch boundary.
     pub(crate) end: Offset,
-    /// The highest offset of a snapshot that may be loaded. A later snapshot omits transactions whose markers may be unreplicated.
+    /// The highest offset of a snapshot that may be loaded. A later snapshot omits transactions whose markers may be
+    /// unreplicated.
     pub(crate) snapshot_max: Offset,
 }
 
@@ -100,8 +101,8 @@ pub(crate) fn rebuild_producers(
 /// Rebuilds the producer state for a part of a log, and changes no file. Segments after that part are only searched for
 /// signs of compaction.
 ///
-/// `snapshots` has the offsets of the directory's snapshots. `producers` is empty, or is an earlier state from which the replay
-/// continues unless there is a newer snapshot.
+/// `snapshots` has the offsets of the directory's snapshots. `producers` is empty, or is an earlier state from which
+/// the replay continues unless there is a newer snapshot.
 pub(crate) fn producers_at(
     storage: &dyn Storage,
     directory: &Path,
@@ -147,8 +148,8 @@ fn load(
 
 /// Replays the batches after the snapshot and returns their number.
 ///
-/// Before each segment that is replayed from its start, it calls `begin` with the state, the base offset, and whether compaction
-/// has removed any record since the snapshot.
+/// Before each segment that is replayed from its start, it calls `begin` with the state, the base offset, and whether
+/// compaction has removed any record since the snapshot.
 fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
@@ -215,8 +216,9 @@ pub(crate) fn check_transaction_indexes(
             let stable = producers.first_undecided_offset().unwrap_or(marker.next());
             misleads |= match (&ended, entry) {
                 (None, None) => false,
-                // This entry may still be right: the cleaner removes aborted records first, and keeps the marker and the entry for a
-                // while. The removed records may also have been the oldest open transaction, so a lower stable offset is accepted.
+                // This entry may still be right: the cleaner removes aborted records first, and keeps the marker and
+                // the entry for a while. The removed records may also have been the oldest open transaction, so a lower
+                // stable offset is accepted.
                 (None, Some(entry)) => !is_of(&entry, frame) || entry.last_stable_offset > stable,
                 (Some(ended), Some(entry)) => {
                     let is_aborted = ended.is_aborted && is_of(&entry, frame);

@@ -23,7 +23,8 @@
 //! - The file grows by [updates](crate::checkpoint::Updatable), each with a whole header. All headers of a file are for the same
 //!   segment, so the first header can be used if the link to the newest is damaged.
 //!
-//! If the byte position is 0, no batches identify the point. The CRC of the producer snapshot at that offset is stored instead.
+//! If the byte position is 0, no batches identify the point. The CRC of the producer snapshot at that offset is stored
+//! instead.
 
 use std::io::{self, ErrorKind};
 use std::panic::AssertUnwindSafe;
@@ -76,7 +77,8 @@ pub(crate) struct WrittenFile {
     /// The segment of its checkpoints.
     base_offset: Offset,
     leaves: StoredLeaves,
-    /// An estimate of the bytes that each further checkpoint writes, including its share of the next rewrite of the whole file.
+    /// An estimate of the bytes that each further checkpoint writes, including its share of the next rewrite of the
+    /// whole file.
     pub(crate) update_bytes: u64,
 }
 
@@ -129,7 +131,8 @@ impl RecoveryCheckpoint {
         }
         producers.remove_expired(now_ms);
 
-        // An earlier release wrote large states as version 1. That is slow to load, so it is replaced even if the log does not grow.
+        // An earlier release wrote large states as version 1. That is slow to load, so it is replaced even if the log
+        // does not grow.
         let is_outdated = version != VERSION_BLOCKS && producers.is_large();
         let file = if is_outdated { CheckpointFile::Unchecked } else { CheckpointFile::At(point) };
         Some((Self { point, producers }, file))
@@ -178,7 +181,8 @@ impl RecoveryCheckpoint {
         Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }))
     }
 
-    /// Encodes a header. `root` is the root of the idle producers' tree in version 3. Without it, the header is a whole file of version 1.
+    /// Encodes a header. `root` is the root of the idle producers' tree in version 3. Without it, the header is a whole
+    /// file of version 1.
     fn encode_header(&self, root: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let ResumePoint { base_offset, next_offset, max, position, last_indexed, tail_crc, entries } =
             self.point;
@@ -214,7 +218,8 @@ impl RecoveryCheckpoint {
     }
 }
 
-/// Reads the newest header, and returns it with the position after the first header. In version 1, the header is the whole file.
+/// Reads the newest header, and returns it with the position after the first header. In version 1, the header is the
+/// whole file.
 fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
     let file = storage.open(path).ok()?;
     let file_len = size_within(&*file, BYTES_MAX).ok()?;

@@ -74,8 +74,8 @@ pub(crate) fn tidy_up(
     Ok((tidied, epochs_changed))
 }
 
-/// Removes the leader epochs of the first segments if those are being deleted. Once their `.deleted` files are gone, epochs before
-/// the first segment would look like data loss.
+/// Removes the leader epochs of the first segments if those are being deleted. Once their `.deleted` files are gone,
+/// epochs before the first segment would look like data loss.
 fn drop_deleted_epochs(
     storage: &dyn Storage,
     directory: &Path,

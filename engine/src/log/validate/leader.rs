@@ -295,8 +295,8 @@ impl RecordRules {
         }
     }
 
-    /// Checks every record, so that a rejection lists all invalid records. Returns the largest timestamp (−1 for none), and whether
-    /// the offset deltas are 0, 1, 2 and so on.
+    /// Checks every record, so that a rejection lists all invalid records. Returns the largest timestamp (−1 for none),
+    /// and whether the offset deltas are 0, 1, 2 and so on.
     fn check(&self, records: Records<'_>) -> Result<(i64, bool), AppendRejection> {
         let mut max_timestamp = -1;
         let mut is_consecutive = true;

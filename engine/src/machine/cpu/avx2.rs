@@ -1,4 +1,5 @@
-//! The [`Cpu`] operations for x86-64 with AVX2: Intel since Haswell, and AMD since Zen. `ops.rs` says what each operation does.
+//! The [`Cpu`] operations for x86-64 with AVX2: Intel since Haswell, and AMD since Zen. `ops.rs` says what each
+//! operation does.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
 #[cfg(not(miri))]
@@ -47,8 +48,8 @@ fn load_words(words: &[u64; 8]) -> [__m256i; 2] {
 #[target_feature(enable = "avx2")]
 pub(super) fn store_shared(words: &[AtomicU64; 8], block: &[u8; BLOCK]) {
     let [low, high] = load(block);
-    // SAFETY: this writes the 64 bytes of `words`, which are atomics. x86 does not tear an aligned word of a vector store, so eight
-    // relaxed stores could have the same effect.
+    // SAFETY: this writes the 64 bytes of `words`, which are atomics. x86 does not tear an aligned word of a vector
+    // store, so eight relaxed stores could have the same effect.
     unsafe {
         asm!("vmovdqu [{2}], {0}", "vmovdqu [{2} + 32], {1}", in(ymm_reg) low, in(ymm_reg) high, in(reg) words, options(nostack, preserves_flags));
     }
@@ -139,8 +140,8 @@ impl Cpu for Avx2 {
         #[target_feature(enable = "avx2")]
         fn load(words: &[AtomicU64; 8]) -> [__m256i; 2] {
             let (low, high);
-            // SAFETY: this reads the 64 bytes of `words`. x86 does not tear an aligned word of a vector load, so eight relaxed loads
-            // could have the same result.
+            // SAFETY: this reads the 64 bytes of `words`. x86 does not tear an aligned word of a vector load, so eight
+            // relaxed loads could have the same result.
             unsafe {
                 asm!("vmovdqu {0}, [{2}]", "vmovdqu {1}, [{2} + 32]", out(ymm_reg) low, out(ymm_reg) high, in(reg) words, options(nostack, preserves_flags, readonly));
             }

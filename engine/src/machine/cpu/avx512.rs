@@ -1,5 +1,5 @@
-//! The [`Cpu`] operations for x86-64 with AVX-512 and VPCLMULQDQ: Intel servers since Ice Lake, and AMD since Zen 4. `ops.rs`
-//! says what each operation does.
+//! The [`Cpu`] operations for x86-64 with AVX-512 and VPCLMULQDQ: Intel servers since Ice Lake, and AMD since Zen 4.
+//! `ops.rs` says what each operation does.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
 #[cfg(not(miri))]
@@ -98,8 +98,8 @@ impl Cpu for Avx512 {
         #[target_feature(enable = "avx512f")]
         fn load(words: &[AtomicU64; 8]) -> __m512i {
             let block;
-            // SAFETY: this reads the 64 bytes of `words`. x86 does not tear an aligned word of a vector load, so eight relaxed loads
-            // could have the same result.
+            // SAFETY: this reads the 64 bytes of `words`. x86 does not tear an aligned word of a vector load, so eight
+            // relaxed loads could have the same result.
             unsafe {
                 asm!("vmovdqu64 {}, [{}]", out(zmm_reg) block, in(reg) words, options(nostack, preserves_flags, readonly))
             };

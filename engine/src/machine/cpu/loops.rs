@@ -1,7 +1,7 @@
 //! The names of the loops that are compiled for each CPU path.
 //!
-//! A profiler names a sample after the function that holds the loop, and a symbol omits that function's type arguments. With one
-//! generic function, all loops would have the same name. So each loop gets functions of its own, such as
+//! A profiler names a sample after the function that holds the loop, and a symbol omits that function's type arguments.
+//! With one generic function, all loops would have the same name. So each loop gets functions of its own, such as
 //! `<loops::CheckCrcs as Loop>::avx2`.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 

@@ -20,15 +20,15 @@ pub(crate) const BLOCK: usize = 64;
 
 /// A CPU path. A value of the type proves that the CPU supports it. A `len` above [`BLOCK`] means the whole block.
 pub(crate) trait Cpu: Copy {
-    /// Runs `inner`, which must be `#[inline(always)]`, in a function of its own that is compiled for this path and named after
-    /// `name`. Because that function is not inlined, a loop in `inner` has all registers to itself.
+    /// Runs `inner`, which must be `#[inline(always)]`, in a function of its own that is compiled for this path and
+    /// named after `name`. Because that function is not inlined, a loop in `inner` has all registers to itself.
     fn call<L: Loop, T>(self, name: L, inner: impl FnOnce() -> T) -> T;
 
     /// CRC-32C of `bytes`.
     fn crc32c(self, bytes: &[u8]) -> u32;
 
-    /// CRC-32C of each message. All messages end after `blocks` 32-byte blocks, from 1 to 16. The branches depend only on `blocks`,
-    /// so a caller can make them predictable by sorting its input.
+    /// CRC-32C of each message. All messages end after `blocks` 32-byte blocks, from 1 to 16. The branches depend only
+    /// on `blocks`, so a caller can make them predictable by sorting its input.
     #[inline(always)]
     fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         messages.map(|Padded { bytes, padding }| self.crc32c(&bytes[padding..32 * blocks]))
@@ -44,8 +44,8 @@ pub(crate) trait Cpu: Copy {
     /// for two different blocks have any given difference with probability at most 2⁻⁶⁴.
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool);
 
-    /// A cheaper NH hash, with the same result on every path. It adds the halves of each key to the 32-bit halves of its word, and
-    /// multiplies the two. The collision bound is 2⁻³². Also returns whether the bytes are ASCII.
+    /// A cheaper NH hash, with the same result on every path. It adds the halves of each key to the 32-bit halves of
+    /// its word, and multiplies the two. The collision bound is 2⁻³². Also returns whether the bytes are ASCII.
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
         let mut sum = 0_u64;

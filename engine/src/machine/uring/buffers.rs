@@ -1,5 +1,5 @@
-//! The buffers of the io_uring reader. While a read is in flight, the kernel owns its buffer, and Rust code must not reference it.
-//! This file tracks that ownership, and panics on a violation.
+//! The buffers of the io_uring reader. While a read is in flight, the kernel owns its buffer, and Rust code must not
+//! reference it. This file tracks that ownership, and panics on a violation.
 #![expect(unsafe_code, reason = "the kernel writes into this memory, which references cannot express")]
 
 use std::mem::ManuallyDrop;
@@ -25,8 +25,8 @@ pub(super) struct RingBuffers {
     is_with_kernel: Vec<bool>,
 }
 
-/// Allocates memory, on huge pages if it fills one. A read of 1 MiB into small pages is a list of up to 256 pieces. The kernel
-/// pins these one by one, and a virtual disk may serve them at a third of its speed.
+/// Allocates memory, on huge pages if it fills one. A read of 1 MiB into small pages is a list of up to 256 pieces. The
+/// kernel pins these one by one, and a virtual disk may serve them at a third of its speed.
 fn allocate(bytes: usize) -> io::Result<MmapMut> {
     if bytes < HUGE_PAGE_BYTES {
         return MmapMut::map_anon(bytes);
@@ -56,7 +56,8 @@ impl RingBuffers {
     fn at(&self, index: usize, byte: usize) -> *mut u8 {
         let stride = HEADROOM + self.block_bytes;
         assert!(index < self.is_with_kernel.len() && byte <= stride, "byte {byte} of a stride of {stride}");
-        // SAFETY: the address is within the memory or at its end, because the memory has a stride for every element of `is_with_kernel`.
+        // SAFETY: the address is within the memory or at its end, because the memory has a stride for every element of
+        // `is_with_kernel`.
         unsafe { self.base.add(index * stride + byte) }
     }
 
@@ -65,9 +66,9 @@ impl RingBuffers {
         assert!(!self.is_with_kernel[index], "the kernel owns the block");
         assert!(range.start <= range.end);
         self.at(index, range.end);
-        // SAFETY: `at` has checked that the range is within one buffer. The bytes are initialised, since a new mapping is zeroed.
-        // Nothing writes to them while the reference lives: the kernel does not own them now, and both lending them to the kernel
-        // and writing to them need `&mut self`.
+        // SAFETY: `at` has checked that the range is within one buffer. The bytes are initialised, since a new mapping
+        // is zeroed. Nothing writes to them while the reference lives: the kernel does not own them now, and both
+        // lending them to the kernel and writing to them need `&mut self`.
         unsafe { slice::from_raw_parts(self.at(index, range.start), range.len()) }
     }
 
@@ -76,8 +77,8 @@ impl RingBuffers {
         assert!(from != to && range.len() <= HEADROOM);
         let to = self.at(to, HEADROOM - range.len());
         let bytes = self.bytes(from, range);
-        // SAFETY: the target is the last `bytes.len()` bytes of the other buffer's headroom. The kernel never writes there, and any
-        // reference to them would borrow `self`. Different buffers do not overlap.
+        // SAFETY: the target is the last `bytes.len()` bytes of the other buffer's headroom. The kernel never writes
+        // there, and any reference to them would borrow `self`. Different buffers do not overlap.
         unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
     }
 

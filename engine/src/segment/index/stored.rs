@@ -1,5 +1,5 @@
-//! Reads an index file without its padding. An active segment's index files are preallocated with zeros, by default to 10 MiB,
-//! so a binary search for the end is cheaper than reading the whole file.
+//! Reads an index file without its padding. An active segment's index files are preallocated with zeros, by default to
+//! 10 MiB, so a binary search for the end is cheaper than reading the whole file.
 
 use std::io;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The last steps of opening a log, once its segments are recovered: make the last segment the active segment, fit the leader
-//! epochs and the producer state to the log's range, and assemble the [`Log`].
+//! The last steps of opening a log, once its segments are recovered: make the last segment the active segment, fit the
+//! leader epochs and the producer state to the log's range, and assemble the [`Log`].
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ impl LogLoader {
         let log_start = self.log_start().min(end);
         self.fit_epochs(log_start, end)?;
 
-        // Without a checkpointed high watermark, the producer state may come from any snapshot, but no record counts as committed.
+        // Without a checkpointed high watermark, the producer state may come from any snapshot, but no record counts as
+        // committed.
         let snapshot_max = self.state.high_watermark.unwrap_or(end).max(log_start).min(end);
         self.restore_producers(Extent { log_start, end, snapshot_max })?;
         let high_watermark = if self.state.high_watermark.is_some() { snapshot_max } else { log_start };
@@ -57,7 +58,8 @@ impl LogLoader {
         Ok(self.into_log(topic_partition, offsets))
     }
 
-    /// Returns the log end offset. A log that ends below its log start offset is emptied, or refused if the caller forbids that.
+    /// Returns the log end offset. A log that ends below its log start offset is emptied, or refused if the caller
+    /// forbids that.
     fn find_end(&mut self, topic_partition: &TopicPartition) -> Result<Offset, Error> {
         let log_start = self.log_start();
         let end = match self.segments.last() {
@@ -80,8 +82,8 @@ impl LogLoader {
         Ok(log_start)
     }
 
-    /// Updates the recorded number of aborted transactions for each recovered segment, since recovery may have changed it. A resumed
-    /// active segment is skipped, because its transaction index is not flushed.
+    /// Updates the recorded number of aborted transactions for each recovered segment, since recovery may have changed
+    /// it. A resumed active segment is skipped, because its transaction index is not flushed.
     fn update_abort_counts(&mut self) -> Result<(), Error> {
         let unflushed =
             if self.is_resumed { self.segments.last().map(|active| active.base_offset()) } else { None };
@@ -144,7 +146,8 @@ impl LogLoader {
         {
             self.writer.savepoints.iter_mut().try_for_each(ProducerStateManager::read_all_idle)?;
         }
-        // After a clean shutdown, a store leaves stray snapshots to its next close, so that opening a log changes no file name.
+        // After a clean shutdown, a store leaves stray snapshots to its next close, so that opening a log changes no
+        // file name.
         if !(self.is_found_synced && self.writer.keeps_recent_snapshot) {
             remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
         }

@@ -6,8 +6,8 @@
 //! 4. Truncate the segment, and write its indexes.
 //! 5. Keep the producer state at the segment's end, for the next segment or for the open log.
 //!
-//! A segment is *unclean* if it may have unflushed data after a crash. Any other segment is scanned only to rebuild its indexes or
-//! to repair an overlap.
+//! A segment is *unclean* if it may have unflushed data after a crash. Any other segment is scanned only to rebuild its
+//! indexes or to repair an overlap.
 
 use std::sync::Arc;
 
@@ -48,16 +48,17 @@ impl LogLoader {
         let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
         let ScanStart { resume, scan, mut producers } = self.scan_start(number, &why, is_unclean)?;
 
-        // A broker would keep a segment whose only known fault is an index. A bad index is no reason to lose the records after a
-        // corrupt batch, so such a segment keeps its files if the scan fails.
+        // A broker would keep a segment whose only known fault is an index. A bad index is no reason to lose the
+        // records after a corrupt batch, so such a segment keeps its files if the scan fails.
         let is_for_indexes = matches!(why, RecoveryReason::IndexMismatch(_));
         let limit = if why == RecoveryReason::Overlap { next_base } else { None };
         let scan = match self.scan_batches(&segment, scan, limit, &mut producers) {
             Ok(scan) => scan,
             Err(RecoveryError::OffsetOverflow { position, fault }) => {
                 self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
-                // After a real overflow, the next segment's base offset is out of range too. If it is in range, this batch's base
-                // offset is damaged, and a split would move the batch to the end of the log. Readers refuse that batch.
+                // After a real overflow, the next segment's base offset is out of range too. If it is in range, this
+                // batch's base offset is damaged, and a split would move the batch to the end of the log. Readers
+                // refuse that batch.
                 let is_next_in_reach =
                     next_base.is_some_and(|next| next.0 - base_offset.0 <= i32::MAX.into());
                 if is_next_in_reach && is_for_indexes {
@@ -123,7 +124,8 @@ impl LogLoader {
         Ok(if is_truncated { SegmentOutcome::Truncated } else { SegmentOutcome::Kept })
     }
 
-    /// Starts at the recovery checkpoint if that is in this segment and matches its indexes, and otherwise at the first byte.
+    /// Starts at the recovery checkpoint if that is in this segment and matches its indexes, and otherwise at the first
+    /// byte.
     fn scan_start(
         &mut self,
         number: usize,
@@ -172,7 +174,8 @@ impl LogLoader {
             }
             // Prefer the checkpoint to a later snapshot, which lacks the transactions with unreplicated markers.
             let snapshot_max = if follows_checkpoint { producers.map_end_offset() } else { base_offset };
-            // Searching the later segments for compacted transactions is worth its cost only if the state goes into snapshots.
+            // Searching the later segments for compacted transactions is worth its cost only if the state goes into
+            // snapshots.
             let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
             producer_state::producers_at(
                 &*self.storage,
@@ -197,7 +200,8 @@ impl LogLoader {
         Ok(producers)
     }
 
-    /// Continues `scan`, and applies each valid batch to `producers` and the leader epochs. A batch that reaches `limit` is invalid.
+    /// Continues `scan`, and applies each valid batch to `producers` and the leader epochs. A batch that reaches
+    /// `limit` is invalid.
     fn scan_batches(
         &mut self,
         segment: &Segment,
@@ -275,8 +279,8 @@ impl LogLoader {
 
     /// Whether this is a short last segment whose scan has seen every marker above the high watermark.
     ///
-    /// A savepoint of its producer state then spares [`finish`](Self::finish) a second scan. A snapshot would not, because it omits
-    /// the transactions that those markers have ended.
+    /// A savepoint of its producer state then spares [`finish`](Self::finish) a second scan. A snapshot would not,
+    /// because it omits the transactions that those markers have ended.
     fn has_scanned_unreplicated(&self, number: usize) -> bool {
         let segment = &self.segments[number];
         number + 1 == self.segments.len()
