@@ -1,5 +1,7 @@
-//! Two-phase appends. [`analyze_batch`](ProducerStateManager::analyze_batch) validates each batch without changing state.
-//! After the log writes the batches, [`apply_analysis`](ProducerStateManager::apply_analysis) updates the state.
+//! Applies the batches of an append to the producer state, in two phases, so that a failed write leaves the state unchanged.
+//!
+//! [`analyze_batch`](ProducerStateManager::analyze_batch) validates each batch without changing state. After the log has written
+//! the batches, [`apply_analysis`](ProducerStateManager::apply_analysis) updates the state.
 //!
 //! | step of an append | call | changes |
 //! |---|---|---|
@@ -35,7 +37,7 @@ pub struct DuplicateBatch {
 #[derive(Clone, Debug)]
 pub struct AppendAnalysis {
     origin: ProducerAppendOrigin,
-    /// Stored inline so that a single-batch append does not allocate.
+        /// The first batch. It is separate from `others` so that a single-batch append does not allocate.
     first: Option<(ProducerId, Content)>,
     others: Vec<(ProducerId, Content)>,
     /// Pending state of the latest batch's producer.
@@ -45,7 +47,7 @@ pub struct AppendAnalysis {
 }
 
 impl AppendAnalysis {
-    /// Applies a follower's rules from now on, to batches that only continue the validated ones.
+        /// Validates all later batches as a follower would. The caller guarantees that they only continue the validated ones.
     pub(crate) fn trust_later_batches(&mut self) {
         self.origin = ProducerAppendOrigin::Replication;
     }
@@ -58,6 +60,7 @@ impl AppendAnalysis {
         }
     }
 
+        /// Adds a validated batch. `known` is its producer's state after the batch.
     fn push(&mut self, producer_id: ProducerId, content: Content, known: Known) {
         match self.newest.replace((producer_id, known)) {
             Some((before, known)) if before != producer_id => {
@@ -105,6 +108,7 @@ impl ProducerStateManager {
         if !producer_id.is_some() {
             return Ok(None);
         }
+
         let content = Content::of(frame)?;
         let installed = self.producers.get(producer_id);
         let installed = installed.as_deref();
@@ -112,6 +116,7 @@ impl ProducerStateManager {
             analysis.known(producer_id).or_else(|| installed.map(Known::of)).unwrap_or(Known::NOTHING);
         let verification = self.verifications.get(producer_id);
         let origin = analysis.origin;
+
         match &content {
             Content::Data(data) => {
                 if origin == ProducerAppendOrigin::Client
@@ -119,17 +124,19 @@ impl ProducerStateManager {
                 {
                     return Ok(Some(duplicate));
                 }
+
                 let opens = data.is_transactional
                     && (known.current_txn_first_offset.is_none()
                         || known.producer_epoch != data.producer_epoch);
                 if opens && origin != ProducerAppendOrigin::Replication {
-                    // Fencing takes precedence over a missing guard.
+                                        // The epoch is checked first, so that a fenced producer gets that error even if it lacks a guard.
                     rules::check_epoch(producer_id, data.producer_epoch, &known, data.base_offset)?;
                     let is_verified = guard.is_some() && guard == verification.map(|entry| entry.guard);
                     if self.verifies_transactions && !is_verified {
                         return Err(ProducerRejection::NotVerified { producer_id, offset: data.base_offset });
                     }
                 }
+
                 rules::check_data(producer_id, data, &known, verification, origin)?;
             }
             Content::Marker(marker) if origin != ProducerAppendOrigin::Replication => {
@@ -137,6 +144,7 @@ impl ProducerStateManager {
             }
             Content::Marker(_) | Content::EmptyControl { .. } => {}
         }
+
         let known = known.after(&content);
         analysis.push(producer_id, content, known);
         Ok(None)
@@ -161,6 +169,7 @@ impl ProducerStateManager {
                     || Known::of(entry).after(&content).producer_epoch >= entry.producer_epoch(),
                 "a leader has appended a fenced batch of {producer_id:?}"
             );
+
             match content {
                 Content::Data(data) => {
                     entry.append(&data);
@@ -181,12 +190,13 @@ impl ProducerStateManager {
                 }
             }
         }
+
         self.producers.evict_if_due();
         self.map_end_offset = log_end_offset;
         completed
     }
 
-    /// Applies a marker to the producer in slot `number`.
+        /// Applies a marker to the producer in slot `number`, and returns the transaction that it ends.
     #[inline(always)]
     pub(super) fn apply_marker(
         &mut self,
@@ -198,7 +208,7 @@ impl ProducerStateManager {
         Some(self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
     }
 
-    /// Updates the producer's entry, and returns the first offset of the transaction that the caller must end.
+        /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the caller must end.
     #[inline(always)]
     pub(super) fn record_marker(
         &mut self,
@@ -232,7 +242,7 @@ impl ProducerStateManager {
         self.transactions.complete_all(transactions);
     }
 
-    /// Keeps transactions that have just ended undecided, instead of completing them.
+        /// Keeps transactions that have just ended undecided, so that they continue to hold back the last stable offset.
     pub(crate) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
         self.transactions.leave_undecided(transactions);
     }
@@ -252,6 +262,7 @@ impl ProducerStateManager {
         if frame.is_control() || !self.verifications.is_empty() {
             return self.replay_by_steps(frame);
         }
+
         // Fast path for data batches, which the leader has already validated.
         let producer_id = frame.producer_id();
         if producer_id.is_some() {
@@ -299,6 +310,7 @@ impl Known {
 }
 
 impl Entry {
+        /// Caches a data batch, and takes over its epoch and timestamp.
     fn append(&mut self, data: &Data) {
         self.set_producer_epoch(data.producer_epoch);
         self.last_timestamp = data.timestamp;

@@ -1,10 +1,13 @@
-//! The idle producers of a recovery checkpoint, as a [tree of blocks](crate::checkpoint). A leaf is a run of [pages](super::page).
+//! Stores the idle producers in a recovery checkpoint, as a [tree of blocks](crate::checkpoint).
+//!
+//! A leaf is a sequence of [pages](super::page). Each block has a summary of the pages below it, so an open log reads only the
+//! blocks of the producers that it needs. An update of the checkpoint reuses the leaves whose pages have not changed.
 //!
 //! | position | type | field of a block's summary |
 //! |---|---|---|
 //! | 0 | 2 × i64 | the first and last producer id of its pages |
 //! | 16 | 2 × i64 | the min and max of their timestamps |
-//! | 32 | 2 × u32 | the number of their live rows; their size |
+//! | 32 | 2 × u32 | the number of their live rows, and their size in bytes |
 
 use std::fmt::Debug;
 use std::io;
@@ -21,22 +24,23 @@ use crate::error::Error;
 use crate::io::Region;
 use crate::types::ProducerId;
 
-/// Does the I/O for the blocks that have not been read.
+/// The checkpoint file behind the unread blocks. The log implements it, because this module does no I/O itself.
 pub(crate) trait PageSource: Debug + Send + Sync + RefUnwindSafe {
+        /// Opens the checkpoint file.
     fn open(&self) -> io::Result<BlockSource>;
 
-    /// All producers of a block, as of the checkpoint but without it. `cause` is the failure of its read.
+        /// Recomputes the producers of an unreadable block without the checkpoint. `cause` is the error of the read.
     fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error>;
 
     /// Keeps the next open from using the checkpoint, after a rebuild has failed with a lasting error.
     fn discard(&self, error: &Error);
 }
 
-/// Pages by ascending id. None is empty, and their ranges of ids do not overlap.
+/// The content of a leaf: pages in ascending order of producer id. No page is empty, and their id ranges do not overlap.
 pub(crate) struct Pages(pub(super) Vec<Page>);
 
 impl Pages {
-    /// Parses a run of pages, whose checksum the caller has verified.
+        /// Parses a sequence of pages, whose checksum the caller has verified.
     pub(crate) fn read(mut bytes: &[u8]) -> Option<Self> {
         let mut pages: Vec<Page> = Vec::new();
         while !bytes.is_empty() {
@@ -63,13 +67,14 @@ impl Leaf for Pages {
     }
 }
 
-/// The summary of some pages.
+/// The summary of a block: the ranges of ids and timestamps in its pages, and their totals.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub(crate) first_id: ProducerId,
     pub(crate) last_id: ProducerId,
     pub(crate) min_timestamp: i64,
     pub(super) max_timestamp: i64,
+        /// The number of producers.
     pub(crate) len: usize,
     pub(super) stored_bytes: usize,
 }
@@ -88,7 +93,7 @@ impl Summary for Bounds {
         out.put_i64(self.last_id.0);
         out.put_i64(self.min_timestamp);
         out.put_i64(self.max_timestamp);
-        // A checkpoint of 2 GiB or more is ignored.
+                // Both fit in 32 bits, because a checkpoint of 2 GiB or more is never used.
         out.put_u32(self.len as u32);
         out.put_u32(self.stored_bytes as u32);
     }
@@ -114,10 +119,11 @@ impl Summary for Bounds {
     }
 }
 
-/// The leaves of a checkpoint file, by ascending id.
+/// The leaves that a checkpoint file already has, in ascending order of producer id.
 #[derive(Debug, Default)]
 pub(crate) struct StoredLeaves(Vec<Arc<StoredLeaf>>);
 
+/// A leaf in the file, with the versions of the pages that it was encoded from.
 #[derive(Debug)]
 struct StoredLeaf {
     first_id: ProducerId,
@@ -126,7 +132,7 @@ struct StoredLeaf {
 }
 
 impl StoredLeaves {
-    /// The leaf that has exactly the first of `pages`.
+        /// Finds a stored leaf that can be reused, because its pages equal a prefix of `pages`.
     fn find(&self, pages: &[&Page]) -> Option<&Arc<StoredLeaf>> {
         let first_id = pages.first()?.first_id;
         let leaf = &self.0[self.0.binary_search_by_key(&first_id, |leaf| leaf.first_id).ok()?];
@@ -135,8 +141,8 @@ impl StoredLeaves {
     }
 }
 
-/// Encodes pages that are given by ascending id, for a file that has the `stored` leaves and ends at position `start`. Also
-/// returns the leaves of the new tree.
+/// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also returns
+/// the leaves of the new tree. `pages` must be in ascending order of producer id.
 pub(super) fn encode(mut pages: &[&Page], stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
     let mut tree = TreeWriter::at(start);
     let mut leaves = Vec::new();
@@ -154,7 +160,7 @@ pub(super) fn encode(mut pages: &[&Page], stored: &StoredLeaves, start: u64) -> 
     (tree.finish(), StoredLeaves(leaves))
 }
 
-/// Encodes the first pages, until the leaf is full or a stored one follows.
+/// Encodes a prefix of `pages` as a new leaf, which ends once it is full or a stored leaf can be reused.
 fn push_new_leaf(tree: &mut TreeWriter<Bounds>, pages: &[&Page], stored: &StoredLeaves) -> StoredLeaf {
     let mut bytes = Vec::new();
     pages[0].write(&mut bytes);
@@ -172,7 +178,7 @@ fn push_new_leaf(tree: &mut TreeWriter<Bounds>, pages: &[&Page], stored: &Stored
     }
 }
 
-/// The content of a block. `file` is opened if necessary.
+/// Returns the content of a block from memory, from the file, or else by rebuilding it. Opens `file` if necessary.
 pub(super) fn read_or_rebuild<'b>(
     block: &'b TreeBlock<Pages>,
     source: &dyn PageSource,
@@ -181,6 +187,7 @@ pub(super) fn read_or_rebuild<'b>(
     if let Some(content) = block.content() {
         return Ok(content);
     }
+
     let read = match file {
         Some(file) => block.read(file),
         None => source.open().and_then(|opened| block.read(file.insert(opened))),
@@ -189,15 +196,17 @@ pub(super) fn read_or_rebuild<'b>(
         Ok(content) => return Ok(content),
         Err(cause) => cause,
     };
-    // Another thread may have read all blocks since, and then replaced the file.
+
+        // The read may have failed because another thread has since read all blocks and replaced the file.
     if let Some(content) = block.content() {
         return Ok(content);
     }
     let rebuilt = source.rebuild(block.summary(), cause);
-    // Or it may have done so during the rebuild, and then deleted the rebuild's input.
+        // Likewise, that thread may have finished during the rebuild, and deleted the files that the rebuild needs.
     if let Some(content) = block.content() {
         return Ok(content);
     }
+
     match rebuilt {
         Ok(pages) => Ok(block.set_rebuilt(pages)),
         Err(error) => {

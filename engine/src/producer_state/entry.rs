@@ -1,4 +1,6 @@
-//! Per-producer state (Kafka's ProducerStateEntry).
+//! The state of one producer in one partition (Kafka's ProducerStateEntry).
+//!
+//! It has the epochs that fence old writers, the open transaction, and the last five batches, by which a retry is recognized.
 
 use super::{BatchMetadata, ProducerEntry};
 use crate::types::{Offset, ProducerId};
@@ -24,12 +26,13 @@ pub struct CachedBatch {
 pub(super) struct Entry {
     pub(super) last_timestamp: i64,
     current_txn_first_offset: Offset,
-    /// Valid only if `batches > 0`.
+        /// The latest batch. Valid only if `batches > 0`.
     newest: CachedBatch,
-    /// The `batches − 1` before it, oldest first.
+        /// The `batches − 1` batches before `newest`, oldest first. Boxed, because many producers send only one batch.
     older: Option<Box<[CachedBatch; BATCHES_RETAINED - 1]>>,
     pub(super) coordinator_epoch: i32,
     producer_epoch: i16,
+        /// The number of cached batches.
     batches: u8,
 }
 
@@ -68,8 +71,8 @@ impl Entry {
         }
     }
 
-    /// Takes all but the open transaction from a snapshot. That has only one batch, so the cached batches of the same
-    /// epoch stay.
+        /// Takes over everything except the open transaction from a snapshot's entry. A snapshot has only the latest batch, so
+        /// the cached batches of the same epoch are kept.
     pub(super) fn merge_snapshot(&mut self, entry: &ProducerEntry) {
         self.last_timestamp = entry.last_timestamp;
         self.coordinator_epoch = entry.coordinator_epoch;
@@ -125,7 +128,7 @@ impl Entry {
         }
     }
 
-    /// Oldest first.
+        /// The cached batches, oldest first.
     pub(super) fn batches(&self) -> impl DoubleEndedIterator<Item = &CachedBatch> {
         let before = usize::from(self.batches).saturating_sub(1);
         let older = self.older.as_deref().map_or(&[][..], |older| &older[..before]);

@@ -6,7 +6,7 @@
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-/// The keys of one map.
+/// Builds the hashers of one map from its random keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProducerHash {
     keys: [u128; 2],
@@ -29,7 +29,7 @@ impl BuildHasher for ProducerHash {
     }
 }
 
-/// The hash of one id.
+/// Hashes one producer id.
 #[derive(Debug)]
 pub(crate) struct ProducerHasher {
     hash: u128,

@@ -1,7 +1,8 @@
-//! The idle producers of a partition, in encoded pages. Every change rewrites only the pages that it affects.
+//! The idle producers of a partition: those that the [table](super::table) has evicted to compact [pages](super::page) to save
+//! memory. A change rewrites only the pages that it affects.
 //!
-//! After a restart, the pages are still in the [blocks](super::blocks) of the recovery checkpoint. Reading one can fail, so it is
-//! a step of its own, which must precede any use of the producers in its range.
+//! After a restart, the pages are still on disk, in the *unread* [blocks](super::blocks) of the recovery checkpoint. Reading a
+//! block can fail, so it is a separate step, which the caller must take before it uses any producer in the block's range.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -15,41 +16,43 @@ use crate::checkpoint::{BYTES_PER_SEEK, BlockSource, Content, EncodedTree, TreeB
 use crate::error::Error;
 use crate::types::ProducerId;
 
-/// Pages that one step of expiration examines.
+/// The number of pages that one step of expiration examines, which bounds the duration of the step.
 const EXPIRATION_PAGES: usize = 256;
 
+/// The idle producers of one partition, in pages and unread blocks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IdleProducers {
-    /// By first id. No page is empty, and their ranges of ids do not overlap.
+        /// The pages by their first id. No page is empty, and their id ranges do not overlap.
     pages: BTreeMap<ProducerId, Page>,
-    /// By first id. Their ranges overlap neither each other nor a page, and contain no active producer.
+        /// The unread blocks by their first id. Their ranges overlap neither each other nor a page, and contain no active producer.
     unread: BTreeMap<ProducerId, Arc<TreeBlock<Pages>>>,
     /// The source of the unread blocks, while there are any.
     source: Option<Arc<dyn PageSource>>,
     /// The producers in unread blocks have expired up to this timestamp, and are dropped when their block is read.
     expired_up_to: Option<i64>,
-    /// The number of blocks that lookups have needed.
+        /// The number of blocks that were read for single producers.
     seeks: u64,
-    /// The number of producers, with all those of the unread blocks.
+        /// The number of producers, including those in unread blocks.
     len: usize,
-    /// The size of the pages, with those of the unread blocks.
+        /// The stored size of the pages, including those in unread blocks.
     stored_bytes: usize,
 }
 
 impl IdleProducers {
-    /// The producers of a tree with this root, whose checksum the caller has verified. Reads no block.
+        /// Opens a checkpoint's tree from its root, whose checksum the caller has verified. Reads no block.
     pub(crate) fn of_root(root: &[u8], source: Arc<dyn PageSource>) -> Option<Self> {
         let mut idle = Self { source: Some(source), ..Self::default() };
         TreeBlock::parse_root(root)?.into_iter().for_each(|block| idle.add_block(block));
         Some(idle)
     }
 
-    /// Encodes the leaves that a file lacks, if it has the `stored` ones and ends at position `start`. Also returns all leaves.
+        /// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also returns
+        /// the leaves of the new tree.
     pub(crate) fn encode(&self, stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
         blocks::encode(&Vec::from_iter(self.pages()), stored, start)
     }
 
-    /// Copies the producers in a range that `keeps` accepts.
+        /// Copies the producers within `ids` for which `keeps` returns true.
     pub(crate) fn select(
         &self,
         ids: RangeInclusive<ProducerId>,
@@ -74,7 +77,7 @@ impl IdleProducers {
         self.seeks * BYTES_PER_SEEK > self.stored_bytes as u64
     }
 
-    /// Reads the blocks on the path to a producer.
+        /// Reads the blocks from the root of the tree down to the leaf that may have the producer.
     #[inline(never)]
     pub(super) fn read(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         let mut file = None;
@@ -85,7 +88,7 @@ impl IdleProducers {
         Ok(())
     }
 
-    /// Reads one level after the other, which is sequential in the file.
+        /// Reads all blocks, a level of the tree at a time, because a level is sequential in the file.
     pub(super) fn read_all(&mut self) -> Result<(), Error> {
         let mut file = None;
         while self.has_unread() {
@@ -111,7 +114,7 @@ impl IdleProducers {
         self.drop_unread(|bounds| bounds.max_timestamp <= up_to);
     }
 
-    /// After a rebuild, the source holds a second copy of all producers.
+        /// Drops the source once no block is unread. After a rebuild, it holds a second copy of all producers.
     fn release_source(&mut self) {
         if !self.has_unread() {
             self.source = None;
@@ -124,11 +127,12 @@ impl IdleProducers {
         (producer_id <= block.summary().last_id).then_some(*first_id)
     }
 
-    /// Replaces a block with its content. `file` keeps the checkpoint open for the caller's next block.
+        /// Replaces an unread block with its pages or child blocks. `file` keeps the checkpoint open for the caller's next block.
     fn read_block(&mut self, first_id: ProducerId, file: &mut Option<BlockSource>) -> Result<(), Error> {
         let block = Arc::clone(&self.unread[&first_id]);
         let source = Arc::clone(self.source.as_ref().expect("blocks come with their source"));
         let content = blocks::read_or_rebuild(&block, &*source, file)?;
+
         self.remove_block(first_id);
         match content {
             Content::Leaf(pages) => pages.0.iter().for_each(|page| self.add_unexpired(page)),
@@ -184,7 +188,7 @@ impl IdleProducers {
         self.len
     }
 
-    /// In ascending order.
+        /// All pages, in ascending order of producer id.
     pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
         assert!(!self.has_unread(), "all idle producers must be read first");
         self.pages.values()
@@ -212,43 +216,47 @@ impl IdleProducers {
         Some(entry)
     }
 
-    /// Adds producers that are not present, given by ascending id. A page gets at most `page_rows` of them.
+        /// Adds producers that are not idle yet. `entries` must be in ascending order of id. A page gets at most `page_rows` rows.
     pub(super) fn insert(&mut self, entries: &[(ProducerId, Entry)], page_rows: usize) {
         self.insert_rows(&Row::of_entries(entries, &mut Vec::new()), page_rows);
     }
 
-    /// Removes the expired producers of a bounded number of pages, and returns the id to continue from. If a timestamp
-    /// has expired, so must all earlier ones.
+        /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, and returns the id to continue from. If `is_expired`
+        /// holds for a timestamp, it must hold for all earlier ones.
     pub(super) fn remove_expired(
         &mut self,
         from: ProducerId,
         is_expired: impl Fn(i64) -> bool,
         page_rows: usize,
     ) -> Option<ProducerId> {
-        // Pages may have been merged since the last step.
+                // Start with the page that contains `from`, because pages may have been merged since the last step.
         let from = self.pages.range(..=from).next_back().map_or(from, |(first_id, _)| *first_id);
         let mut later = self.pages.range(from..).map(|(_, page)| page);
         let affected = later.by_ref().take(EXPIRATION_PAGES).filter(|page| is_expired(page.min_timestamp));
         let affected = Vec::from_iter(affected.map(|page| page.first_id));
         let next = later.next().map(|page| page.first_id);
+
         let removed = Vec::from_iter(affected.into_iter().map(|first_id| self.remove_page(first_id)));
         let mixed = removed.iter().filter(|page| !is_expired(page.max_timestamp));
         let kept = mixed.flat_map(Page::rows).filter(|row| !is_expired(row.last_timestamp));
-        // They join their neighbours, so that expiration leaves no nearly empty pages.
+                // The remaining rows join the neighbouring pages, so that expiration leaves no nearly empty pages.
         self.insert_rows(&Vec::from_iter(kept), page_rows);
         next
     }
 
+        /// Merges rows, in ascending order of id, into the pages that they belong to. Splits an overfull page evenly.
     fn insert_rows(&mut self, mut rows: &[Row<'_>], page_rows: usize) {
         while let Some(first) = rows.first() {
             let (target, next) = self.place_of(first.producer_id);
             let count = next.map_or(rows.len(), |next| rows.partition_point(|row| row.producer_id < next));
+
             let old = target.map(|first_id| self.remove_page(first_id));
             let mut merged = Vec::with_capacity(page_rows + count);
             merged.extend(old.iter().flat_map(Page::rows));
             merged.extend_from_slice(&rows[..count]);
             // The stable sort merges two ascending runs in linear time.
             merged.sort_by_key(|row| row.producer_id);
+
             let pages = merged.len().div_ceil(page_rows);
             for part in merged.chunks(merged.len().div_ceil(pages)) {
                 self.add_page(Page::new(part));
@@ -257,11 +265,12 @@ impl IdleProducers {
         }
     }
 
-    /// The first id of the page that a producer joins, and the id at which the page or block after that one starts.
+        /// Returns the first id of the page that a new row joins, if any, and the first id of the page or block after that page.
     fn place_of(&self, producer_id: ProducerId) -> (Option<ProducerId>, Option<ProducerId>) {
         let page_after = |id| self.pages.range((Excluded(id), Unbounded)).next().map(|(first, _)| *first);
         let block_before = self.unread.range(..producer_id).next_back().map(|(first, _)| *first);
         let block_after = self.unread.range(producer_id..).next().map(|(first, _)| *first);
+
         // A page must not grow across an unread block.
         let is_reachable =
             |id: &ProducerId| Some(*id) > block_before && block_after.is_none_or(|end| *id < end);

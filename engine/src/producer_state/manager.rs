@@ -1,4 +1,7 @@
-//! The producer state of one partition (Kafka's ProducerStateManager).
+//! The producer state of one partition (Kafka's ProducerStateManager): its queries, expiration and snapshots.
+//!
+//! The methods that apply batches are in [`append`](super::append) and [`markers`](super::markers). An *idle* producer is one
+//! that is kept encoded to save memory; see [`table`](super::table). It is *unread* while it is only in the recovery checkpoint.
 
 use std::borrow::Cow;
 
@@ -147,8 +150,8 @@ impl ProducerStateManager {
         before - self.len()
     }
 
-    /// One short step of [`remove_expired`](Self::remove_expired). Start with `None`, and pass each result to the next
-    /// step until it is `None`.
+        /// One short step of [`remove_expired`](Self::remove_expired). Start with `from` as `None`, and pass each result to the
+        /// next step until the result is `None`.
     pub(crate) fn remove_some_expired(
         &mut self,
         from: Option<ProducerId>,
@@ -163,6 +166,7 @@ impl ProducerStateManager {
                 entry.current_txn_first_offset().is_some() || !is_expired(entry.last_timestamp)
             });
         }
+
         let page_rows = self.producers.page_rows();
         self.producers.idle.remove_expired(from.unwrap_or(ProducerId(i64::MIN)), is_expired, page_rows)
     }
@@ -179,7 +183,8 @@ impl ProducerStateManager {
         !self.is_empty() || !self.verifications.is_empty()
     }
 
-    /// A Unix time in ms before which nothing expires. Only the timestamps of a few producers are worth reading.
+        /// A Unix time in ms before which nothing expires, or `None` if no producer can expire. With many producers or a pending
+        /// verification, it returns `i64::MIN` instead of reading every timestamp.
     pub(crate) fn next_expiry_ms(&self) -> Option<i64> {
         if self.is_large() || !self.verifications.is_empty() {
             return Some(i64::MIN);
@@ -189,12 +194,12 @@ impl ProducerStateManager {
         Some(oldest_ms.saturating_add(self.producer_id_expiration_ms))
     }
 
-    /// Sets the number of producers that stay active in any case.
+        /// Sets the number of producers up to which none becomes idle.
     pub(crate) fn set_active_min(&mut self, count: usize) {
         self.producers.active_min = count;
     }
 
-    /// Whether there are so many producers that snapshots are worth avoiding.
+        /// Whether there are so many producers that writing a snapshot is expensive.
     pub(crate) fn is_large(&self) -> bool {
         self.producers.idle.len() > 0 || self.len() > self.producers.active_min
     }
@@ -210,7 +215,8 @@ impl ProducerStateManager {
         std::mem::take(&mut self.producers.idle)
     }
 
-    /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false if `idle` cannot be from this state.
+        /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false and changes nothing if this state already has idle
+        /// producers, or if one of its active producers may be in `idle`.
     pub(crate) fn join_idle(&mut self, mut idle: IdleProducers) -> bool {
         let mut lacks = |producer_id| idle.read(producer_id).is_ok() && idle.get(producer_id).is_none();
         let is_disjoint = self.producers.idle.len() == 0
@@ -227,7 +233,7 @@ impl ProducerStateManager {
         self.producers.idle.has_unread()
     }
 
-    /// Reads a producer from the recovery checkpoint, if it may still be only there. It must precede any other use of the producer.
+        /// Reads a producer from the recovery checkpoint if it is still unread. Call this before any other use of the producer.
     ///
     /// # Errors
     /// The read failed with a transient error, or its block is damaged and cannot be rebuilt in full. No producer has changed.
@@ -236,7 +242,8 @@ impl ProducerStateManager {
         if self.has_unread() { self.producers.idle.read(producer_id) } else { Ok(()) }
     }
 
-    /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row.
+        /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row. Reads all of them once that is
+        /// cheaper than further seeks.
     #[inline]
     pub(crate) fn read_idle_ahead(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         if self.has_unread() && self.producers.idle.is_worth_reading_all() {
@@ -250,7 +257,7 @@ impl ProducerStateManager {
         self.producers.idle.read_all()
     }
 
-    /// This state, or a copy of it in which all idle producers are read.
+        /// Returns this state if no producer is unread, and otherwise a copy in which all have been read.
     pub(crate) fn fully_loaded(&self) -> Result<Cow<'_, Self>, Error> {
         let mut whole = Cow::Borrowed(self);
         if self.has_unread() {
@@ -290,8 +297,8 @@ impl ProducerStateManager {
         self.map_end_offset = offset;
     }
 
-    /// The marker offset and first offset of the ended transactions that hold back the last stable offset. A snapshot
-    /// omits them.
+        /// The marker offset and first offset of each ended transaction whose marker is not replicated yet. These transactions
+        /// hold back the last stable offset, but a snapshot omits them.
     pub(crate) fn unreplicated(&self) -> Vec<(Offset, Offset)> {
         self.transactions.unreplicated.iter().copied().collect()
     }
@@ -317,7 +324,7 @@ impl ProducerStateManager {
         ProducerSnapshot { entries }
     }
 
-    /// The entries of a [snapshot](Self::snapshot). No idle producer stays decoded.
+        /// The entries of a [snapshot](Self::snapshot). Unlike [`entries`](Self::entries), this keeps no idle producer decoded.
     pub(crate) fn snapshot_entries(&self) -> impl Iterator<Item = ProducerEntry> {
         self.producers.snapshot_entries()
     }
@@ -333,6 +340,7 @@ impl ProducerStateManager {
         self.truncate_fully_and_start_at(offset);
         let entries = snapshot.entries.iter().filter(|entry| !self.has_expired(entry, now_ms)).collect();
         self.producers.load(entries);
+
         // Register open transactions last, because a later duplicate entry overrides an earlier one.
         let open =
             |entry: ProducerStateEntry<'_>| Some((entry.current_txn_first_offset()?, entry.producer_id()));
@@ -341,10 +349,11 @@ impl ProducerStateManager {
         open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
     }
 
-    /// Completes a replay of a compacted range with the epochs and last batches of the snapshot at its end.
-    ///
-    /// The replayed transactions stay as they are. A snapshot omits those with an unreplicated marker, and can list as
-    /// open one that the cleaner has since removed.
+        /// Adds the epochs and last batches of a snapshot to a state that was replayed from a compacted log up to the snapshot's
+        /// offset. Compaction may have removed the batches that had them.
+        ///
+        /// The replayed transactions are kept, because the snapshot's are less accurate: it omits those with an unreplicated
+        /// marker, and may list an open one that the cleaner has since removed.
     pub(crate) fn merge_snapshot(&mut self, snapshot: &ProducerSnapshot, now_ms: i64) {
         for entry in &snapshot.entries {
             let is_known = self.producers.get(entry.producer_id).is_some();
@@ -377,7 +386,8 @@ impl ProducerStateManager {
         supports_epoch_bump: bool,
         now_ms: i64,
     ) -> Result<Option<VerificationGuard>, ProducerRejection> {
-        // After a failure the producer counts as unknown. Its append reads it again, and checks the epoch too.
+                // If the read fails, the producer is treated as unknown. That is safe, because the append repeats the read and the
+                // check of the epoch.
         if self.read_idle(producer_id).is_ok()
             && let Some(entry) = self.producers.get(producer_id)
         {
@@ -395,6 +405,7 @@ impl ProducerStateManager {
                 return Ok(None);
             }
         }
+
         let verifications = &mut self.verifications;
         Ok(Some(verifications.begin(producer_id, sequence, producer_epoch, supports_epoch_bump, now_ms)))
     }

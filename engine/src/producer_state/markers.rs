@@ -11,18 +11,20 @@ use crate::batch::TransactionMarker;
 use crate::machine::prefetch::prefetch;
 use crate::types::{Offset, ProducerId};
 
-/// The slot number of a producer that is idle or has no state yet.
+/// Replaces the slot number of a producer that has no slot in the [table](super::table), because it is idle or new.
 const UNKNOWN: u32 = u32::MAX;
-/// Markers whose producers are looked up together, so that their cache misses overlap.
+/// The maximum number of markers whose producers are looked up together, so that their cache misses overlap.
 const LOOKUPS: usize = 64;
 
-/// The producers of validated markers that wait to be written. Each has at most one, so the markers are independent.
+/// The producers of the markers that have been validated and wait to be written. A group has at most one marker per producer,
+/// so no marker affects the validation of another.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerGroup {
-    /// Their slot numbers, in the order of the markers.
+        /// The slot number of each marker's producer, or [`UNKNOWN`].
     numbers: Vec<u32>,
-    /// By slot number, whether the producer is in the group.
+        /// For each slot number, whether its producer is in the group.
     known: Vec<bool>,
+        /// The producers in the group that have no slot.
     unknown: HashSet<ProducerId, ProducerHash>,
 }
 
@@ -48,6 +50,7 @@ impl MarkerGroup {
     }
 }
 
+/// The fields of a requested marker that affect producer state.
 #[inline(always)]
 fn content(marker: &TransactionMarker, offset: Offset, timestamp: i64) -> Marker {
     let TransactionMarker { producer_epoch, end, .. } = *marker;
@@ -56,6 +59,7 @@ fn content(marker: &TransactionMarker, offset: Offset, timestamp: i64) -> Marker
     Marker { producer_epoch, coordinator_epoch, offset, timestamp, is_aborted, is_transactional: true }
 }
 
+/// Checks a marker against its producer's state, and checks that a batch can hold its fields.
 #[inline(always)]
 fn check(
     marker: &TransactionMarker,
@@ -74,8 +78,8 @@ fn check(
 }
 
 impl ProducerStateManager {
-    /// Validates markers for the offsets from `first` on, and adds them to the group until one cannot be added. `parts` gives
-    /// a request's marker and its producer's transaction version: 0, 1 or 2.
+        /// Validates markers and adds them to the group, stopping at the first that cannot be added. The markers get the offsets
+        /// from `first` on. `parts` returns a request's marker and its producer's transaction version: 0, 1 or 2.
     pub(crate) fn check_markers<R>(
         &self,
         group: &mut MarkerGroup,
@@ -87,20 +91,23 @@ impl ProducerStateManager {
         let MarkerGroup { numbers, known, unknown } = group;
         known.resize(self.producers.slots(), false);
         let known = &mut known[..];
+
         let mut offset = first;
         let mut rest = requests;
         let mut lookups = 2;
         while let Some(chunk) = rest.split_off(..lookups.min(rest.len())).filter(|chunk| !chunk.is_empty()) {
-            // Small at first, because the lookups after a rejected marker are repeated.
+                        // Chunks start small, because the lookups after a rejected marker are wasted and repeated by the next call.
             lookups = LOOKUPS.min(4 * lookups);
             let start = numbers.len();
             numbers.extend(chunk.iter().map(|request| {
                 let number = self.producers.number(parts(request).0.producer_id);
                 number.inspect(|number| prefetch(self.producers.at(*number))).unwrap_or(UNKNOWN)
             }));
+
             for (index, (request, &number)) in chunk.iter().zip(&numbers[start..]).enumerate() {
                 let (marker, version) = parts(request);
                 let content = content(marker, offset, timestamp);
+                                // `UNKNOWN` is beyond the end of `known`, so `None` means that the producer has no slot.
                 let taken = match known.get_mut(number as usize) {
                     Some(true) => Err(NotTaken::IsThere),
                     Some(is_there) => check(marker, &content, &Known::of(self.producers.at(number)), version)
@@ -149,12 +156,14 @@ impl ProducerStateManager {
                 });
             }
         }
+
         self.transactions.end_all(&mut completed);
         self.producers.evict_if_due();
         self.map_end_offset = log_end_offset;
         completed
     }
 
+        /// The state of a producer without a slot, which is either idle or new.
     fn known_if_idle(&self, producer_id: ProducerId) -> Known {
         self.producers.idle.get(producer_id).as_ref().map_or(Known::NOTHING, Known::of)
     }

@@ -1,5 +1,7 @@
-//! A page of idle producers: up to 128 delta-encoded rows, by ascending producer id. Memory and the recovery checkpoint
-//! have the same rows, so loading a page decodes none.
+//! The compact encoding of idle producers, which are those that the [table](super::table) has evicted to save memory.
+//!
+//! A page has up to 128 delta-encoded rows, one per producer, in ascending order of id. Removing a row only clears its *live*
+//! bit. Memory and the recovery checkpoint use the same encoding, so loading a page decodes no row.
 //!
 //! | position | type | field of a stored page |
 //! |---|---|---|
@@ -8,12 +10,12 @@
 //! | 32 | u128 | bit n is set if row n is live |
 //! | 48 | u32 | the size of the rows, which follow |
 //!
-//! The fields of a row are zigzag varints, as in a record. Differences wrap around, and the first row follows one of zeros.
+//! The fields of a row are zigzag varints, as in a record. Differences wrap around. The first row is relative to a row of zeros.
 //!
 //! | field of a row | relative to |
 //! |---|---|
 //! | producer id; last timestamp | the previous row |
-//! | twice the size of the batches, plus 1 if an epoch differs from the previous row's | |
+//! | twice the size of the batches in bytes, plus 1 if an epoch differs from the previous row's | |
 //! | producer epoch and coordinator epoch, if one differs | |
 //! | for each cached batch, oldest first: last sequence; last offset | the previous batch, or 0 |
 //! | its offset delta | |
@@ -28,17 +30,18 @@ use super::entry::{CachedBatch, Entry};
 use crate::batch::varint::{read_varint, read_varlong, write_varint, write_varlong};
 use crate::types::{Offset, ProducerId};
 
+/// The maximum number of rows in a page, which is the number of its live bits.
 pub(super) const ROWS_MAX: usize = u128::BITS as usize;
 const HEADER_BYTES: usize = 52;
 
-/// A producer without an open transaction.
+/// One producer in a page. It has no open transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Row<'a> {
     pub(super) producer_id: ProducerId,
     pub(super) last_timestamp: i64,
     producer_epoch: i16,
     coordinator_epoch: i32,
-    /// They depend on no other row, so a lookup skips them and a merge copies them.
+        /// The encoded batches. They depend on no other row, so a lookup can skip them and a merge can copy them.
     batches: &'a [u8],
 }
 
@@ -135,7 +138,8 @@ fn read_batch(bytes: &mut &[u8], previous: BatchMetadata, last_timestamp: i64) -
     Some(CachedBatch { metadata, timestamp: last_timestamp.wrapping_add(read_varlong(bytes)?) })
 }
 
-/// Clones share the rows, which never change. The bounds include rows that are no longer live.
+/// The encoded rows of up to [`ROWS_MAX`] producers. The rows never change, so clones share them. The ranges of ids and
+/// timestamps include the rows that are no longer live.
 #[derive(Debug)]
 pub(super) struct Page {
     pub(super) first_id: ProducerId,
@@ -145,7 +149,8 @@ pub(super) struct Page {
     /// A bit for each row that has not been removed.
     live: u128,
     rows: Arc<[u8]>,
-    /// Filled only for the public accessors, which return references. A log never calls those on its own state.
+        /// The live rows as entries. Only the public accessors fill this, because they return references. A log never calls them
+        /// on its own state, so its pages stay small.
     decoded: OnceLock<Box<[(ProducerId, Entry)]>>,
 }
 
@@ -155,7 +160,8 @@ impl Clone for Page {
     }
 }
 
-/// Tells whether a page has changed. It keeps the rows, so that no other page can get their address.
+/// Identifies the content of a page, so that a checkpoint can tell whether the page has changed since it was stored. It
+/// keeps the rows alive, so that no other page can get their address.
 #[derive(Debug)]
 pub(super) struct PageVersion {
     rows: Arc<[u8]>,
@@ -179,12 +185,14 @@ impl Page {
             rows.is_sorted_by(|one, next| one.producer_id < next.producer_id),
             "producer ids must ascend"
         );
+
         let mut bytes = Vec::with_capacity(8 * rows.len());
         let mut previous = &Row::ZERO;
         for row in rows {
             row.write(previous, &mut bytes);
             previous = row;
         }
+
         let timestamps = || rows.iter().map(|row| row.last_timestamp);
         Self {
             first_id: rows[0].producer_id,
@@ -253,7 +261,7 @@ impl Page {
     }
 
     fn find(&self, producer_id: ProducerId) -> Option<(usize, Row<'_>)> {
-        // The usual case for a new producer, because ids are issued in ascending order.
+                // Fast path: a new producer usually has the highest id, because ids are issued in ascending order.
         if producer_id > self.last_id {
             return None;
         }
@@ -265,6 +273,7 @@ impl Page {
         self.live & (1 << number) != 0
     }
 
+        /// All rows with their positions in the page, including those that are no longer live.
     fn numbered_rows(&self) -> impl Iterator<Item = (usize, Row<'_>)> {
         let mut bytes = &self.rows[..];
         let mut row = Row::ZERO;

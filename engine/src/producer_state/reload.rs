@@ -2,12 +2,12 @@
 //! (ProducerStateManager.truncateAndReload, UnifiedLog.rebuildProducerState). The caller does all file I/O
 //! and iterates over the batches.
 //!
-//! | when | snapshot at |
+//! | event | offset of the snapshot that the log takes |
 //! |---|---|
-//! | roll | base of the new segment |
-//! | close, end of a rebuild | log end |
-//! | a segment was recovered | next offset of the segment |
-//! | rebuild reads a segment that [`gets_snapshot_on_rebuild`] | its base |
+//! | a segment rolls | the base offset of the new segment |
+//! | the log closes, or a rebuild ends | the log end offset |
+//! | a segment was recovered | the offset after the segment |
+//! | a rebuild reads a segment that [`gets_snapshot_on_rebuild`] | the base offset of the segment |
 //!
 //! A snapshot is written only if it is [due](ProducerStateManager::is_snapshot_due).
 

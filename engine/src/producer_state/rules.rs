@@ -1,4 +1,7 @@
-//! Side-effect-free validation of a batch against its producer's state (Kafka's ProducerAppendInfo).
+//! Validates a batch against its producer's state, without changing anything (Kafka's ProducerAppendInfo).
+//!
+//! A data batch needs an epoch that is not fenced and the next sequence number. A marker needs a current producer epoch and
+//! coordinator epoch. The origin of an append selects which of these checks apply.
 
 use super::verification::VerificationStateEntry;
 use super::{ProducerRejection, SequenceRule};
@@ -52,7 +55,7 @@ pub(super) struct Marker {
     pub(super) is_transactional: bool,
 }
 
-/// A batch with a producer id.
+/// The part of a batch with a producer id that affects producer state.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Content {
     Data(Data),
@@ -66,6 +69,7 @@ pub(super) enum Content {
 }
 
 impl Known {
+        /// The state of an unknown producer.
     pub(super) const NOTHING: Self = Self {
         producer_epoch: -1,
         coordinator_epoch: -1,
@@ -122,6 +126,7 @@ impl Content {
         if !frame.is_control() {
             return Ok(Self::Data(Data::of(frame)));
         }
+
         // The caller has verified the CRC or read the batch from its own log.
         let batch = frame.without_crc_check();
         let mut decompressor = Decompressor::new();
@@ -132,6 +137,7 @@ impl Content {
                 timestamp: frame.max_timestamp(),
             });
         };
+
         let record = record?;
         let control = ControlRecord::parse(&record)?;
         let Some(EndTransactionMarker { committed, coordinator_epoch }) = control.marker else {
@@ -202,6 +208,7 @@ fn check_sequence(
         let offset = data.base_offset;
         Err(ProducerRejection::OutOfOrderSequence { producer_id, base_sequence, bound, rule, offset })
     };
+
     if let Some(entry) = verification {
         if entry.supports_epoch_bump && base_sequence != 0 && known.last_sequence.is_none() {
             return out_of_order(SequenceRule::FirstOfVerified, 0);
@@ -210,12 +217,15 @@ fn check_sequence(
             return out_of_order(SequenceRule::AboveVerified, entry.lowest_sequence);
         }
     }
-    // An unknown producer may start at any sequence, because its state may have expired (KIP-360). In a partition that
-    // never held a record it cannot have, and accepting a later batch would shut out the first (KAFKA-15591).
+
+        // An unknown producer may start at any sequence, because its state may have expired (KIP-360). The exception is a
+        // partition that never held a record: nothing has expired there, and accepting a later batch would make the log reject
+        // the producer's first one (KAFKA-15591).
     if known.producer_epoch == -1 {
         let is_overtaking = data.base_offset == Offset(0) && base_sequence != 0;
         return if is_overtaking { out_of_order(SequenceRule::FirstOfPartition, 0) } else { Ok(()) };
     }
+
     if data.producer_epoch != known.producer_epoch {
         return if base_sequence == 0 { Ok(()) } else { out_of_order(SequenceRule::FirstOfEpoch, 0) };
     }
@@ -234,10 +244,11 @@ pub(super) fn check_marker(
     if !(0..=2).contains(&transaction_version) {
         return Err(ProducerRejection::TransactionVersion(transaction_version));
     }
+
     let producer_epoch = marker.producer_epoch;
     let known_epoch = known.producer_epoch;
-    // Version 2 bumps the epoch for each transaction. It stays the same only for a retried marker or an
-    // exhausted epoch.
+        // Version 2 bumps the epoch for each transaction. The epoch stays the same only for a retried marker, or if it has
+        // reached its maximum.
     let may_be_equal =
         transaction_version < 2 || known.current_txn_first_offset.is_none() || producer_epoch == i16::MAX;
     let offset = marker.offset;
@@ -249,6 +260,7 @@ pub(super) fn check_marker(
             offset,
         });
     }
+
     let coordinator_epoch = marker.coordinator_epoch;
     let known_epoch = known.coordinator_epoch;
     if coordinator_epoch < known_epoch {

@@ -1,5 +1,7 @@
-//! The producer snapshot file, `S.snapshot`: every producer of a partition after all records below offset S
-//! (Kafka's ProducerStateManager, ProducerSnapshot).
+//! Parses and encodes the producer snapshot file (Kafka's ProducerSnapshot).
+//!
+//! The file `S.snapshot` has the state of every producer of a partition after all records below offset S, so a restart
+//! replays only the batches from S on.
 
 use crate::batch::decrement_sequence;
 use crate::threshold::Threshold;
@@ -8,10 +10,11 @@ use std::collections::HashSet;
 use std::io;
 
 const VERSION: i16 = 1;
+/// The position of the first byte that the CRC covers.
 const CRC_FROM: usize = 6;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 46;
-/// Entries that [`encode_in_pieces`] buffers.
+/// The number of entries that [`encode_in_pieces`] writes at a time.
 const PIECE_ENTRIES: Threshold<usize> = Threshold::new(16_384, &[2]);
 
 /// A corrupt snapshot. Kafka deletes the file and falls back to the previous one.
@@ -159,11 +162,13 @@ impl ProducerSnapshot {
         if version != VERSION {
             return Err(SnapshotError::Version(version));
         }
+
         let stored = u32::from_be_bytes([c0, c1, c2, c3]);
         let computed = crc32c::crc32c(&file[CRC_FROM..]);
         if stored != computed {
             return Err(SnapshotError::Crc { stored, computed });
         }
+
         let count = i32::from_be_bytes([n0, n1, n2, n3]);
         let (chunks, rest) = entries.as_chunks::<ENTRY_BYTES>();
         if !rest.is_empty() || usize::try_from(count) != Ok(chunks.len()) {
@@ -180,6 +185,7 @@ impl ProducerSnapshot {
         let bytes = self.entries.len().saturating_mul(ENTRY_BYTES);
         let count =
             i32::try_from(self.entries.len()).map_err(|_| SnapshotError::Count { count: i32::MAX, bytes })?;
+
         let mut file = Vec::with_capacity(HEADER_BYTES + bytes);
         file.extend_from_slice(&VERSION.to_be_bytes());
         file.extend_from_slice(&[0; 4]);
@@ -187,6 +193,7 @@ impl ProducerSnapshot {
         for entry in &self.entries {
             entry.write(&mut file);
         }
+
         let crc = crc32c::crc32c(&file[CRC_FROM..]);
         file[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
         Ok(file)
@@ -208,6 +215,7 @@ pub(crate) fn encode_in_pieces(
     let declared = i32::try_from(count).map_err(|_| io::ErrorKind::FileTooLarge)?;
     let mut first = [&VERSION.to_be_bytes()[..], &[0; 4], &declared.to_be_bytes()].concat();
     entries.by_ref().take(PIECE_ENTRIES.get()).for_each(|entry| entry.write(&mut first));
+
     let mut crc = crc32c::crc32c(&first[CRC_FROM..]);
     let mut position = first.len();
     let mut piece = Vec::new();
@@ -219,7 +227,8 @@ pub(crate) fn encode_in_pieces(
         position += piece.len();
     }
     debug_assert_eq!(position, HEADER_BYTES + count * ENTRY_BYTES);
-    // The first piece is written last, because it has the CRC.
+
+        // The first piece is written last, because its header has the CRC of all pieces.
     first[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
     write(0, &first)
 }

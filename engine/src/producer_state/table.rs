@@ -1,7 +1,8 @@
-//! Producer id → entry. A producer is either *active*, with a decoded entry in a slot, or *idle*, in an encoded page.
+//! The map from producer ids to their state. It stays small in memory even if millions of producers have each written once.
 //!
-//! A change makes a producer active. Once too many are, each insertion moves a cursor over the slots, which evicts the
-//! producers without an open transaction to the pages. An eviction loses nothing, so no answer depends on it.
+//! A producer is either *active*, with a decoded entry in a numbered slot, or *idle*, in an encoded [page](super::page). Any
+//! change makes a producer active. Once too many are active, insertions move a cursor over the slots, and the producers that
+//! it passes become idle, unless they have an open transaction. This eviction loses no information.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -13,28 +14,34 @@ use super::page::{Page, ROWS_MAX};
 use super::{ProducerEntry, ProducerStateEntry};
 use crate::types::ProducerId;
 
-/// The default number of producers that stay active in any case.
+/// The default number of producers up to which none becomes idle.
 pub(super) const ACTIVE_PRODUCERS_MIN: usize = 1024;
-/// Producers that keep returning get up to this many times more slots.
+/// The limit on the extra slots for idle producers that become active again, as a multiple of `active_min`.
 const RETURNING_FACTOR: usize = 100;
-/// Entries of a snapshot that are decoded at a time.
+/// The number of a snapshot's entries that are converted at a time, which bounds the memory of a load.
 const LOAD_ENTRIES: usize = 32 * ROWS_MAX;
 
+/// The active and idle producers of a partition.
+///
 /// A hash map's load factor is between 7/16 and 7/8, so an inline value costs up to 2.3 times its size. The
 /// map therefore holds only slot numbers, and the slots are in a vector that grows by an eighth.
 #[derive(Clone, Debug)]
 pub(super) struct Table {
+        /// The slot number of each active producer.
     numbers: HashMap<ProducerId, u32, ProducerHash>,
     /// A free slot keeps the id of its last producer.
     slots: Vec<(ProducerId, Entry)>,
+        /// The numbers of the free slots.
     free: Vec<u32>,
     pub(super) idle: IdleProducers,
+        /// The number of producers up to which none becomes idle.
     pub(super) active_min: usize,
-    /// Slots beyond `active_min`. An idle producer that returns adds one and a new producer takes one away, so a large
-    /// working set stays active, and ids that are used once do not.
+        /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes active, and
+        /// shrinks by one for a new producer. So a large working set stays active, while ids that are used once become idle.
     extra_slots: usize,
-    /// Insertions since the cursor last moved.
+        /// The number of insertions since the last check for eviction.
     inserted: usize,
+        /// The next slot that eviction examines.
     cursor: usize,
 }
 
@@ -56,16 +63,17 @@ impl Table {
         self.numbers.len() + self.idle.len()
     }
 
-    /// All slot numbers are below this.
+        /// The number of slots, including the free ones.
     pub(super) fn slots(&self) -> usize {
         self.slots.len()
     }
 
-    /// Its hash keys, which are cheaper to copy than to generate.
+        /// The map's hash keys, for another map to reuse. Copying them is cheaper than generating new ones.
     pub(super) fn hasher(&self) -> ProducerHash {
         *self.numbers.hasher()
     }
 
+        /// Looks up a producer. The entry of an idle one is decoded into a copy.
     #[inline]
     pub(super) fn get(&self, producer_id: ProducerId) -> Option<Cow<'_, Entry>> {
         match self.active(producer_id) {
@@ -74,7 +82,7 @@ impl Table {
         }
     }
 
-    /// Every producer with an open transaction is active.
+        /// Looks up an active producer. Every producer with an open transaction is active.
     #[inline]
     pub(super) fn active(&self, producer_id: ProducerId) -> Option<&Entry> {
         self.number(producer_id).map(|number| self.at(number))
@@ -96,7 +104,7 @@ impl Table {
         &mut self.slots[number as usize].1
     }
 
-    /// Unlike [`get`](Self::get), it keeps an idle producer's page decoded.
+        /// Like [`get`](Self::get), but returns a reference, so an idle producer's whole page stays decoded.
     pub(super) fn view(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
         let entry = self.active(producer_id).or_else(|| {
             let entries = self.idle.page_of(producer_id)?.decoded();
@@ -145,7 +153,7 @@ impl Table {
         self.number(producer_id).unwrap_or_else(|| self.activate(producer_id))
     }
 
-    /// Replaces the contents. Of entries with the same id, the last one counts.
+        /// Replaces the contents with the entries of a snapshot. If an id is repeated, its last entry is used.
     pub(super) fn load(&mut self, mut entries: Vec<&ProducerEntry>) {
         self.clear();
         if !entries.is_sorted_by(|one, next| one.producer_id < next.producer_id) {
@@ -153,6 +161,7 @@ impl Table {
             entries.sort_by_cached_key(|entry| entry.producer_id);
             entries.dedup_by_key(|entry| entry.producer_id);
         }
+
         let are_few = entries.len() <= self.active_min;
         let mut idle = Vec::new();
         for chunk in entries.chunks(LOAD_ENTRIES) {
@@ -173,10 +182,11 @@ impl Table {
         *self = Self::new(self.active_min);
     }
 
-    /// Call it after insertions, once their slot numbers are no longer needed. Its cost is linear in their number.
+        /// Evicts producers if too many are active. Call this after insertions, once their slot numbers are no longer needed.
+        /// The cost is linear in the number of insertions.
     #[inline]
     pub(super) fn evict_if_due(&mut self) {
-        // In groups, so that producers with consecutive ids share the rewrite of a page.
+                // Evict in groups, so that producers with consecutive ids share the rewrite of a page.
         if self.inserted > self.active_min / 4 {
             let inserted = std::mem::take(&mut self.inserted);
             if self.numbers.len() > self.active_min + self.extra_slots {
@@ -185,7 +195,7 @@ impl Table {
         }
     }
 
-    /// Moves the cursor over `count` slots, or all of them.
+        /// Moves the cursor over up to `count` slots, and makes their producers idle unless they have an open transaction.
     #[inline(never)]
     pub(super) fn evict(&mut self, count: usize) {
         let mut evicted = Vec::new();
@@ -200,6 +210,7 @@ impl Table {
             }
         }
         debug_assert_eq!(self.numbers.len() + self.free.len(), self.slots.len(), "a slot is lost or shared");
+
         evicted.sort_unstable_by_key(|(producer_id, _)| *producer_id);
         self.idle.insert(&evicted, self.page_rows());
     }
@@ -222,11 +233,13 @@ impl Table {
         }
     }
 
-    /// Pages are small when `active_min` is, so that tests with a few producers split and merge them.
+        /// The maximum number of rows in a new page. It is small if `active_min` is, so that tests with a few producers split and
+        /// merge pages.
     pub(super) fn page_rows(&self) -> usize {
         self.active_min.clamp(2, ROWS_MAX)
     }
 
+        /// Gives a slot to an idle or new producer, and returns its number.
     #[inline(never)]
     fn activate(&mut self, producer_id: ProducerId) -> u32 {
         let returning = self.idle.remove(producer_id);
@@ -234,6 +247,7 @@ impl Table {
             Some(_) => (self.extra_slots + 1).min(RETURNING_FACTOR * self.active_min),
             None => self.extra_slots.saturating_sub(1),
         };
+
         let number = self.free.pop().unwrap_or_else(|| {
             if self.slots.len() == self.slots.capacity() {
                 self.slots.reserve_exact((self.slots.len() / 8).max(4));
@@ -241,12 +255,14 @@ impl Table {
             self.slots.push((producer_id, Entry::EMPTY));
             u32::try_from(self.slots.len() - 1).expect("4 billion entries do not fit the memory")
         });
+
         self.slots[number as usize] = (producer_id, returning.unwrap_or(Entry::EMPTY));
         self.numbers.insert(producer_id, number);
         self.inserted += 1;
         number
     }
 
+        /// Moves the active producers to a vector without free slots, which changes their slot numbers.
     fn shrink(&mut self) {
         let mut slots = Vec::with_capacity(self.numbers.len());
         for (producer_id, number) in &mut self.numbers {

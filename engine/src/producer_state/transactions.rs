@@ -1,5 +1,8 @@
-//! Tracks a partition's open and unreplicated transactions by first offset (Kafka's TxnMetadata,
-//! CompletedTxn).
+//! Tracks the transactions that hold back a partition's last stable offset (Kafka's TxnMetadata, CompletedTxn).
+//!
+//! A transaction is *open* until its marker is in the log. It is then *ended* until the log *completes* it, which for an abort
+//! must wait for the entry in the transaction index. Open and ended transactions are *undecided*. A completed transaction is
+//! *unreplicated* until the high watermark passes its marker.
 
 use std::collections::VecDeque;
 
@@ -76,7 +79,7 @@ impl CompletedTransaction {
     }
 }
 
-/// Holds at most one open transaction per producer, plus those ended at or above the high watermark.
+/// The open, ended and unreplicated transactions of a partition. A producer has at most one open transaction.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transactions {
     open: OpenTransactions,
@@ -117,14 +120,16 @@ impl Transactions {
         }
     }
 
-    /// Like [`end`](Self::end) for each. Sets their last stable offsets. The next call must be
-    /// [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided), because they are added to `ended` only
-    /// if that has others.
+        /// Like [`end`](Self::end) for each of the transactions, and fills in their last stable offsets.
+        ///
+        /// To save work, this adds them to `ended` only if that is not empty. So the next call must be
+        /// [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
     pub(super) fn end_all(&mut self, transactions: &mut [CompletedTransaction]) {
         let OpenTransactions { queue, gaps } = &mut self.open;
         let mut open = queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first);
         let mut count = 0;
-        // Fast path: the oldest ones end, in order.
+
+                // Fast path: transactions usually end in the order in which they began.
         let mut oldest = open.next();
         while let Some(ended) = transactions.get_mut(count).filter(|ended| oldest == Some(ended.first_offset))
         {
@@ -133,23 +138,25 @@ impl Transactions {
             count += 1;
         }
         queue.drain(..count);
+
         for ended in &mut transactions[count..] {
             self.open.end(ended.first_offset);
             ended.last_stable_offset = self.open.first_offset().unwrap_or(ended.last_offset.next());
         }
+
         if !self.ended.is_empty() {
             self.ended.extend(transactions.iter().map(|ended| ended.first_offset));
         }
     }
 
-    /// For transactions that have just ended and cannot be completed.
+        /// Adds the transactions of the last [`end_all`](Self::end_all) to `ended`, because they cannot be completed.
     pub(super) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
         if self.ended.is_empty() {
             self.ended.extend(transactions.iter().map(|ended| ended.first_offset));
         }
     }
 
-    /// False if it did not end before, or was completed already.
+        /// Moves a transaction from `ended` to `unreplicated`. Returns false if it has not ended, or was already completed.
     #[inline(always)]
     pub(super) fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         let first_offset = transaction.first_offset;
@@ -164,6 +171,7 @@ impl Transactions {
         true
     }
 
+        /// Adds a completed transaction, and drops the unreplicated ones that are nested inside it.
     #[inline(always)]
     fn add_unreplicated(
         &mut self,
@@ -221,8 +229,9 @@ impl Transactions {
 /// a queue; ending one in the middle leaves a gap.
 #[derive(Clone, Debug, Default)]
 struct OpenTransactions {
-    /// `None` marks a gap, which is never at the front.
+        /// The first offset and producer of each transaction. `None` marks a gap, which is never at the front.
     queue: VecDeque<(Offset, Option<ProducerId>)>,
+        /// The number of gaps in `queue`.
     gaps: usize,
 }
 
@@ -249,6 +258,7 @@ impl OpenTransactions {
         }
     }
 
+        /// Turns a transaction into a gap. Removes the gaps at the front, and all gaps once they make up half of the queue.
     #[inline(never)]
     fn end_out_of_order(&mut self, first_offset: Offset) {
         let index = match self.queue.front() {
@@ -260,6 +270,7 @@ impl OpenTransactions {
         {
             self.gaps += 1;
         }
+
         while self.queue.front().is_some_and(|(_, producer)| producer.is_none()) {
             self.queue.pop_front();
             self.gaps -= 1;

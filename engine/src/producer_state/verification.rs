@@ -25,10 +25,12 @@ pub struct VerificationStateEntry {
     pub supports_epoch_bump: bool,
 }
 
-/// One 48-byte entry per producer, kept until it appends a transactional batch or the entry expires.
+/// The pending verifications. A producer has at most one entry of 48 bytes, which is kept until the producer appends a
+/// transactional batch or the entry expires.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verifications {
     entries: HashMap<ProducerId, VerificationStateEntry>,
+        /// The number of guards issued so far.
     guards: u64,
 }
 
@@ -61,6 +63,7 @@ impl Verifications {
                 supports_epoch_bump,
             }
         });
+
         if epoch > entry.epoch {
             entry.epoch = epoch;
             entry.lowest_sequence = sequence;

@@ -1,16 +1,19 @@
-//! The filter for the batches of aborted transactions.
+//! Tells a reader which batches belong to aborted transactions.
+//!
+//! A fetch lists each aborted transaction only by its producer and first offset. From that offset to the producer's ABORT
+//! marker, all of the producer's transactional batches are aborted.
 
 use std::collections::BTreeSet;
 
 use crate::batch::BatchFrame;
 use crate::types::{Offset, ProducerId};
 
-/// The aborted transactions ahead of a consumer. It must see the batches in log order.
+/// The aborted transactions that a reader has not finished. The filter must see the batches in log order.
 #[derive(Debug, Default)]
 pub(super) struct AbortFilter {
-    /// The first offsets of the transactions that were not reached yet, the next one last.
+        /// The transactions that the reader has not reached yet, in descending order of first offset.
     ahead: Vec<(Offset, ProducerId)>,
-    /// The producers that are within an aborted transaction.
+        /// The producers whose aborted transaction has begun, and whose marker is still to come.
     open: BTreeSet<ProducerId>,
 }
 
@@ -27,6 +30,7 @@ impl AbortFilter {
         if self.ahead.is_empty() && self.open.is_empty() || frame.producer_id().0 < 0 {
             return false;
         }
+
         while let Some(&(first_offset, producer_id)) = self.ahead.last()
             && first_offset <= frame.last_offset()
         {

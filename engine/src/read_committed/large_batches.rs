@@ -1,8 +1,9 @@
-//! The large batches that readers are paging through.
+//! A cache of the large batches that readers are paging through.
 //!
-//! A reader that starts inside a batch must check its CRC, decompress it and walk to its record. Doing that for every page would
-//! take quadratic time. So the second such reader leaves its results here, and a reader that reaches the end of the batch removes
-//! them. The first leaves only a note, because it may be a single lookup.
+//! A reader that starts inside a batch must check its CRC, decompress it and walk to its record. Repeating that for every page
+//! of records would take quadratic time. The first such reader only registers the batch, because it may be a single lookup. The
+//! second one caches the decompressed records with an index of their blocks. A reader that reaches the end of the batch removes
+//! it from the cache.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,23 +13,25 @@ use crate::machine::crc::crc32c;
 use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 
-/// A batch with fewer bytes of records is simply read again.
+/// The minimum size of a cached batch's records. A smaller batch is simply read again.
 pub(super) const LARGE_BATCH_BYTES: Threshold<usize> = Threshold::new(16 << 10, &[0]);
 /// A block ends once it has this size.
 const BLOCK_BYTES: Threshold<usize> = Threshold::new(2 << 10, &[20]);
-/// The limits for one log. They bound what readers leave behind if they never finish their batches. The newest batch always stays.
+/// The limits of one log's cache, which bound the memory that unfinished reads leave behind. The newest batch is always kept.
 const BATCHES_MAX: usize = 16;
 const BYTES_MAX: usize = 8 << 20;
 
-/// Consecutive records of a batch.
+/// Consecutive records of a cached batch, which a reader can check and read without the rest of the batch.
 #[derive(Debug)]
 pub(super) struct Block {
     /// Byte positions in the batch's records, after decompression.
     pub(super) bytes: Range<usize>,
+        /// The indexes of the records within the batch.
     pub(super) indexes: Range<i32>,
     /// The offset delta of the last record.
     last_delta: i32,
-    /// The checksum of the bytes, taken when the batch's CRC was right. A mapped page may since have been read from the disk again.
+        /// The checksum of the bytes, computed just after the batch's CRC was verified. Readers check it, because the kernel may
+        /// since have evicted the mapped bytes and read them from the disk again.
     crc: u32,
 }
 
@@ -41,13 +44,13 @@ impl Block {
 /// A batch whose CRC and records have been checked.
 #[derive(Debug)]
 pub(super) struct CheckedBatch {
-    /// The records of a compressed batch.
+        /// The records if the batch is compressed, and otherwise empty.
     pub(super) decompressed: Vec<u8>,
     blocks: Vec<Block>,
 }
 
 impl CheckedBatch {
-    /// `None` if a record is malformed or out of order.
+        /// Divides a batch's decompressed records into blocks. Returns `None` if a record is malformed or out of order.
     fn new(frame: &BatchFrame<'_>, records: &[u8]) -> Option<Self> {
         let block_bytes = BLOCK_BYTES.get();
         let mut blocks = Vec::new();
@@ -67,6 +70,7 @@ impl CheckedBatch {
                 indexes.start = indexes.end;
             }
         });
+
         let decompressed = if frame.is_packed() { records } else { &[] };
         is_valid.then(|| Self { decompressed: decompressed.to_vec(), blocks })
     }
@@ -81,11 +85,12 @@ impl CheckedBatch {
     }
 }
 
+/// An entry of the cache.
 #[derive(Debug)]
 struct Entry {
     /// The header as it was checked, which identifies the batch within its log.
     header: Vec<u8>,
-    /// `None` after the first reader.
+        /// `None` until a second reader starts inside the batch.
     checked: Option<Arc<CheckedBatch>>,
 }
 
@@ -99,7 +104,7 @@ impl Entry {
     }
 }
 
-/// The batches of one list of segments, oldest first.
+/// The cache for one list of a log's segments, oldest entry first.
 #[derive(Debug, Default)]
 pub(crate) struct LargeBatches(Mutex<Vec<Entry>>);
 
@@ -108,7 +113,8 @@ impl LargeBatches {
         self.0.lock().iter().find(|entry| entry.is_of(frame))?.checked.clone()
     }
 
-    /// Notes that a reader starts inside a batch whose CRC is right, and returns the results if they are now shared.
+        /// Records that a reader starts inside a batch whose CRC it has verified. From the second such reader on, this caches
+        /// and returns the checked batch.
     pub(super) fn insert(&self, frame: &BatchFrame<'_>, records: &[u8]) -> Option<Arc<CheckedBatch>> {
         let is_repeated = self.0.lock().iter().any(|entry| entry.is_of(frame));
         let checked = if is_repeated { CheckedBatch::new(frame, records).map(Arc::new) } else { None };

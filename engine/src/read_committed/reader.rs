@@ -1,9 +1,10 @@
 //! Consumer-side filtering of fetched batches (Kafka's CompletedFetch). The broker sends whole batches, and the
 //! consumer skips aborted ones and markers.
 //!
-//! [`CommittedRecords::next`] is the simple loop. [`CommittedRecords::take_run`] is the fast path, which is compiled for each CPU
-//! path, and uses the CRC kernels and record spans of a replay. It leaves every batch and record that it does not accept to the
-//! functions of the simple loop, which report the errors.
+//! There are two loops. [`CommittedRecords::next`] is the *simple loop*, which returns one record at a time.
+//! [`CommittedRecords::take_run`] is the *fast path*, which passes a *run* of many records to a [`RecordSink`]. It is compiled
+//! once for each supported instruction set, and shares its CRC and record decoders with the replay. The fast path reports no
+//! errors itself: it leaves any batch or record that it does not accept to the functions of the simple loop.
 
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -22,24 +23,25 @@ use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead, prefetch_at, prefetch_far};
 use crate::types::{Offset, ProducerId};
 
-/// How far each batch prefetches ahead.
+/// The prefetch distance in bytes at the start of each batch.
 const BATCH_AHEAD: usize = 2048;
-/// How far a run of whole batches prefetches ahead.
+/// The prefetch distance in bytes in a run of whole batches.
 const RUN_AHEAD: usize = 4 << 10;
-/// How far each record prefetches ahead. The CRC reads a whole batch first, so this is more than a store's batch.
+/// The prefetch distance in bytes at each record. It exceeds the size of a store's batch, because the CRC check reads the whole
+/// next batch before its first record.
 const RECORD_AHEAD: usize = 10 << 10;
-/// A reader whose runs may be this long has come far, and takes the page faults of its segment ahead of time.
+/// A caller asks for runs of this size only during a long read, so the reader then takes its page faults ahead of time.
 const LONG_RUN_BYTES: usize = 20 << 10;
 
 /// The receiver of the fast path's records.
 pub(crate) trait RecordSink {
-    /// Names the bytes that the next batches are in.
+        /// Sets the segment that contains the batches of the following records.
     fn set_segment(&mut self, bytes: &Region);
 
     /// Takes the record at `span` in `records`, which are the bytes after the header of `frame`, decompressed.
     fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan);
 
-    /// Removes the last records again.
+        /// Removes the last `count` records, because their batch turned out to be invalid.
     fn take_back(&mut self, count: usize);
 }
 
@@ -57,35 +59,37 @@ pub struct CommittedRecords<B> {
     /// The byte position of the next batch.
     at: usize,
     next_offset: Offset,
-    /// The offset at which the reader pauses. `aborted` is complete below it.
+        /// The offset at which the reader pauses, because `aborted` has only the transactions below it.
     pause_offset: Offset,
     aborted: AbortFilter,
-    /// Set if the bytes are a segment of an open log, and not a fetch.
+        /// Set if the bytes are a segment of an open log rather than the response to a fetch.
     segment: Option<InSegment>,
     batch: Option<Current>,
-    /// The shared results for `batch`, if the reader has started inside a large one.
+        /// The cached form of `batch`, if the reader has started inside a large batch.
     checked: Option<Arc<CheckedBatch>>,
     decompressor: Decompressor,
     options: ConsumeOptions,
 }
 
-/// The state of a reader of an open log. It tolerates neither an incomplete batch nor one out of order.
+/// The extra state for reading a segment of an open log, where an incomplete batch or one out of order is an error.
 #[derive(Debug)]
 struct InSegment {
     order: OffsetOrder,
-    /// The limit of the isolation level. A batch that reaches it is invisible.
+        /// The offset up to which the isolation level allows reading. A batch that contains it or follows it is not returned.
     visible_end: Offset,
-    // The lock guards a cache whose entries are complete or absent.
+        // Unwind safety: the cache's entries are either complete or absent, so a panic cannot leave one half updated.
     large_batches: AssertUnwindSafe<Arc<LargeBatches>>,
 }
 
 /// The batch whose records are being returned.
 #[derive(Clone, Debug)]
 struct Current {
+        /// The position of the batch in the reader's bytes.
     bytes: Range<usize>,
     /// The byte position of the next record in the batch's records, after decompression.
     next_byte: usize,
-    /// The indexes of the checked records that were not read yet: the rest of the batch, or of one block of a large batch.
+        /// The indexes of the records that have passed the CRC check and are still unread. They are the rest of the batch or, in a
+        /// cached large batch, the rest of one block.
     indexes: Range<i32>,
 }
 
@@ -140,7 +144,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         (self.at < self.bytes.as_ref().len()).then_some(self.next_offset.max(after_gap))
     }
 
-    /// Goes on through the batches that start below `until`, whose aborted transactions these are.
+        /// Lets the reader continue through the batches that start below `until`. `aborted` has their aborted transactions.
     pub(crate) fn resume(&mut self, until: Offset, aborted: impl IntoIterator<Item = (ProducerId, Offset)>) {
         self.pause_offset = until;
         self.aborted = AbortFilter::new(aborted);
@@ -195,10 +199,11 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 self.end_block(frame.last_offset())?;
                 continue;
             }
+
             let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
             match Records::resume(&frame, &records[next_byte..], indexes.start).peek_offset() {
-                // The fetch offset is inside the batch. As in Kafka, a record whose offset does not rise is skipped too: a leader
-                // accepts such deltas, and the CRC covers them.
+                                // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not above the
+                                // previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers them.
                 Some(offset) if offset < self.next_offset => _ = self.read_record()?,
                 _ => return Ok(true),
             }
@@ -217,14 +222,16 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             return Ok(None);
         };
         let record = record.map_err(|malformed| fault(malformed.into()))?;
+
         *next_byte += record.size;
         indexes.start += 1;
         self.next_offset = self.next_offset.max(record.offset.next());
         Ok(Some(ConsumedRecord { record, batch: frame }))
     }
 
-    /// Passes up to `count_max` records of a segment to `sink`, and returns their number. That is 0 only if the reader has paused or
-    /// ended. Once it has a record, it starts no batch beyond `bytes_max`, so that a caller who stops early wastes little.
+        /// Passes up to `count_max` records of a segment to `sink`, and returns their number, which is 0 only if the reader has
+        /// paused or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller that stops
+        /// early wastes little work.
     ///
     /// # Errors
     /// Same as [`next`](Self::next). The records before the error were passed.
@@ -238,8 +245,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
     }
 
-    /// Passes the records of the uncompressed batches that start up to the byte `until`, as long as all records of a batch are wanted.
-    /// Returns their number. Like the loop of a table's load, it stops before a batch that it does not accept, and reports no error.
+        /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that starts at
+        /// or before the byte `until`, and before a batch that is invalid or only partly wanted. Reports no error, because the
+        /// caller then continues with [`next_batch`](Self::next_batch).
     #[inline(always)]
     fn take_whole_batches(
         &mut self,
@@ -250,11 +258,12 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     ) -> usize {
         let Some(segment) = self.segment.as_mut().filter(|_| !self.options.control_records) else { return 0 };
         let bytes = self.bytes.as_ref();
-        // Narrower than the segment's rule, so that the batch at the pause is declined.
+                // The last offset that a batch may have. It is below the pause, so the loop stops before the batch that reaches it.
         let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
         if self.next_offset > segment.order.next {
             return 0;
         }
+
         let mut order = OffsetOrder { last, ..segment.order };
         let mut at = self.at;
         let mut count = 0;
@@ -268,11 +277,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             {
                 break;
             }
-            // The records prefetch the rest. All lines at once would fill the queue for memory, and stall.
+
+                        // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's queue
+                        // of memory requests, and stall.
             prefetch_two_lines(bytes, at + RUN_AHEAD);
             if !has_valid_crc(frame.bytes(), cpu) {
                 break;
             }
+
             match (is_data, self.aborted.contains(&frame)) {
                 (true, false) => {
                     let records = &frame.bytes()[HEADER_LEN..];
@@ -293,13 +305,15 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     }
                     count += pushed;
                 }
-                // The marker must be decoded to end the aborted transaction.
+                                // Leave the marker to `next_batch`, which decodes it to end the aborted transaction.
                 (false, true) => break,
                 _ => {}
             }
+
             order.next = frame.last_offset().next();
             at = end;
         }
+
         if at > self.at {
             self.at = at;
             self.next_offset = order.next;
@@ -318,6 +332,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let Some(current) = &mut self.batch else { return Ok(0) };
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
         let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+
         let last_index = frame.records_count() - 1;
         let mut first_delta = self.next_offset.0 - frame.base_offset().0;
         let mut next_byte = current.next_byte;
@@ -343,7 +358,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     true
                 },
             );
-            // Two calls, because a span that could come from either branch would go through memory.
+                        // `take` is called in each branch, because merging the two spans would make the compiler pass them through memory.
             is_valid = if let Some(span) = common_span(records, byte) {
                 take(span)
             } else if let Some(span) = record_span(records, byte) {
@@ -352,6 +367,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 false
             };
         }
+
         self.next_offset = Offset(frame.base_offset().0.saturating_add(first_delta));
         current.next_byte = next_byte;
         current.indexes.start = indexes.start;
@@ -361,17 +377,17 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         if is_valid { Ok(count) } else { Err(self.declined_record()) }
     }
 
-    /// The simple loop's error for the record that the fast path has declined.
+        /// Returns the error that the simple loop reports for the record that the fast path has declined.
     #[cold]
     fn declined_record(&mut self) -> ConsumeError {
         self.read_record().expect_err("both loops accept the same records")
     }
 
-    /// Moves on after the checked records, which usually ends the batch.
+        /// Continues after the last record of `indexes`: with the next block of a large batch, or else by ending the batch.
     #[inline(always)]
     fn end_block(&mut self, last_offset: Offset) -> Result<(), ConsumeError> {
         if self.checked.is_none() || !self.next_block()? {
-            // Not the offset after the last record: that may have been compacted away.
+                        // Use the header's last offset, because compaction may have removed the batch's last records.
             self.next_offset = self.next_offset.max(last_offset.next());
             self.batch = None;
         }
@@ -392,6 +408,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             self.checked = None;
             return Ok(false);
         };
+
         if !block.is_intact(records_of(&frame, Some(checked), &self.decompressor)) {
             let position = current.bytes.start;
             frame.verify().map_err(|mismatch| ConsumeError { position, offset, what: mismatch.into() })?;
@@ -401,7 +418,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(true)
     }
 
-    /// Checks the next batch, and skips it or makes it the current one. Returns whether there was one before the pause.
+        /// Checks the next batch, and either skips it or makes it the current one. Returns false at the end or at the pause.
     #[inline(always)]
     fn next_batch(&mut self, has_valid_crc: impl Fn(&BatchFrame<'_>) -> bool) -> Result<bool, ConsumeError> {
         let position = self.at;
@@ -415,11 +432,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let last_offset = frame.last_offset();
         let fault = |what| ConsumeError { position, offset: base_offset, what };
 
+                // Check the CRC, unless the reader starts inside a batch that an earlier reader has checked.
         let is_resumed = base_offset < self.next_offset;
         let checked = if is_resumed { self.checked_before(&frame) } else { None };
         if checked.is_none() && self.options.check_crcs && !has_valid_crc(&frame) {
             frame.verify().map_err(|mismatch| fault(mismatch.into()))?;
         }
+
+                // In a segment, check the order of offsets, and stop at the visible end or at the pause.
         if let Some(InSegment { order, visible_end, .. }) = &mut self.segment {
             if let Err(misplaced) = order.check(base_offset, last_offset, &rest[frame.size()..]) {
                 return Err(ConsumeError { position, offset: order.next, what: misplaced.into() });
@@ -441,6 +461,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         {
             self.aborted.end(frame.producer_id());
         }
+
         let end = position + frame.size();
         let is_returned = if frame.is_control() { self.options.control_records } else { !is_aborted };
         if is_returned {
@@ -450,7 +471,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             }
             let mut indexes = 0..frame.records_count();
             if is_resumed && let Some(checked) = checked.or_else(|| self.share(&frame)) {
-                // Its blocks are checked one at a time.
+                                // Start with no records, so that `next_block` checks the first block that is needed.
                 indexes = 0..0;
                 self.checked = Some(checked);
             }
@@ -458,6 +479,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         } else {
             self.next_offset = self.next_offset.max(last_offset.next());
         }
+
         if let Some(segment) = &mut self.segment {
             segment.order.next = last_offset.next();
         }
@@ -465,7 +487,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(true)
     }
 
-    /// The results that the reader of an earlier page has left for a batch.
+        /// Looks up a large batch that the reader of an earlier page has cached.
     #[cold]
     fn checked_before(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
         if !frame.is_packed() && frame.size() < LARGE_BATCH_BYTES.get() {
@@ -475,7 +497,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         (checked.decompressed.len() <= self.options.limits.decompressed_bytes_max).then_some(checked)
     }
 
-    /// Leaves the results for a large batch, which was just checked and decompressed, to the readers of later pages.
+        /// Offers a large batch, which was just checked and decompressed, to the cache for the readers of later pages.
     #[cold]
     fn share(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
         let records = records_of(frame, None, &self.decompressor);
@@ -485,14 +507,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         self.segment.as_ref()?.large_batches.insert(frame, records)
     }
 
-    /// Explains why the next bytes are not a batch of format 2. Only a fetch may end inside a batch.
+        /// Returns the reason that the next bytes are not a batch of format 2. The incomplete last batch of a fetch is no error.
     #[cold]
     fn unreadable(&self) -> Result<(), ConsumeError> {
         let mut cursor = BatchCursor::new(self.bytes.as_ref(), self.at as u64);
         let found = if self.segment.is_some() { cursor.next() } else { cursor.next_before_torn_tail() };
         let what = match found.map(|found| found.map(|found| found.frame)) {
             Err(fault) => fault.into(),
-            // A corrupt magic byte must not pass for an old message format.
+                        // Verify the message, so that a corrupt magic byte is not reported as an old message format.
             Ok(Some(Frame::Legacy(message))) => match message.verify() {
                 Ok(()) => FrameError::Magic { magic: message.magic() }.into(),
                 Err(mismatch) => mismatch.into(),
@@ -522,6 +544,7 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
         if bytes_max >= LONG_RUN_BYTES {
             fault_ahead(reader.bytes.as_ref(), reader.at);
         }
+
         let mut count = 0;
         loop {
             count += reader.take_from_batch(count_max - count, sink)?;
@@ -532,6 +555,7 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
                     || reader.take_whole_batches(cpu, count_max - count, until, sink),
                 );
             }
+
             if count == count_max || count > 0 && reader.at > until {
                 return Ok(count);
             }
@@ -554,7 +578,7 @@ fn prefetch_two_lines(bytes: &[u8], at: usize) {
     prefetch_at(bytes, at + BLOCK);
 }
 
-/// Returns a closure. An inline attribute is only allowed on a closure that is an argument.
+/// Returns its argument. Rust allows an inline attribute on a closure only if the closure is an argument.
 #[inline(always)]
 fn inlined<F: FnMut(RecordSpan) -> bool>(closure: F) -> F {
     closure
