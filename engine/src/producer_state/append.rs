@@ -12,9 +12,9 @@
 
 use std::collections::HashMap;
 
-use super::entry::{CachedBatch, Entry};
+use super::entry::{CachedBatch, StateEntry};
 use super::hash::ProducerHash;
-use super::rules::{Content, Data, Known, Marker, ProducerAppendOrigin};
+use super::rules::{BatchContent, Data, KnownState, Marker, ProducerAppendOrigin};
 use super::transactions::CompletedTransaction;
 use super::{BatchMetadata, ProducerRejection, ProducerStateManager, VerificationGuard, rules};
 use crate::batch::{BatchFrame, decrement_sequence};
@@ -37,31 +37,31 @@ pub struct DuplicateBatch {
 #[derive(Clone, Debug)]
 pub struct AppendAnalysis {
     origin: ProducerAppendOrigin,
-        /// The first batch. It is separate from `others` so that a single-batch append does not allocate.
-    first: Option<(ProducerId, Content)>,
-    others: Vec<(ProducerId, Content)>,
+    /// The first batch. It is separate from `others` so that a single-batch append does not allocate.
+    first: Option<(ProducerId, BatchContent)>,
+    others: Vec<(ProducerId, BatchContent)>,
     /// Pending state of the latest batch's producer.
-    newest: Option<(ProducerId, Known)>,
+    newest: Option<(ProducerId, KnownState)>,
     /// Pending state of the other producers in this append.
-    before: HashMap<ProducerId, Known, ProducerHash>,
+    before: HashMap<ProducerId, KnownState, ProducerHash>,
 }
 
 impl AppendAnalysis {
-        /// Validates all later batches as a follower would. The caller guarantees that they only continue the validated ones.
+    /// Validates all later batches as a follower would. The caller guarantees that they only continue the validated ones.
     pub(crate) fn trust_later_batches(&mut self) {
         self.origin = ProducerAppendOrigin::Replication;
     }
 
     /// The producer's pending state, if this append has changed it.
-    fn known(&self, producer_id: ProducerId) -> Option<Known> {
+    fn known(&self, producer_id: ProducerId) -> Option<KnownState> {
         match self.newest {
             Some((id, known)) if id == producer_id => Some(known),
             _ => self.before.get(&producer_id).copied(),
         }
     }
 
-        /// Adds a validated batch. `known` is its producer's state after the batch.
-    fn push(&mut self, producer_id: ProducerId, content: Content, known: Known) {
+    /// Adds a validated batch. `known` is its producer's state after the batch.
+    fn push(&mut self, producer_id: ProducerId, content: BatchContent, known: KnownState) {
         match self.newest.replace((producer_id, known)) {
             Some((before, known)) if before != producer_id => {
                 self.before.insert(before, known);
@@ -109,16 +109,18 @@ impl ProducerStateManager {
             return Ok(None);
         }
 
-        let content = Content::of(frame)?;
+        let content = BatchContent::of(frame)?;
         let installed = self.producers.get(producer_id);
         let installed = installed.as_deref();
-        let known =
-            analysis.known(producer_id).or_else(|| installed.map(Known::of)).unwrap_or(Known::NOTHING);
+        let known = analysis
+            .known(producer_id)
+            .or_else(|| installed.map(KnownState::of))
+            .unwrap_or(KnownState::NOTHING);
         let verification = self.verifications.get(producer_id);
         let origin = analysis.origin;
 
         match &content {
-            Content::Data(data) => {
+            BatchContent::Data(data) => {
                 if origin == ProducerAppendOrigin::Client
                     && let Some(duplicate) = installed.and_then(|entry| entry.duplicate_of(data))
                 {
@@ -129,7 +131,7 @@ impl ProducerStateManager {
                     && (known.current_txn_first_offset.is_none()
                         || known.producer_epoch != data.producer_epoch);
                 if opens && origin != ProducerAppendOrigin::Replication {
-                                        // The epoch is checked first, so that a fenced producer gets that error even if it lacks a guard.
+                    // The epoch is checked first, so that a fenced producer gets that error even if it lacks a guard.
                     rules::check_epoch(producer_id, data.producer_epoch, &known, data.base_offset)?;
                     let is_verified = guard.is_some() && guard == verification.map(|entry| entry.guard);
                     if self.verifies_transactions && !is_verified {
@@ -139,10 +141,10 @@ impl ProducerStateManager {
 
                 rules::check_data(producer_id, data, &known, verification, origin)?;
             }
-            Content::Marker(marker) if origin != ProducerAppendOrigin::Replication => {
+            BatchContent::Marker(marker) if origin != ProducerAppendOrigin::Replication => {
                 rules::check_marker(producer_id, marker, &known, transaction_version)?;
             }
-            Content::Marker(_) | Content::EmptyControl { .. } => {}
+            BatchContent::Marker(_) | BatchContent::EmptyControl { .. } => {}
         }
 
         let known = known.after(&content);
@@ -166,12 +168,12 @@ impl ProducerStateManager {
             let entry = self.producers.at_mut(number);
             debug_assert!(
                 analysis.origin == ProducerAppendOrigin::Replication
-                    || Known::of(entry).after(&content).producer_epoch >= entry.producer_epoch(),
+                    || KnownState::of(entry).after(&content).producer_epoch >= entry.producer_epoch(),
                 "a leader has appended a fenced batch of {producer_id:?}"
             );
 
             match content {
-                Content::Data(data) => {
+                BatchContent::Data(data) => {
                     entry.append(&data);
                     if data.is_transactional {
                         if entry.current_txn_first_offset().is_none() {
@@ -181,8 +183,10 @@ impl ProducerStateManager {
                         self.verifications.on_transactional_batch(producer_id, data.producer_epoch, false);
                     }
                 }
-                Content::Marker(marker) => completed.extend(self.apply_marker(producer_id, number, &marker)),
-                Content::EmptyControl { producer_epoch, timestamp } => {
+                BatchContent::Marker(marker) => {
+                    completed.extend(self.apply_marker(producer_id, number, &marker))
+                }
+                BatchContent::EmptyControl { producer_epoch, timestamp } => {
                     if producer_epoch >= entry.producer_epoch() {
                         entry.set_producer_epoch(producer_epoch);
                         entry.last_timestamp = timestamp;
@@ -196,7 +200,7 @@ impl ProducerStateManager {
         completed
     }
 
-        /// Applies a marker to the producer in slot `number`, and returns the transaction that it ends.
+    /// Applies a marker to the producer in slot `number`, and returns the transaction that it ends.
     #[inline(always)]
     pub(super) fn apply_marker(
         &mut self,
@@ -208,7 +212,7 @@ impl ProducerStateManager {
         Some(self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
     }
 
-        /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the caller must end.
+    /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the caller must end.
     #[inline(always)]
     pub(super) fn record_marker(
         &mut self,
@@ -242,7 +246,7 @@ impl ProducerStateManager {
         self.transactions.complete_all(transactions);
     }
 
-        /// Keeps transactions that have just ended undecided, so that they continue to hold back the last stable offset.
+    /// Keeps transactions that have just ended undecided, so that they continue to hold back the last stable offset.
     pub(crate) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
         self.transactions.leave_undecided(transactions);
     }
@@ -298,8 +302,8 @@ impl ProducerStateManager {
     }
 }
 
-impl Known {
-    pub(super) fn of(entry: &Entry) -> Self {
+impl KnownState {
+    pub(super) fn of(entry: &StateEntry) -> Self {
         Self {
             producer_epoch: entry.producer_epoch(),
             coordinator_epoch: entry.coordinator_epoch,
@@ -309,8 +313,8 @@ impl Known {
     }
 }
 
-impl Entry {
-        /// Caches a data batch, and takes over its epoch and timestamp.
+impl StateEntry {
+    /// Caches a data batch, and takes over its epoch and timestamp.
     fn append(&mut self, data: &Data) {
         self.set_producer_epoch(data.producer_epoch);
         self.last_timestamp = data.timestamp;

@@ -26,21 +26,21 @@ use crate::types::ProducerId;
 
 /// The checkpoint file behind the unread blocks. The log implements it, because this module does no I/O itself.
 pub(crate) trait PageSource: Debug + Send + Sync + RefUnwindSafe {
-        /// Opens the checkpoint file.
+    /// Opens the checkpoint file.
     fn open(&self) -> io::Result<BlockSource>;
 
-        /// Recomputes the producers of an unreadable block without the checkpoint. `cause` is the error of the read.
-    fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error>;
+    /// Recomputes the producers of an unreadable block without the checkpoint. `cause` is the error of the read.
+    fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<ProducerPages, Error>;
 
     /// Keeps the next open from using the checkpoint, after a rebuild has failed with a lasting error.
     fn discard(&self, error: &Error);
 }
 
 /// The content of a leaf: pages in ascending order of producer id. No page is empty, and their id ranges do not overlap.
-pub(crate) struct Pages(pub(super) Vec<Page>);
+pub(crate) struct ProducerPages(pub(super) Vec<Page>);
 
-impl Pages {
-        /// Parses a sequence of pages, whose checksum the caller has verified.
+impl ProducerPages {
+    /// Parses a sequence of pages, whose checksum the caller has verified.
     pub(crate) fn read(mut bytes: &[u8]) -> Option<Self> {
         let mut pages: Vec<Page> = Vec::new();
         while !bytes.is_empty() {
@@ -59,7 +59,7 @@ impl Pages {
     }
 }
 
-impl Leaf for Pages {
+impl Leaf for ProducerPages {
     type Summary = Bounds;
 
     fn parse(bytes: Region) -> Option<Self> {
@@ -74,7 +74,7 @@ pub(crate) struct Bounds {
     pub(crate) last_id: ProducerId,
     pub(crate) min_timestamp: i64,
     pub(super) max_timestamp: i64,
-        /// The number of producers.
+    /// The number of producers.
     pub(crate) len: usize,
     pub(super) stored_bytes: usize,
 }
@@ -93,7 +93,7 @@ impl Summary for Bounds {
         out.put_i64(self.last_id.0);
         out.put_i64(self.min_timestamp);
         out.put_i64(self.max_timestamp);
-                // Both fit in 32 bits, because a checkpoint of 2 GiB or more is never used.
+        // Both fit in 32 bits, because a checkpoint of 2 GiB or more is never used.
         out.put_u32(self.len as u32);
         out.put_u32(self.stored_bytes as u32);
     }
@@ -132,7 +132,7 @@ struct StoredLeaf {
 }
 
 impl StoredLeaves {
-        /// Finds a stored leaf that can be reused, because its pages equal a prefix of `pages`.
+    /// Finds a stored leaf that can be reused, because its pages equal a prefix of `pages`.
     fn find(&self, pages: &[&Page]) -> Option<&Arc<StoredLeaf>> {
         let first_id = pages.first()?.first_id;
         let leaf = &self.0[self.0.binary_search_by_key(&first_id, |leaf| leaf.first_id).ok()?];
@@ -180,10 +180,10 @@ fn push_new_leaf(tree: &mut TreeWriter<Bounds>, pages: &[&Page], stored: &Stored
 
 /// Returns the content of a block from memory, from the file, or else by rebuilding it. Opens `file` if necessary.
 pub(super) fn read_or_rebuild<'b>(
-    block: &'b TreeBlock<Pages>,
+    block: &'b TreeBlock<ProducerPages>,
     source: &dyn PageSource,
     file: &mut Option<BlockSource>,
-) -> Result<&'b Content<Pages>, Error> {
+) -> Result<&'b Content<ProducerPages>, Error> {
     if let Some(content) = block.content() {
         return Ok(content);
     }
@@ -197,12 +197,12 @@ pub(super) fn read_or_rebuild<'b>(
         Err(cause) => cause,
     };
 
-        // The read may have failed because another thread has since read all blocks and replaced the file.
+    // The read may have failed because another thread has since read all blocks and replaced the file.
     if let Some(content) = block.content() {
         return Ok(content);
     }
     let rebuilt = source.rebuild(block.summary(), cause);
-        // Likewise, that thread may have finished during the rebuild, and deleted the files that the rebuild needs.
+    // Likewise, that thread may have finished during the rebuild, and deleted the files that the rebuild needs.
     if let Some(content) = block.content() {
         return Ok(content);
     }

@@ -23,16 +23,16 @@ pub struct CachedBatch {
 
 /// A producer's state: 56 bytes, plus 96 from the second batch on.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct StateEntry {
     pub(super) last_timestamp: i64,
     current_txn_first_offset: Offset,
-        /// The latest batch. Valid only if `batches > 0`.
+    /// The latest batch. Valid only if `batches > 0`.
     newest: CachedBatch,
-        /// The `batches − 1` batches before `newest`, oldest first. Boxed, because many producers send only one batch.
+    /// The `batches − 1` batches before `newest`, oldest first. Boxed, because many producers send only one batch.
     older: Option<Box<[CachedBatch; BATCHES_RETAINED - 1]>>,
     pub(super) coordinator_epoch: i32,
     producer_epoch: i16,
-        /// The number of cached batches.
+    /// The number of cached batches.
     batches: u8,
 }
 
@@ -41,7 +41,7 @@ const NO_BATCH: CachedBatch = CachedBatch {
     timestamp: -1,
 };
 
-impl Entry {
+impl StateEntry {
     /// The state of an unknown producer.
     pub(super) const EMPTY: Self = Self {
         last_timestamp: -1,
@@ -71,8 +71,8 @@ impl Entry {
         }
     }
 
-        /// Takes over everything except the open transaction from a snapshot's entry. A snapshot has only the latest batch, so
-        /// the cached batches of the same epoch are kept.
+    /// Takes over everything except the open transaction from a snapshot's entry. A snapshot has only the latest batch, so
+    /// the cached batches of the same epoch are kept.
     pub(super) fn merge_snapshot(&mut self, entry: &ProducerEntry) {
         self.last_timestamp = entry.last_timestamp;
         self.coordinator_epoch = entry.coordinator_epoch;
@@ -128,7 +128,7 @@ impl Entry {
         }
     }
 
-        /// The cached batches, oldest first.
+    /// The cached batches, oldest first.
     pub(super) fn batches(&self) -> impl DoubleEndedIterator<Item = &CachedBatch> {
         let before = usize::from(self.batches).saturating_sub(1);
         let older = self.older.as_deref().map_or(&[][..], |older| &older[..before]);
@@ -140,7 +140,7 @@ impl Entry {
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerStateEntry<'a> {
     pub(super) producer_id: ProducerId,
-    pub(super) entry: &'a Entry,
+    pub(super) entry: &'a StateEntry,
 }
 
 impl<'a> ProducerStateEntry<'a> {
@@ -191,14 +191,14 @@ mod tests {
 
     #[test]
     fn an_entry_has_the_promised_size() {
-        assert_eq!(size_of::<Entry>(), 56);
+        assert_eq!(size_of::<StateEntry>(), 56);
         assert_eq!(size_of::<CachedBatch>(), 24);
         assert_eq!(size_of::<(ProducerId, u32)>(), 16);
     }
 
     #[test]
     fn five_batches_are_kept_oldest_first() {
-        let mut entry = Entry::EMPTY;
+        let mut entry = StateEntry::EMPTY;
         for count in 1..20 {
             let metadata = BatchMetadata { last_sequence: count, last_offset: Offset(0), offset_delta: 0 };
             entry.push(CachedBatch { metadata, timestamp: 0 });

@@ -9,9 +9,9 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::blocks::{self, Bounds, PageSource, Pages, StoredLeaves};
-use super::entry::Entry;
-use super::page::{Page, ROWS_MAX, Row};
+use super::blocks::{self, Bounds, PageSource, ProducerPages, StoredLeaves};
+use super::entry::StateEntry;
+use super::page::{IdleRow, Page, ROWS_MAX};
 use crate::checkpoint::{BYTES_PER_SEEK, BlockSource, Content, EncodedTree, TreeBlock};
 use crate::error::Error;
 use crate::types::ProducerId;
@@ -22,47 +22,47 @@ const EXPIRATION_PAGES: usize = 256;
 /// The idle producers of one partition, in pages and unread blocks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IdleProducers {
-        /// The pages by their first id. No page is empty, and their id ranges do not overlap.
+    /// The pages by their first id. No page is empty, and their id ranges do not overlap.
     pages: BTreeMap<ProducerId, Page>,
-        /// The unread blocks by their first id. Their ranges overlap neither each other nor a page, and contain no active producer.
-    unread: BTreeMap<ProducerId, Arc<TreeBlock<Pages>>>,
+    /// The unread blocks by their first id. Their ranges overlap neither each other nor a page, and contain no active producer.
+    unread: BTreeMap<ProducerId, Arc<TreeBlock<ProducerPages>>>,
     /// The source of the unread blocks, while there are any.
     source: Option<Arc<dyn PageSource>>,
     /// The producers in unread blocks have expired up to this timestamp, and are dropped when their block is read.
     expired_up_to: Option<i64>,
-        /// The number of blocks that were read for single producers.
+    /// The number of blocks that were read for single producers.
     seeks: u64,
-        /// The number of producers, including those in unread blocks.
+    /// The number of producers, including those in unread blocks.
     len: usize,
-        /// The stored size of the pages, including those in unread blocks.
+    /// The stored size of the pages, including those in unread blocks.
     stored_bytes: usize,
 }
 
 impl IdleProducers {
-        /// Opens a checkpoint's tree from its root, whose checksum the caller has verified. Reads no block.
+    /// Opens a checkpoint's tree from its root, whose checksum the caller has verified. Reads no block.
     pub(crate) fn of_root(root: &[u8], source: Arc<dyn PageSource>) -> Option<Self> {
         let mut idle = Self { source: Some(source), ..Self::default() };
         TreeBlock::parse_root(root)?.into_iter().for_each(|block| idle.add_block(block));
         Some(idle)
     }
 
-        /// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also returns
-        /// the leaves of the new tree.
+    /// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also returns
+    /// the leaves of the new tree.
     pub(crate) fn encode(&self, stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
         blocks::encode(&Vec::from_iter(self.pages()), stored, start)
     }
 
-        /// Copies the producers within `ids` for which `keeps` returns true.
+    /// Copies the producers within `ids` for which `keeps` returns true.
     pub(crate) fn select(
         &self,
         ids: RangeInclusive<ProducerId>,
         keeps: impl Fn(ProducerId) -> bool,
-    ) -> Pages {
+    ) -> ProducerPages {
         let from = self.page_of(*ids.start()).map_or(*ids.start(), |page| page.first_id);
         let rows = self.pages.range(from..=*ids.end()).flat_map(|(_, page)| page.rows());
         let rows =
             Vec::from_iter(rows.filter(|row| ids.contains(&row.producer_id) && keeps(row.producer_id)));
-        Pages(rows.chunks(ROWS_MAX).map(Page::new).collect())
+        ProducerPages(rows.chunks(ROWS_MAX).map(Page::new).collect())
     }
 
     // ---- unread blocks ----
@@ -77,7 +77,7 @@ impl IdleProducers {
         self.seeks * BYTES_PER_SEEK > self.stored_bytes as u64
     }
 
-        /// Reads the blocks from the root of the tree down to the leaf that may have the producer.
+    /// Reads the blocks from the root of the tree down to the leaf that may have the producer.
     #[inline(never)]
     pub(super) fn read(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         let mut file = None;
@@ -88,7 +88,7 @@ impl IdleProducers {
         Ok(())
     }
 
-        /// Reads all blocks, a level of the tree at a time, because a level is sequential in the file.
+    /// Reads all blocks, a level of the tree at a time, because a level is sequential in the file.
     pub(super) fn read_all(&mut self) -> Result<(), Error> {
         let mut file = None;
         while self.has_unread() {
@@ -114,7 +114,7 @@ impl IdleProducers {
         self.drop_unread(|bounds| bounds.max_timestamp <= up_to);
     }
 
-        /// Drops the source once no block is unread. After a rebuild, it holds a second copy of all producers.
+    /// Drops the source once no block is unread. After a rebuild, it holds a second copy of all producers.
     fn release_source(&mut self) {
         if !self.has_unread() {
             self.source = None;
@@ -127,7 +127,7 @@ impl IdleProducers {
         (producer_id <= block.summary().last_id).then_some(*first_id)
     }
 
-        /// Replaces an unread block with its pages or child blocks. `file` keeps the checkpoint open for the caller's next block.
+    /// Replaces an unread block with its pages or child blocks. `file` keeps the checkpoint open for the caller's next block.
     fn read_block(&mut self, first_id: ProducerId, file: &mut Option<BlockSource>) -> Result<(), Error> {
         let block = Arc::clone(&self.unread[&first_id]);
         let source = Arc::clone(self.source.as_ref().expect("blocks come with their source"));
@@ -164,7 +164,7 @@ impl IdleProducers {
         }
     }
 
-    fn add_block(&mut self, block: Arc<TreeBlock<Pages>>) {
+    fn add_block(&mut self, block: Arc<TreeBlock<ProducerPages>>) {
         let bounds = *block.summary();
         self.len += bounds.len;
         self.stored_bytes += bounds.stored_bytes;
@@ -188,7 +188,7 @@ impl IdleProducers {
         self.len
     }
 
-        /// All pages, in ascending order of producer id.
+    /// All pages, in ascending order of producer id.
     pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
         assert!(!self.has_unread(), "all idle producers must be read first");
         self.pages.values()
@@ -201,11 +201,11 @@ impl IdleProducers {
     }
 
     #[inline(never)]
-    pub(super) fn get(&self, producer_id: ProducerId) -> Option<Entry> {
+    pub(super) fn get(&self, producer_id: ProducerId) -> Option<StateEntry> {
         self.page_of(producer_id)?.get(producer_id)
     }
 
-    pub(super) fn remove(&mut self, producer_id: ProducerId) -> Option<Entry> {
+    pub(super) fn remove(&mut self, producer_id: ProducerId) -> Option<StateEntry> {
         let first_id = self.page_of(producer_id)?.first_id;
         let page = self.pages.get_mut(&first_id)?;
         let entry = page.remove(producer_id)?;
@@ -216,20 +216,20 @@ impl IdleProducers {
         Some(entry)
     }
 
-        /// Adds producers that are not idle yet. `entries` must be in ascending order of id. A page gets at most `page_rows` rows.
-    pub(super) fn insert(&mut self, entries: &[(ProducerId, Entry)], page_rows: usize) {
-        self.insert_rows(&Row::of_entries(entries, &mut Vec::new()), page_rows);
+    /// Adds producers that are not idle yet. `entries` must be in ascending order of id. A page gets at most `page_rows` rows.
+    pub(super) fn insert(&mut self, entries: &[(ProducerId, StateEntry)], page_rows: usize) {
+        self.insert_rows(&IdleRow::of_entries(entries, &mut Vec::new()), page_rows);
     }
 
-        /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, and returns the id to continue from. If `is_expired`
-        /// holds for a timestamp, it must hold for all earlier ones.
+    /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, and returns the id to continue from. If `is_expired`
+    /// holds for a timestamp, it must hold for all earlier ones.
     pub(super) fn remove_expired(
         &mut self,
         from: ProducerId,
         is_expired: impl Fn(i64) -> bool,
         page_rows: usize,
     ) -> Option<ProducerId> {
-                // Start with the page that contains `from`, because pages may have been merged since the last step.
+        // Start with the page that contains `from`, because pages may have been merged since the last step.
         let from = self.pages.range(..=from).next_back().map_or(from, |(first_id, _)| *first_id);
         let mut later = self.pages.range(from..).map(|(_, page)| page);
         let affected = later.by_ref().take(EXPIRATION_PAGES).filter(|page| is_expired(page.min_timestamp));
@@ -239,13 +239,13 @@ impl IdleProducers {
         let removed = Vec::from_iter(affected.into_iter().map(|first_id| self.remove_page(first_id)));
         let mixed = removed.iter().filter(|page| !is_expired(page.max_timestamp));
         let kept = mixed.flat_map(Page::rows).filter(|row| !is_expired(row.last_timestamp));
-                // The remaining rows join the neighbouring pages, so that expiration leaves no nearly empty pages.
+        // The remaining rows join the neighbouring pages, so that expiration leaves no nearly empty pages.
         self.insert_rows(&Vec::from_iter(kept), page_rows);
         next
     }
 
-        /// Merges rows, in ascending order of id, into the pages that they belong to. Splits an overfull page evenly.
-    fn insert_rows(&mut self, mut rows: &[Row<'_>], page_rows: usize) {
+    /// Merges rows, in ascending order of id, into the pages that they belong to. Splits an overfull page evenly.
+    fn insert_rows(&mut self, mut rows: &[IdleRow<'_>], page_rows: usize) {
         while let Some(first) = rows.first() {
             let (target, next) = self.place_of(first.producer_id);
             let count = next.map_or(rows.len(), |next| rows.partition_point(|row| row.producer_id < next));
@@ -265,7 +265,7 @@ impl IdleProducers {
         }
     }
 
-        /// Returns the first id of the page that a new row joins, if any, and the first id of the page or block after that page.
+    /// Returns the first id of the page that a new row joins, if any, and the first id of the page or block after that page.
     fn place_of(&self, producer_id: ProducerId) -> (Option<ProducerId>, Option<ProducerId>) {
         let page_after = |id| self.pages.range((Excluded(id), Unbounded)).next().map(|(first, _)| *first);
         let block_before = self.unread.range(..producer_id).next_back().map(|(first, _)| *first);

@@ -5,10 +5,10 @@
 
 use std::borrow::Cow;
 
-use super::entry::Entry;
+use super::entry::StateEntry;
 use super::idle::IdleProducers;
-use super::table::{ACTIVE_PRODUCERS_MIN, Table};
-use super::transactions::Transactions;
+use super::table::{ACTIVE_PRODUCERS_MIN, ProducerTable};
+use super::transactions::TransactionTracker;
 use super::verification::{VerificationStateEntry, Verifications};
 use super::{
     OngoingTransaction, ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateEntry,
@@ -26,8 +26,8 @@ use crate::types::{Offset, ProducerId};
 /// 100,000 more stay active if they keep appending. Only [expiration](Self::remove_expired) bounds the number of producers.
 #[derive(Clone, Debug)]
 pub struct ProducerStateManager {
-    pub(super) producers: Table,
-    pub(super) transactions: Transactions,
+    pub(super) producers: ProducerTable,
+    pub(super) transactions: TransactionTracker,
     pub(super) verifications: Verifications,
     pub(super) map_end_offset: Offset,
     producer_id_expiration_ms: i64,
@@ -39,8 +39,8 @@ impl ProducerStateManager {
     /// (`producer.id.expiration.ms`, at least 1) is how long a producer is retained after its last timestamp.
     pub fn new(producer_id_expiration_ms: i64) -> Self {
         Self {
-            producers: Table::new(ACTIVE_PRODUCERS_MIN),
-            transactions: Transactions::default(),
+            producers: ProducerTable::new(ACTIVE_PRODUCERS_MIN),
+            transactions: TransactionTracker::default(),
             verifications: Verifications::default(),
             map_end_offset: Offset(0),
             producer_id_expiration_ms,
@@ -112,7 +112,7 @@ impl ProducerStateManager {
             let entry = self.producers.active(producer_id);
             OngoingTransaction {
                 producer_id,
-                producer_epoch: entry.map_or(-1, Entry::producer_epoch),
+                producer_epoch: entry.map_or(-1, StateEntry::producer_epoch),
                 coordinator_epoch: entry.map_or(-1, |entry| entry.coordinator_epoch),
                 first_offset,
                 last_timestamp: entry.map_or(-1, |entry| entry.last_timestamp),
@@ -150,8 +150,8 @@ impl ProducerStateManager {
         before - self.len()
     }
 
-        /// One short step of [`remove_expired`](Self::remove_expired). Start with `from` as `None`, and pass each result to the
-        /// next step until the result is `None`.
+    /// One short step of [`remove_expired`](Self::remove_expired). Start with `from` as `None`, and pass each result to the
+    /// next step until the result is `None`.
     pub(crate) fn remove_some_expired(
         &mut self,
         from: Option<ProducerId>,
@@ -183,8 +183,8 @@ impl ProducerStateManager {
         !self.is_empty() || !self.verifications.is_empty()
     }
 
-        /// A Unix time in ms before which nothing expires, or `None` if no producer can expire. With many producers or a pending
-        /// verification, it returns `i64::MIN` instead of reading every timestamp.
+    /// A Unix time in ms before which nothing expires, or `None` if no producer can expire. With many producers or a pending
+    /// verification, it returns `i64::MIN` instead of reading every timestamp.
     pub(crate) fn next_expiry_ms(&self) -> Option<i64> {
         if self.is_large() || !self.verifications.is_empty() {
             return Some(i64::MIN);
@@ -194,12 +194,12 @@ impl ProducerStateManager {
         Some(oldest_ms.saturating_add(self.producer_id_expiration_ms))
     }
 
-        /// Sets the number of producers up to which none becomes idle.
+    /// Sets the number of producers up to which none becomes idle.
     pub(crate) fn set_active_min(&mut self, count: usize) {
         self.producers.active_min = count;
     }
 
-        /// Whether there are so many producers that writing a snapshot is expensive.
+    /// Whether there are so many producers that writing a snapshot is expensive.
     pub(crate) fn is_large(&self) -> bool {
         self.producers.idle.len() > 0 || self.len() > self.producers.active_min
     }
@@ -215,8 +215,8 @@ impl ProducerStateManager {
         std::mem::take(&mut self.producers.idle)
     }
 
-        /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false and changes nothing if this state already has idle
-        /// producers, or if one of its active producers may be in `idle`.
+    /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false and changes nothing if this state already has idle
+    /// producers, or if one of its active producers may be in `idle`.
     pub(crate) fn join_idle(&mut self, mut idle: IdleProducers) -> bool {
         let mut lacks = |producer_id| idle.read(producer_id).is_ok() && idle.get(producer_id).is_none();
         let is_disjoint = self.producers.idle.len() == 0
@@ -233,7 +233,7 @@ impl ProducerStateManager {
         self.producers.idle.has_unread()
     }
 
-        /// Reads a producer from the recovery checkpoint if it is still unread. Call this before any other use of the producer.
+    /// Reads a producer from the recovery checkpoint if it is still unread. Call this before any other use of the producer.
     ///
     /// # Errors
     /// The read failed with a transient error, or its block is damaged and cannot be rebuilt in full. No producer has changed.
@@ -242,8 +242,8 @@ impl ProducerStateManager {
         if self.has_unread() { self.producers.idle.read(producer_id) } else { Ok(()) }
     }
 
-        /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row. Reads all of them once that is
-        /// cheaper than further seeks.
+    /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row. Reads all of them once that is
+    /// cheaper than further seeks.
     #[inline]
     pub(crate) fn read_idle_ahead(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         if self.has_unread() && self.producers.idle.is_worth_reading_all() {
@@ -257,7 +257,7 @@ impl ProducerStateManager {
         self.producers.idle.read_all()
     }
 
-        /// Returns this state if no producer is unread, and otherwise a copy in which all have been read.
+    /// Returns this state if no producer is unread, and otherwise a copy in which all have been read.
     pub(crate) fn fully_loaded(&self) -> Result<Cow<'_, Self>, Error> {
         let mut whole = Cow::Borrowed(self);
         if self.has_unread() {
@@ -297,8 +297,8 @@ impl ProducerStateManager {
         self.map_end_offset = offset;
     }
 
-        /// The marker offset and first offset of each ended transaction whose marker is not replicated yet. These transactions
-        /// hold back the last stable offset, but a snapshot omits them.
+    /// The marker offset and first offset of each ended transaction whose marker is not replicated yet. These transactions
+    /// hold back the last stable offset, but a snapshot omits them.
     pub(crate) fn unreplicated(&self) -> Vec<(Offset, Offset)> {
         self.transactions.unreplicated.iter().copied().collect()
     }
@@ -324,7 +324,7 @@ impl ProducerStateManager {
         ProducerSnapshot { entries }
     }
 
-        /// The entries of a [snapshot](Self::snapshot). Unlike [`entries`](Self::entries), this keeps no idle producer decoded.
+    /// The entries of a [snapshot](Self::snapshot). Unlike [`entries`](Self::entries), this keeps no idle producer decoded.
     pub(crate) fn snapshot_entries(&self) -> impl Iterator<Item = ProducerEntry> {
         self.producers.snapshot_entries()
     }
@@ -349,11 +349,11 @@ impl ProducerStateManager {
         open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
     }
 
-        /// Adds the epochs and last batches of a snapshot to a state that was replayed from a compacted log up to the snapshot's
-        /// offset. Compaction may have removed the batches that had them.
-        ///
-        /// The replayed transactions are kept, because the snapshot's are less accurate: it omits those with an unreplicated
-        /// marker, and may list an open one that the cleaner has since removed.
+    /// Adds the epochs and last batches of a snapshot to a state that was replayed from a compacted log up to the snapshot's
+    /// offset. Compaction may have removed the batches that had them.
+    ///
+    /// The replayed transactions are kept, because the snapshot's are less accurate: it omits those with an unreplicated
+    /// marker, and may list an open one that the cleaner has since removed.
     pub(crate) fn merge_snapshot(&mut self, snapshot: &ProducerSnapshot, now_ms: i64) {
         for entry in &snapshot.entries {
             let is_known = self.producers.get(entry.producer_id).is_some();
@@ -386,8 +386,8 @@ impl ProducerStateManager {
         supports_epoch_bump: bool,
         now_ms: i64,
     ) -> Result<Option<VerificationGuard>, ProducerRejection> {
-                // If the read fails, the producer is treated as unknown. That is safe, because the append repeats the read and the
-                // check of the epoch.
+        // If the read fails, the producer is treated as unknown. That is safe, because the append repeats the read and the
+        // check of the epoch.
         if self.read_idle(producer_id).is_ok()
             && let Some(entry) = self.producers.get(producer_id)
         {

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use super::hash::ProducerHash;
-use super::rules::{self, Known, Marker};
+use super::rules::{self, KnownState, Marker};
 use super::transactions::CompletedTransaction;
 use super::{ProducerRejection, ProducerStateManager};
 use crate::batch::TransactionMarker;
@@ -20,11 +20,11 @@ const LOOKUPS: usize = 64;
 /// so no marker affects the validation of another.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerGroup {
-        /// The slot number of each marker's producer, or [`UNKNOWN`].
+    /// The slot number of each marker's producer, or [`UNKNOWN`].
     numbers: Vec<u32>,
-        /// For each slot number, whether its producer is in the group.
+    /// For each slot number, whether its producer is in the group.
     known: Vec<bool>,
-        /// The producers in the group that have no slot.
+    /// The producers in the group that have no slot.
     unknown: HashSet<ProducerId, ProducerHash>,
 }
 
@@ -64,7 +64,7 @@ fn content(marker: &TransactionMarker, offset: Offset, timestamp: i64) -> Marker
 fn check(
     marker: &TransactionMarker,
     content: &Marker,
-    known: &Known,
+    known: &KnownState,
     version: i16,
 ) -> Result<(), ProducerRejection> {
     rules::check_marker(marker.producer_id, content, known, version)?;
@@ -78,8 +78,8 @@ fn check(
 }
 
 impl ProducerStateManager {
-        /// Validates markers and adds them to the group, stopping at the first that cannot be added. The markers get the offsets
-        /// from `first` on. `parts` returns a request's marker and its producer's transaction version: 0, 1 or 2.
+    /// Validates markers and adds them to the group, stopping at the first that cannot be added. The markers get the offsets
+    /// from `first` on. `parts` returns a request's marker and its producer's transaction version: 0, 1 or 2.
     pub(crate) fn check_markers<R>(
         &self,
         group: &mut MarkerGroup,
@@ -96,7 +96,7 @@ impl ProducerStateManager {
         let mut rest = requests;
         let mut lookups = 2;
         while let Some(chunk) = rest.split_off(..lookups.min(rest.len())).filter(|chunk| !chunk.is_empty()) {
-                        // Chunks start small, because the lookups after a rejected marker are wasted and repeated by the next call.
+            // Chunks start small, because the lookups after a rejected marker are wasted and repeated by the next call.
             lookups = LOOKUPS.min(4 * lookups);
             let start = numbers.len();
             numbers.extend(chunk.iter().map(|request| {
@@ -107,12 +107,14 @@ impl ProducerStateManager {
             for (index, (request, &number)) in chunk.iter().zip(&numbers[start..]).enumerate() {
                 let (marker, version) = parts(request);
                 let content = content(marker, offset, timestamp);
-                                // `UNKNOWN` is beyond the end of `known`, so `None` means that the producer has no slot.
+                // `UNKNOWN` is beyond the end of `known`, so `None` means that the producer has no slot.
                 let taken = match known.get_mut(number as usize) {
                     Some(true) => Err(NotTaken::IsThere),
-                    Some(is_there) => check(marker, &content, &Known::of(self.producers.at(number)), version)
-                        .map(|()| *is_there = true)
-                        .map_err(NotTaken::Rejected),
+                    Some(is_there) => {
+                        check(marker, &content, &KnownState::of(self.producers.at(number)), version)
+                            .map(|()| *is_there = true)
+                            .map_err(NotTaken::Rejected)
+                    }
                     None if unknown.contains(&marker.producer_id) => Err(NotTaken::IsThere),
                     None => check(marker, &content, &self.known_if_idle(marker.producer_id), version)
                         .map(|()| _ = unknown.insert(marker.producer_id))
@@ -163,8 +165,8 @@ impl ProducerStateManager {
         completed
     }
 
-        /// The state of a producer without a slot, which is either idle or new.
-    fn known_if_idle(&self, producer_id: ProducerId) -> Known {
-        self.producers.idle.get(producer_id).as_ref().map_or(Known::NOTHING, Known::of)
+    /// The state of a producer without a slot, which is either idle or new.
+    fn known_if_idle(&self, producer_id: ProducerId) -> KnownState {
+        self.producers.idle.get(producer_id).as_ref().map_or(KnownState::NOTHING, KnownState::of)
     }
 }

@@ -45,7 +45,7 @@ pub(crate) mod verification;
 pub use crate::read_committed::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };
-pub(crate) use blocks::{Bounds, PageSource, Pages, StoredLeaves};
+pub(crate) use blocks::{Bounds, PageSource, ProducerPages, StoredLeaves};
 pub use entry::{BATCHES_RETAINED, ProducerStateEntry};
 pub(crate) use hash::ProducerHash;
 pub(crate) use idle::IdleProducers;

@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf, BufMut};
 
 use super::BatchMetadata;
-use super::entry::{CachedBatch, Entry};
+use super::entry::{CachedBatch, StateEntry};
 use crate::batch::varint::{read_varint, read_varlong, write_varint, write_varlong};
 use crate::types::{Offset, ProducerId};
 
@@ -36,16 +36,16 @@ const HEADER_BYTES: usize = 52;
 
 /// One producer in a page. It has no open transaction.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Row<'a> {
+pub(super) struct IdleRow<'a> {
     pub(super) producer_id: ProducerId,
     pub(super) last_timestamp: i64,
     producer_epoch: i16,
     coordinator_epoch: i32,
-        /// The encoded batches. They depend on no other row, so a lookup can skip them and a merge can copy them.
+    /// The encoded batches. They depend on no other row, so a lookup can skip them and a merge can copy them.
     batches: &'a [u8],
 }
 
-impl<'a> Row<'a> {
+impl<'a> IdleRow<'a> {
     const ZERO: Self = Self {
         producer_id: ProducerId(0),
         last_timestamp: 0,
@@ -55,7 +55,7 @@ impl<'a> Row<'a> {
     };
 
     /// Converts entries to rows, whose batches are stored in `buffer`.
-    pub(super) fn of_entries(entries: &[(ProducerId, Entry)], buffer: &'a mut Vec<u8>) -> Vec<Self> {
+    pub(super) fn of_entries(entries: &[(ProducerId, StateEntry)], buffer: &'a mut Vec<u8>) -> Vec<Self> {
         let ranges = Vec::from_iter(entries.iter().map(|(_, entry)| {
             assert!(entry.current_txn_first_offset().is_none(), "a row cannot hold an open transaction");
             let start = buffer.len();
@@ -73,8 +73,8 @@ impl<'a> Row<'a> {
         rows.collect()
     }
 
-    pub(super) fn to_entry(self) -> Entry {
-        let mut entry = Entry::EMPTY;
+    pub(super) fn to_entry(self) -> StateEntry {
+        let mut entry = StateEntry::EMPTY;
         entry.last_timestamp = self.last_timestamp;
         entry.coordinator_epoch = self.coordinator_epoch;
         entry.set_producer_epoch(self.producer_epoch);
@@ -118,7 +118,7 @@ impl<'a> Row<'a> {
 const BEFORE_FIRST_BATCH: BatchMetadata =
     BatchMetadata { last_sequence: 0, last_offset: Offset(0), offset_delta: 0 };
 
-fn write_batches(entry: &Entry, out: &mut Vec<u8>) {
+fn write_batches(entry: &StateEntry, out: &mut Vec<u8>) {
     let mut previous = BEFORE_FIRST_BATCH;
     for CachedBatch { metadata, timestamp } in entry.batches() {
         write_varint(metadata.last_sequence.wrapping_sub(previous.last_sequence), out);
@@ -149,9 +149,9 @@ pub(super) struct Page {
     /// A bit for each row that has not been removed.
     live: u128,
     rows: Arc<[u8]>,
-        /// The live rows as entries. Only the public accessors fill this, because they return references. A log never calls them
-        /// on its own state, so its pages stay small.
-    decoded: OnceLock<Box<[(ProducerId, Entry)]>>,
+    /// The live rows as entries. Only the public accessors fill this, because they return references. A log never calls them
+    /// on its own state, so its pages stay small.
+    decoded: OnceLock<Box<[(ProducerId, StateEntry)]>>,
 }
 
 impl Clone for Page {
@@ -180,14 +180,14 @@ impl PageVersion {
 
 impl Page {
     /// Encodes 1 to [`ROWS_MAX`] rows.
-    pub(super) fn new(rows: &[Row<'_>]) -> Self {
+    pub(super) fn new(rows: &[IdleRow<'_>]) -> Self {
         assert!(
             rows.is_sorted_by(|one, next| one.producer_id < next.producer_id),
             "producer ids must ascend"
         );
 
         let mut bytes = Vec::with_capacity(8 * rows.len());
-        let mut previous = &Row::ZERO;
+        let mut previous = &IdleRow::ZERO;
         for row in rows {
             row.write(previous, &mut bytes);
             previous = row;
@@ -239,20 +239,20 @@ impl Page {
     }
 
     /// The live rows.
-    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = IdleRow<'_>> {
         self.numbered_rows().filter(|(number, _)| self.is_live(*number)).map(|(_, row)| row)
     }
 
     /// The live rows as entries, which stay in memory until the page changes.
-    pub(super) fn decoded(&self) -> &[(ProducerId, Entry)] {
+    pub(super) fn decoded(&self) -> &[(ProducerId, StateEntry)] {
         self.decoded.get_or_init(|| self.rows().map(|row| (row.producer_id, row.to_entry())).collect())
     }
 
-    pub(super) fn get(&self, producer_id: ProducerId) -> Option<Entry> {
+    pub(super) fn get(&self, producer_id: ProducerId) -> Option<StateEntry> {
         self.find(producer_id).map(|(_, row)| row.to_entry())
     }
 
-    pub(super) fn remove(&mut self, producer_id: ProducerId) -> Option<Entry> {
+    pub(super) fn remove(&mut self, producer_id: ProducerId) -> Option<StateEntry> {
         let (number, row) = self.find(producer_id)?;
         let entry = row.to_entry();
         self.live &= !(1 << number);
@@ -260,8 +260,8 @@ impl Page {
         Some(entry)
     }
 
-    fn find(&self, producer_id: ProducerId) -> Option<(usize, Row<'_>)> {
-                // Fast path: a new producer usually has the highest id, because ids are issued in ascending order.
+    fn find(&self, producer_id: ProducerId) -> Option<(usize, IdleRow<'_>)> {
+        // Fast path: a new producer usually has the highest id, because ids are issued in ascending order.
         if producer_id > self.last_id {
             return None;
         }
@@ -273,10 +273,10 @@ impl Page {
         self.live & (1 << number) != 0
     }
 
-        /// All rows with their positions in the page, including those that are no longer live.
-    fn numbered_rows(&self) -> impl Iterator<Item = (usize, Row<'_>)> {
+    /// All rows with their positions in the page, including those that are no longer live.
+    fn numbered_rows(&self) -> impl Iterator<Item = (usize, IdleRow<'_>)> {
         let mut bytes = &self.rows[..];
-        let mut row = Row::ZERO;
+        let mut row = IdleRow::ZERO;
         (0..ROWS_MAX).map_while(move |number| {
             row = row.read_next(&mut bytes)?;
             Some((number, row))

@@ -23,7 +23,7 @@ pub enum ProducerAppendOrigin {
 
 /// The producer state that validation needs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct KnownState {
     pub(super) producer_epoch: i16,
     pub(super) coordinator_epoch: i32,
     /// Last sequence of the latest batch in this epoch.
@@ -57,7 +57,7 @@ pub(super) struct Marker {
 
 /// The part of a batch with a producer id that affects producer state.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Content {
+pub(super) enum BatchContent {
     Data(Data),
     Marker(Marker),
     /// A control batch whose marker was compacted away. The cleaner keeps this header because it may be the only
@@ -68,8 +68,8 @@ pub(super) enum Content {
     },
 }
 
-impl Known {
-        /// The state of an unknown producer.
+impl KnownState {
+    /// The state of an unknown producer.
     pub(super) const NOTHING: Self = Self {
         producer_epoch: -1,
         coordinator_epoch: -1,
@@ -78,16 +78,16 @@ impl Known {
     };
 
     /// The state after the batch is appended.
-    pub(super) fn after(mut self, content: &Content) -> Self {
+    pub(super) fn after(mut self, content: &BatchContent) -> Self {
         match content {
-            Content::Data(data) => {
+            BatchContent::Data(data) => {
                 self.producer_epoch = data.producer_epoch;
                 self.last_sequence = Some(data.last_sequence);
                 if data.is_transactional {
                     self.current_txn_first_offset.get_or_insert(data.base_offset);
                 }
             }
-            Content::Marker(marker) => {
+            BatchContent::Marker(marker) => {
                 if self.producer_epoch != marker.producer_epoch {
                     self.last_sequence = None;
                 }
@@ -95,7 +95,7 @@ impl Known {
                 self.coordinator_epoch = marker.coordinator_epoch;
                 self.current_txn_first_offset = None;
             }
-            Content::EmptyControl { producer_epoch, .. } => {
+            BatchContent::EmptyControl { producer_epoch, .. } => {
                 if *producer_epoch > self.producer_epoch {
                     self.producer_epoch = *producer_epoch;
                     self.last_sequence = None;
@@ -120,7 +120,7 @@ impl Data {
     }
 }
 
-impl Content {
+impl BatchContent {
     /// Reads the header and, for a control batch, decodes the first record.
     pub(super) fn of(frame: &BatchFrame<'_>) -> Result<Self, ProducerRejection> {
         if !frame.is_control() {
@@ -159,7 +159,7 @@ impl Content {
 pub(super) fn check_data(
     producer_id: ProducerId,
     data: &Data,
-    known: &Known,
+    known: &KnownState,
     verification: Option<&VerificationStateEntry>,
     origin: ProducerAppendOrigin,
 ) -> Result<(), ProducerRejection> {
@@ -182,7 +182,7 @@ pub(super) fn check_data(
 pub(super) fn check_epoch(
     producer_id: ProducerId,
     producer_epoch: i16,
-    known: &Known,
+    known: &KnownState,
     offset: Offset,
 ) -> Result<(), ProducerRejection> {
     let known_epoch = known.producer_epoch;
@@ -200,7 +200,7 @@ pub(super) fn check_epoch(
 fn check_sequence(
     producer_id: ProducerId,
     data: &Data,
-    known: &Known,
+    known: &KnownState,
     verification: Option<&VerificationStateEntry>,
 ) -> Result<(), ProducerRejection> {
     let base_sequence = data.base_sequence;
@@ -218,9 +218,9 @@ fn check_sequence(
         }
     }
 
-        // An unknown producer may start at any sequence, because its state may have expired (KIP-360). The exception is a
-        // partition that never held a record: nothing has expired there, and accepting a later batch would make the log reject
-        // the producer's first one (KAFKA-15591).
+    // An unknown producer may start at any sequence, because its state may have expired (KIP-360). The exception is a
+    // partition that never held a record: nothing has expired there, and accepting a later batch would make the log reject
+    // the producer's first one (KAFKA-15591).
     if known.producer_epoch == -1 {
         let is_overtaking = data.base_offset == Offset(0) && base_sequence != 0;
         return if is_overtaking { out_of_order(SequenceRule::FirstOfPartition, 0) } else { Ok(()) };
@@ -238,7 +238,7 @@ fn check_sequence(
 pub(super) fn check_marker(
     producer_id: ProducerId,
     marker: &Marker,
-    known: &Known,
+    known: &KnownState,
     transaction_version: i16,
 ) -> Result<(), ProducerRejection> {
     if !(0..=2).contains(&transaction_version) {
@@ -247,8 +247,8 @@ pub(super) fn check_marker(
 
     let producer_epoch = marker.producer_epoch;
     let known_epoch = known.producer_epoch;
-        // Version 2 bumps the epoch for each transaction. The epoch stays the same only for a retried marker, or if it has
-        // reached its maximum.
+    // Version 2 bumps the epoch for each transaction. The epoch stays the same only for a retried marker, or if it has
+    // reached its maximum.
     let may_be_equal =
         transaction_version < 2 || known.current_txn_first_offset.is_none() || producer_epoch == i16::MAX;
     let offset = marker.offset;

@@ -228,7 +228,7 @@ pub(crate) fn encode_in_pieces(
     }
     debug_assert_eq!(position, HEADER_BYTES + count * ENTRY_BYTES);
 
-        // The first piece is written last, because its header has the CRC of all pieces.
+    // The first piece is written last, because its header has the CRC of all pieces.
     first[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
     write(0, &first)
 }

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use super::entry::Entry;
+use super::entry::StateEntry;
 use super::hash::ProducerHash;
 use super::idle::IdleProducers;
 use super::page::{Page, ROWS_MAX};
@@ -26,26 +26,26 @@ const LOAD_ENTRIES: usize = 32 * ROWS_MAX;
 /// A hash map's load factor is between 7/16 and 7/8, so an inline value costs up to 2.3 times its size. The
 /// map therefore holds only slot numbers, and the slots are in a vector that grows by an eighth.
 #[derive(Clone, Debug)]
-pub(super) struct Table {
-        /// The slot number of each active producer.
+pub(super) struct ProducerTable {
+    /// The slot number of each active producer.
     numbers: HashMap<ProducerId, u32, ProducerHash>,
     /// A free slot keeps the id of its last producer.
-    slots: Vec<(ProducerId, Entry)>,
-        /// The numbers of the free slots.
+    slots: Vec<(ProducerId, StateEntry)>,
+    /// The numbers of the free slots.
     free: Vec<u32>,
     pub(super) idle: IdleProducers,
-        /// The number of producers up to which none becomes idle.
+    /// The number of producers up to which none becomes idle.
     pub(super) active_min: usize,
-        /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes active, and
-        /// shrinks by one for a new producer. So a large working set stays active, while ids that are used once become idle.
+    /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes active, and
+    /// shrinks by one for a new producer. So a large working set stays active, while ids that are used once become idle.
     extra_slots: usize,
-        /// The number of insertions since the last check for eviction.
+    /// The number of insertions since the last check for eviction.
     inserted: usize,
-        /// The next slot that eviction examines.
+    /// The next slot that eviction examines.
     cursor: usize,
 }
 
-impl Table {
+impl ProducerTable {
     pub(super) fn new(active_min: usize) -> Self {
         Self {
             numbers: HashMap::default(),
@@ -63,28 +63,28 @@ impl Table {
         self.numbers.len() + self.idle.len()
     }
 
-        /// The number of slots, including the free ones.
+    /// The number of slots, including the free ones.
     pub(super) fn slots(&self) -> usize {
         self.slots.len()
     }
 
-        /// The map's hash keys, for another map to reuse. Copying them is cheaper than generating new ones.
+    /// The map's hash keys, for another map to reuse. Copying them is cheaper than generating new ones.
     pub(super) fn hasher(&self) -> ProducerHash {
         *self.numbers.hasher()
     }
 
-        /// Looks up a producer. The entry of an idle one is decoded into a copy.
+    /// Looks up a producer. The entry of an idle one is decoded into a copy.
     #[inline]
-    pub(super) fn get(&self, producer_id: ProducerId) -> Option<Cow<'_, Entry>> {
+    pub(super) fn get(&self, producer_id: ProducerId) -> Option<Cow<'_, StateEntry>> {
         match self.active(producer_id) {
             Some(entry) => Some(Cow::Borrowed(entry)),
             None => self.idle.get(producer_id).map(Cow::Owned),
         }
     }
 
-        /// Looks up an active producer. Every producer with an open transaction is active.
+    /// Looks up an active producer. Every producer with an open transaction is active.
     #[inline]
-    pub(super) fn active(&self, producer_id: ProducerId) -> Option<&Entry> {
+    pub(super) fn active(&self, producer_id: ProducerId) -> Option<&StateEntry> {
         self.number(producer_id).map(|number| self.at(number))
     }
 
@@ -95,16 +95,16 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn at(&self, number: u32) -> &Entry {
+    pub(super) fn at(&self, number: u32) -> &StateEntry {
         &self.slots[number as usize].1
     }
 
     #[inline]
-    pub(super) fn at_mut(&mut self, number: u32) -> &mut Entry {
+    pub(super) fn at_mut(&mut self, number: u32) -> &mut StateEntry {
         &mut self.slots[number as usize].1
     }
 
-        /// Like [`get`](Self::get), but returns a reference, so an idle producer's whole page stays decoded.
+    /// Like [`get`](Self::get), but returns a reference, so an idle producer's whole page stays decoded.
     pub(super) fn view(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
         let entry = self.active(producer_id).or_else(|| {
             let entries = self.idle.page_of(producer_id)?.decoded();
@@ -142,7 +142,7 @@ impl Table {
 
     /// Like [`insert`](Self::insert), but returns the entry.
     #[inline]
-    pub(super) fn get_or_insert(&mut self, producer_id: ProducerId) -> &mut Entry {
+    pub(super) fn get_or_insert(&mut self, producer_id: ProducerId) -> &mut StateEntry {
         let number = self.insert(producer_id);
         self.at_mut(number)
     }
@@ -153,7 +153,7 @@ impl Table {
         self.number(producer_id).unwrap_or_else(|| self.activate(producer_id))
     }
 
-        /// Replaces the contents with the entries of a snapshot. If an id is repeated, its last entry is used.
+    /// Replaces the contents with the entries of a snapshot. If an id is repeated, its last entry is used.
     pub(super) fn load(&mut self, mut entries: Vec<&ProducerEntry>) {
         self.clear();
         if !entries.is_sorted_by(|one, next| one.producer_id < next.producer_id) {
@@ -167,9 +167,9 @@ impl Table {
         for chunk in entries.chunks(LOAD_ENTRIES) {
             for entry in chunk {
                 if are_few || entry.current_txn_first_offset.is_some() {
-                    *self.get_or_insert(entry.producer_id) = Entry::of_snapshot(entry);
+                    *self.get_or_insert(entry.producer_id) = StateEntry::of_snapshot(entry);
                 } else {
-                    idle.push((entry.producer_id, Entry::of_snapshot(entry)));
+                    idle.push((entry.producer_id, StateEntry::of_snapshot(entry)));
                 }
             }
             self.idle.insert(&idle, self.page_rows());
@@ -182,11 +182,11 @@ impl Table {
         *self = Self::new(self.active_min);
     }
 
-        /// Evicts producers if too many are active. Call this after insertions, once their slot numbers are no longer needed.
-        /// The cost is linear in the number of insertions.
+    /// Evicts producers if too many are active. Call this after insertions, once their slot numbers are no longer needed.
+    /// The cost is linear in the number of insertions.
     #[inline]
     pub(super) fn evict_if_due(&mut self) {
-                // Evict in groups, so that producers with consecutive ids share the rewrite of a page.
+        // Evict in groups, so that producers with consecutive ids share the rewrite of a page.
         if self.inserted > self.active_min / 4 {
             let inserted = std::mem::take(&mut self.inserted);
             if self.numbers.len() > self.active_min + self.extra_slots {
@@ -195,7 +195,7 @@ impl Table {
         }
     }
 
-        /// Moves the cursor over up to `count` slots, and makes their producers idle unless they have an open transaction.
+    /// Moves the cursor over up to `count` slots, and makes their producers idle unless they have an open transaction.
     #[inline(never)]
     pub(super) fn evict(&mut self, count: usize) {
         let mut evicted = Vec::new();
@@ -206,7 +206,7 @@ impl Table {
             if entry.current_txn_first_offset().is_none() && self.numbers.get(producer_id) == Some(&number) {
                 self.numbers.remove(producer_id);
                 self.free.push(number);
-                evicted.push((*producer_id, std::mem::replace(entry, Entry::EMPTY)));
+                evicted.push((*producer_id, std::mem::replace(entry, StateEntry::EMPTY)));
             }
         }
         debug_assert_eq!(self.numbers.len() + self.free.len(), self.slots.len(), "a slot is lost or shared");
@@ -216,14 +216,14 @@ impl Table {
     }
 
     /// Removes the active producers that fail `keep`. Shrinks once three quarters of the slots are unused.
-    pub(super) fn retain_active(&mut self, mut keep: impl FnMut(&Entry) -> bool) {
+    pub(super) fn retain_active(&mut self, mut keep: impl FnMut(&StateEntry) -> bool) {
         let slots = &mut self.slots;
         let free = &mut self.free;
         self.numbers.retain(|_, number| {
             let (_, entry) = &mut slots[*number as usize];
             let keeps = keep(entry);
             if !keeps {
-                *entry = Entry::EMPTY;
+                *entry = StateEntry::EMPTY;
                 free.push(*number);
             }
             keeps
@@ -233,13 +233,13 @@ impl Table {
         }
     }
 
-        /// The maximum number of rows in a new page. It is small if `active_min` is, so that tests with a few producers split and
-        /// merge pages.
+    /// The maximum number of rows in a new page. It is small if `active_min` is, so that tests with a few producers split and
+    /// merge pages.
     pub(super) fn page_rows(&self) -> usize {
         self.active_min.clamp(2, ROWS_MAX)
     }
 
-        /// Gives a slot to an idle or new producer, and returns its number.
+    /// Gives a slot to an idle or new producer, and returns its number.
     #[inline(never)]
     fn activate(&mut self, producer_id: ProducerId) -> u32 {
         let returning = self.idle.remove(producer_id);
@@ -252,21 +252,21 @@ impl Table {
             if self.slots.len() == self.slots.capacity() {
                 self.slots.reserve_exact((self.slots.len() / 8).max(4));
             }
-            self.slots.push((producer_id, Entry::EMPTY));
+            self.slots.push((producer_id, StateEntry::EMPTY));
             u32::try_from(self.slots.len() - 1).expect("4 billion entries do not fit the memory")
         });
 
-        self.slots[number as usize] = (producer_id, returning.unwrap_or(Entry::EMPTY));
+        self.slots[number as usize] = (producer_id, returning.unwrap_or(StateEntry::EMPTY));
         self.numbers.insert(producer_id, number);
         self.inserted += 1;
         number
     }
 
-        /// Moves the active producers to a vector without free slots, which changes their slot numbers.
+    /// Moves the active producers to a vector without free slots, which changes their slot numbers.
     fn shrink(&mut self) {
         let mut slots = Vec::with_capacity(self.numbers.len());
         for (producer_id, number) in &mut self.numbers {
-            let entry = std::mem::replace(&mut self.slots[*number as usize].1, Entry::EMPTY);
+            let entry = std::mem::replace(&mut self.slots[*number as usize].1, StateEntry::EMPTY);
             *number = u32::try_from(slots.len()).expect("there are fewer than before");
             slots.push((*producer_id, entry));
         }
@@ -282,8 +282,8 @@ mod tests {
 
     #[test]
     fn slots_are_reused_and_released() {
-        let mut table = Table::new(ACTIVE_PRODUCERS_MIN);
-        let fill = |table: &mut Table, ids: std::ops::Range<i64>| {
+        let mut table = ProducerTable::new(ACTIVE_PRODUCERS_MIN);
+        let fill = |table: &mut ProducerTable, ids: std::ops::Range<i64>| {
             ids.for_each(|id| table.get_or_insert(ProducerId(id)).last_timestamp = id);
         };
         fill(&mut table, 0..1000);

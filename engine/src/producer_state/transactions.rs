@@ -81,8 +81,8 @@ impl CompletedTransaction {
 
 /// The open, ended and unreplicated transactions of a partition. A producer has at most one open transaction.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Transactions {
-    open: OpenTransactions,
+pub(super) struct TransactionTracker {
+    open: OpenQueue,
     /// First offsets of transactions that have a marker and await [`complete`](Self::complete).
     ended: VecDeque<Offset>,
     /// Marker offset and first offset of unreplicated transactions, in marker order. A transaction nested
@@ -90,7 +90,7 @@ pub(super) struct Transactions {
     pub(super) unreplicated: VecDeque<(Offset, Offset)>,
 }
 
-impl Transactions {
+impl TransactionTracker {
     pub(super) fn begin(&mut self, producer_id: ProducerId, first_offset: Offset) {
         self.open.begin(producer_id, first_offset);
     }
@@ -120,16 +120,16 @@ impl Transactions {
         }
     }
 
-        /// Like [`end`](Self::end) for each of the transactions, and fills in their last stable offsets.
-        ///
-        /// To save work, this adds them to `ended` only if that is not empty. So the next call must be
-        /// [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
+    /// Like [`end`](Self::end) for each of the transactions, and fills in their last stable offsets.
+    ///
+    /// To save work, this adds them to `ended` only if that is not empty. So the next call must be
+    /// [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
     pub(super) fn end_all(&mut self, transactions: &mut [CompletedTransaction]) {
-        let OpenTransactions { queue, gaps } = &mut self.open;
+        let OpenQueue { queue, gaps } = &mut self.open;
         let mut open = queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first);
         let mut count = 0;
 
-                // Fast path: transactions usually end in the order in which they began.
+        // Fast path: transactions usually end in the order in which they began.
         let mut oldest = open.next();
         while let Some(ended) = transactions.get_mut(count).filter(|ended| oldest == Some(ended.first_offset))
         {
@@ -149,14 +149,14 @@ impl Transactions {
         }
     }
 
-        /// Adds the transactions of the last [`end_all`](Self::end_all) to `ended`, because they cannot be completed.
+    /// Adds the transactions of the last [`end_all`](Self::end_all) to `ended`, because they cannot be completed.
     pub(super) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
         if self.ended.is_empty() {
             self.ended.extend(transactions.iter().map(|ended| ended.first_offset));
         }
     }
 
-        /// Moves a transaction from `ended` to `unreplicated`. Returns false if it has not ended, or was already completed.
+    /// Moves a transaction from `ended` to `unreplicated`. Returns false if it has not ended, or was already completed.
     #[inline(always)]
     pub(super) fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         let first_offset = transaction.first_offset;
@@ -171,7 +171,7 @@ impl Transactions {
         true
     }
 
-        /// Adds a completed transaction, and drops the unreplicated ones that are nested inside it.
+    /// Adds a completed transaction, and drops the unreplicated ones that are nested inside it.
     #[inline(always)]
     fn add_unreplicated(
         &mut self,
@@ -228,17 +228,17 @@ impl Transactions {
 /// Open transactions in ascending order of first offset. They start and end in roughly FIFO order, so this is
 /// a queue; ending one in the middle leaves a gap.
 #[derive(Clone, Debug, Default)]
-struct OpenTransactions {
-        /// The first offset and producer of each transaction. `None` marks a gap, which is never at the front.
+struct OpenQueue {
+    /// The first offset and producer of each transaction. `None` marks a gap, which is never at the front.
     queue: VecDeque<(Offset, Option<ProducerId>)>,
-        /// The number of gaps in `queue`.
+    /// The number of gaps in `queue`.
     gaps: usize,
 }
 
 /// The queue is not compacted until it has more gaps than this.
 const GAPS_MIN: Threshold<usize> = Threshold::new(32, &[0]);
 
-impl OpenTransactions {
+impl OpenQueue {
     fn begin(&mut self, producer_id: ProducerId, first_offset: Offset) {
         let index = match self.queue.back() {
             Some((last, _)) if *last >= first_offset => {
@@ -258,7 +258,7 @@ impl OpenTransactions {
         }
     }
 
-        /// Turns a transaction into a gap. Removes the gaps at the front, and all gaps once they make up half of the queue.
+    /// Turns a transaction into a gap. Removes the gaps at the front, and all gaps once they make up half of the queue.
     #[inline(never)]
     fn end_out_of_order(&mut self, first_offset: Offset) {
         let index = match self.queue.front() {

@@ -30,7 +30,7 @@ pub struct VerificationStateEntry {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verifications {
     entries: HashMap<ProducerId, VerificationStateEntry>,
-        /// The number of guards issued so far.
+    /// The number of guards issued so far.
     guards: u64,
 }
 

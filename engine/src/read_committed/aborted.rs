@@ -11,9 +11,9 @@ use crate::types::{Offset, ProducerId};
 /// The aborted transactions that a reader has not finished. The filter must see the batches in log order.
 #[derive(Debug, Default)]
 pub(super) struct AbortFilter {
-        /// The transactions that the reader has not reached yet, in descending order of first offset.
+    /// The transactions that the reader has not reached yet, in descending order of first offset.
     ahead: Vec<(Offset, ProducerId)>,
-        /// The producers whose aborted transaction has begun, and whose marker is still to come.
+    /// The producers whose aborted transaction has begun, and whose marker is still to come.
     open: BTreeSet<ProducerId>,
 }
 

@@ -48,9 +48,9 @@ impl Default for ConsumeOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the batch at offset {offset} cannot be consumed: {what}")]
 pub struct ConsumeError {
-        /// The byte position of the batch in the fetched bytes.
+    /// The byte position of the batch in the fetched bytes.
     pub position: usize,
-        /// The base offset of the batch, or the next expected offset if its header cannot be read.
+    /// The base offset of the batch, or the next expected offset if its header cannot be read.
     pub offset: Offset,
     /// The problem.
     pub what: ConsumeErrorKind,

@@ -23,19 +23,19 @@ const BYTES_MAX: usize = 8 << 20;
 
 /// Consecutive records of a cached batch, which a reader can check and read without the rest of the batch.
 #[derive(Debug)]
-pub(super) struct Block {
+pub(super) struct RecordBlock {
     /// Byte positions in the batch's records, after decompression.
     pub(super) bytes: Range<usize>,
-        /// The indexes of the records within the batch.
+    /// The indexes of the records within the batch.
     pub(super) indexes: Range<i32>,
     /// The offset delta of the last record.
     last_delta: i32,
-        /// The checksum of the bytes, computed just after the batch's CRC was verified. Readers check it, because the kernel may
-        /// since have evicted the mapped bytes and read them from the disk again.
+    /// The checksum of the bytes, computed just after the batch's CRC was verified. Readers check it, because the kernel may
+    /// since have evicted the mapped bytes and read them from the disk again.
     crc: u32,
 }
 
-impl Block {
+impl RecordBlock {
     pub(super) fn is_intact(&self, records: &[u8]) -> bool {
         crc32c(&records[self.bytes.clone()]) == self.crc
     }
@@ -44,13 +44,13 @@ impl Block {
 /// A batch whose CRC and records have been checked.
 #[derive(Debug)]
 pub(super) struct CheckedBatch {
-        /// The records if the batch is compressed, and otherwise empty.
+    /// The records if the batch is compressed, and otherwise empty.
     pub(super) decompressed: Vec<u8>,
-    blocks: Vec<Block>,
+    blocks: Vec<RecordBlock>,
 }
 
 impl CheckedBatch {
-        /// Divides a batch's decompressed records into blocks. Returns `None` if a record is malformed or out of order.
+    /// Divides a batch's decompressed records into blocks. Returns `None` if a record is malformed or out of order.
     fn new(frame: &BatchFrame<'_>, records: &[u8]) -> Option<Self> {
         let block_bytes = BLOCK_BYTES.get();
         let mut blocks = Vec::new();
@@ -60,7 +60,7 @@ impl CheckedBatch {
             indexes.end += 1;
             if span.end - start >= block_bytes || span.end == records.len() {
                 let crc = crc32c(&records[start..span.end]);
-                blocks.push(Block {
+                blocks.push(RecordBlock {
                     bytes: start..span.end,
                     indexes: indexes.clone(),
                     last_delta: span.offset_delta,
@@ -76,7 +76,7 @@ impl CheckedBatch {
     }
 
     /// The first block with a record at or after an offset delta.
-    pub(super) fn block_from(&self, delta: i64) -> Option<&Block> {
+    pub(super) fn block_from(&self, delta: i64) -> Option<&RecordBlock> {
         self.blocks.get(self.blocks.partition_point(|block| i64::from(block.last_delta) < delta))
     }
 
@@ -87,14 +87,14 @@ impl CheckedBatch {
 
 /// An entry of the cache.
 #[derive(Debug)]
-struct Entry {
+struct LargeBatch {
     /// The header as it was checked, which identifies the batch within its log.
     header: Vec<u8>,
-        /// `None` until a second reader starts inside the batch.
+    /// `None` until a second reader starts inside the batch.
     checked: Option<Arc<CheckedBatch>>,
 }
 
-impl Entry {
+impl LargeBatch {
     fn is_of(&self, frame: &BatchFrame<'_>) -> bool {
         frame.bytes().starts_with(&self.header)
     }
@@ -106,23 +106,23 @@ impl Entry {
 
 /// The cache for one list of a log's segments, oldest entry first.
 #[derive(Debug, Default)]
-pub(crate) struct LargeBatches(Mutex<Vec<Entry>>);
+pub(crate) struct LargeBatches(Mutex<Vec<LargeBatch>>);
 
 impl LargeBatches {
     pub(super) fn get(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
         self.0.lock().iter().find(|entry| entry.is_of(frame))?.checked.clone()
     }
 
-        /// Records that a reader starts inside a batch whose CRC it has verified. From the second such reader on, this caches
-        /// and returns the checked batch.
+    /// Records that a reader starts inside a batch whose CRC it has verified. From the second such reader on, this caches
+    /// and returns the checked batch.
     pub(super) fn insert(&self, frame: &BatchFrame<'_>, records: &[u8]) -> Option<Arc<CheckedBatch>> {
         let is_repeated = self.0.lock().iter().any(|entry| entry.is_of(frame));
         let checked = if is_repeated { CheckedBatch::new(frame, records).map(Arc::new) } else { None };
 
         let mut entries = self.0.lock();
         entries.retain(|entry| !entry.is_of(frame));
-        entries.push(Entry { header: frame.bytes()[..HEADER_LEN].to_vec(), checked: checked.clone() });
-        let mut bytes: usize = entries.iter().map(Entry::memory_bytes).sum();
+        entries.push(LargeBatch { header: frame.bytes()[..HEADER_LEN].to_vec(), checked: checked.clone() });
+        let mut bytes: usize = entries.iter().map(LargeBatch::memory_bytes).sum();
         while entries.len() > BATCHES_MAX || entries.len() > 1 && bytes > BYTES_MAX {
             bytes -= entries.remove(0).memory_bytes();
         }

@@ -35,13 +35,13 @@ const LONG_RUN_BYTES: usize = 20 << 10;
 
 /// The receiver of the fast path's records.
 pub(crate) trait RecordSink {
-        /// Sets the segment that contains the batches of the following records.
+    /// Sets the segment that contains the batches of the following records.
     fn set_segment(&mut self, bytes: &Region);
 
     /// Takes the record at `span` in `records`, which are the bytes after the header of `frame`, decompressed.
     fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan);
 
-        /// Removes the last `count` records, because their batch turned out to be invalid.
+    /// Removes the last `count` records, because their batch turned out to be invalid.
     fn take_back(&mut self, count: usize);
 }
 
@@ -59,13 +59,13 @@ pub struct CommittedRecords<B> {
     /// The byte position of the next batch.
     at: usize,
     next_offset: Offset,
-        /// The offset at which the reader pauses, because `aborted` has only the transactions below it.
+    /// The offset at which the reader pauses, because `aborted` has only the transactions below it.
     pause_offset: Offset,
     aborted: AbortFilter,
-        /// Set if the bytes are a segment of an open log rather than the response to a fetch.
+    /// Set if the bytes are a segment of an open log rather than the response to a fetch.
     segment: Option<InSegment>,
-    batch: Option<Current>,
-        /// The cached form of `batch`, if the reader has started inside a large batch.
+    batch: Option<CurrentBatch>,
+    /// The cached form of `batch`, if the reader has started inside a large batch.
     checked: Option<Arc<CheckedBatch>>,
     decompressor: Decompressor,
     options: ConsumeOptions,
@@ -75,21 +75,21 @@ pub struct CommittedRecords<B> {
 #[derive(Debug)]
 struct InSegment {
     order: OffsetOrder,
-        /// The offset up to which the isolation level allows reading. A batch that contains it or follows it is not returned.
+    /// The offset up to which the isolation level allows reading. A batch that contains it or follows it is not returned.
     visible_end: Offset,
-        // Unwind safety: the cache's entries are either complete or absent, so a panic cannot leave one half updated.
+    // Unwind safety: the cache's entries are either complete or absent, so a panic cannot leave one half updated.
     large_batches: AssertUnwindSafe<Arc<LargeBatches>>,
 }
 
 /// The batch whose records are being returned.
 #[derive(Clone, Debug)]
-struct Current {
-        /// The position of the batch in the reader's bytes.
+struct CurrentBatch {
+    /// The position of the batch in the reader's bytes.
     bytes: Range<usize>,
     /// The byte position of the next record in the batch's records, after decompression.
     next_byte: usize,
-        /// The indexes of the records that have passed the CRC check and are still unread. They are the rest of the batch or, in a
-        /// cached large batch, the rest of one block.
+    /// The indexes of the records that have passed the CRC check and are still unread. They are the rest of the batch or, in a
+    /// cached large batch, the rest of one block.
     indexes: Range<i32>,
 }
 
@@ -144,7 +144,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         (self.at < self.bytes.as_ref().len()).then_some(self.next_offset.max(after_gap))
     }
 
-        /// Lets the reader continue through the batches that start below `until`. `aborted` has their aborted transactions.
+    /// Lets the reader continue through the batches that start below `until`. `aborted` has their aborted transactions.
     pub(crate) fn resume(&mut self, until: Offset, aborted: impl IntoIterator<Item = (ProducerId, Offset)>) {
         self.pause_offset = until;
         self.aborted = AbortFilter::new(aborted);
@@ -188,7 +188,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     #[inline]
     pub fn has_next(&mut self) -> Result<bool, ConsumeError> {
         loop {
-            let Some(Current { bytes, next_byte, indexes }) = self.batch.clone() else {
+            let Some(CurrentBatch { bytes, next_byte, indexes }) = self.batch.clone() else {
                 if self.next_batch(|frame| frame.verify().is_ok())? {
                     continue;
                 }
@@ -202,8 +202,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
 
             let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
             match Records::resume(&frame, &records[next_byte..], indexes.start).peek_offset() {
-                                // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not above the
-                                // previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers them.
+                // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not above the
+                // previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers them.
                 Some(offset) if offset < self.next_offset => _ = self.read_record()?,
                 _ => return Ok(true),
             }
@@ -213,7 +213,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Reads the next record of the current batch.
     #[inline]
     fn read_record(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeError> {
-        let Some(Current { bytes, next_byte, indexes }) = &mut self.batch else { return Ok(None) };
+        let Some(CurrentBatch { bytes, next_byte, indexes }) = &mut self.batch else { return Ok(None) };
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes.clone()]);
         let base_offset = frame.base_offset();
         let fault = |what| ConsumeError { position: bytes.start, offset: base_offset, what };
@@ -229,9 +229,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(Some(ConsumedRecord { record, batch: frame }))
     }
 
-        /// Passes up to `count_max` records of a segment to `sink`, and returns their number, which is 0 only if the reader has
-        /// paused or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller that stops
-        /// early wastes little work.
+    /// Passes up to `count_max` records of a segment to `sink`, and returns their number, which is 0 only if the reader has
+    /// paused or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller that stops
+    /// early wastes little work.
     ///
     /// # Errors
     /// Same as [`next`](Self::next). The records before the error were passed.
@@ -245,9 +245,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
     }
 
-        /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that starts at
-        /// or before the byte `until`, and before a batch that is invalid or only partly wanted. Reports no error, because the
-        /// caller then continues with [`next_batch`](Self::next_batch).
+    /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that starts at
+    /// or before the byte `until`, and before a batch that is invalid or only partly wanted. Reports no error, because the
+    /// caller then continues with [`next_batch`](Self::next_batch).
     #[inline(always)]
     fn take_whole_batches(
         &mut self,
@@ -258,7 +258,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     ) -> usize {
         let Some(segment) = self.segment.as_mut().filter(|_| !self.options.control_records) else { return 0 };
         let bytes = self.bytes.as_ref();
-                // The last offset that a batch may have. It is below the pause, so the loop stops before the batch that reaches it.
+        // The last offset that a batch may have. It is below the pause, so the loop stops before the batch that reaches it.
         let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
         if self.next_offset > segment.order.next {
             return 0;
@@ -278,8 +278,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 break;
             }
 
-                        // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's queue
-                        // of memory requests, and stall.
+            // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's queue
+            // of memory requests, and stall.
             prefetch_two_lines(bytes, at + RUN_AHEAD);
             if !has_valid_crc(frame.bytes(), cpu) {
                 break;
@@ -305,7 +305,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     }
                     count += pushed;
                 }
-                                // Leave the marker to `next_batch`, which decodes it to end the aborted transaction.
+                // Leave the marker to `next_batch`, which decodes it to end the aborted transaction.
                 (false, true) => break,
                 _ => {}
             }
@@ -358,7 +358,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     true
                 },
             );
-                        // `take` is called in each branch, because merging the two spans would make the compiler pass them through memory.
+            // `take` is called in each branch, because merging the two spans would make the compiler pass them through memory.
             is_valid = if let Some(span) = common_span(records, byte) {
                 take(span)
             } else if let Some(span) = record_span(records, byte) {
@@ -377,17 +377,17 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         if is_valid { Ok(count) } else { Err(self.declined_record()) }
     }
 
-        /// Returns the error that the simple loop reports for the record that the fast path has declined.
+    /// Returns the error that the simple loop reports for the record that the fast path has declined.
     #[cold]
     fn declined_record(&mut self) -> ConsumeError {
         self.read_record().expect_err("both loops accept the same records")
     }
 
-        /// Continues after the last record of `indexes`: with the next block of a large batch, or else by ending the batch.
+    /// Continues after the last record of `indexes`: with the next block of a large batch, or else by ending the batch.
     #[inline(always)]
     fn end_block(&mut self, last_offset: Offset) -> Result<(), ConsumeError> {
         if self.checked.is_none() || !self.next_block()? {
-                        // Use the header's last offset, because compaction may have removed the batch's last records.
+            // Use the header's last offset, because compaction may have removed the batch's last records.
             self.next_offset = self.next_offset.max(last_offset.next());
             self.batch = None;
         }
@@ -418,7 +418,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(true)
     }
 
-        /// Checks the next batch, and either skips it or makes it the current one. Returns false at the end or at the pause.
+    /// Checks the next batch, and either skips it or makes it the current one. Returns false at the end or at the pause.
     #[inline(always)]
     fn next_batch(&mut self, has_valid_crc: impl Fn(&BatchFrame<'_>) -> bool) -> Result<bool, ConsumeError> {
         let position = self.at;
@@ -432,14 +432,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let last_offset = frame.last_offset();
         let fault = |what| ConsumeError { position, offset: base_offset, what };
 
-                // Check the CRC, unless the reader starts inside a batch that an earlier reader has checked.
+        // Check the CRC, unless the reader starts inside a batch that an earlier reader has checked.
         let is_resumed = base_offset < self.next_offset;
         let checked = if is_resumed { self.checked_before(&frame) } else { None };
         if checked.is_none() && self.options.check_crcs && !has_valid_crc(&frame) {
             frame.verify().map_err(|mismatch| fault(mismatch.into()))?;
         }
 
-                // In a segment, check the order of offsets, and stop at the visible end or at the pause.
+        // In a segment, check the order of offsets, and stop at the visible end or at the pause.
         if let Some(InSegment { order, visible_end, .. }) = &mut self.segment {
             if let Err(misplaced) = order.check(base_offset, last_offset, &rest[frame.size()..]) {
                 return Err(ConsumeError { position, offset: order.next, what: misplaced.into() });
@@ -471,11 +471,11 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             }
             let mut indexes = 0..frame.records_count();
             if is_resumed && let Some(checked) = checked.or_else(|| self.share(&frame)) {
-                                // Start with no records, so that `next_block` checks the first block that is needed.
+                // Start with no records, so that `next_block` checks the first block that is needed.
                 indexes = 0..0;
                 self.checked = Some(checked);
             }
-            self.batch = Some(Current { bytes: position..end, next_byte: 0, indexes });
+            self.batch = Some(CurrentBatch { bytes: position..end, next_byte: 0, indexes });
         } else {
             self.next_offset = self.next_offset.max(last_offset.next());
         }
@@ -487,7 +487,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(true)
     }
 
-        /// Looks up a large batch that the reader of an earlier page has cached.
+    /// Looks up a large batch that the reader of an earlier page has cached.
     #[cold]
     fn checked_before(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
         if !frame.is_packed() && frame.size() < LARGE_BATCH_BYTES.get() {
@@ -497,7 +497,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         (checked.decompressed.len() <= self.options.limits.decompressed_bytes_max).then_some(checked)
     }
 
-        /// Offers a large batch, which was just checked and decompressed, to the cache for the readers of later pages.
+    /// Offers a large batch, which was just checked and decompressed, to the cache for the readers of later pages.
     #[cold]
     fn share(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
         let records = records_of(frame, None, &self.decompressor);
@@ -507,14 +507,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         self.segment.as_ref()?.large_batches.insert(frame, records)
     }
 
-        /// Returns the reason that the next bytes are not a batch of format 2. The incomplete last batch of a fetch is no error.
+    /// Returns the reason that the next bytes are not a batch of format 2. The incomplete last batch of a fetch is no error.
     #[cold]
     fn unreadable(&self) -> Result<(), ConsumeError> {
         let mut cursor = BatchCursor::new(self.bytes.as_ref(), self.at as u64);
         let found = if self.segment.is_some() { cursor.next() } else { cursor.next_before_torn_tail() };
         let what = match found.map(|found| found.map(|found| found.frame)) {
             Err(fault) => fault.into(),
-                        // Verify the message, so that a corrupt magic byte is not reported as an old message format.
+            // Verify the message, so that a corrupt magic byte is not reported as an old message format.
             Ok(Some(Frame::Legacy(message))) => match message.verify() {
                 Ok(()) => FrameError::Magic { magic: message.magic() }.into(),
                 Err(mismatch) => mismatch.into(),

@@ -27,7 +27,7 @@ use crate::error::{Error, Reason};
 use crate::io::{EntryKind, Storage};
 use crate::log::state_files::{list_snapshots, read_snapshot};
 use crate::machine::sync::AtomicBool;
-use crate::producer_state::{Bounds, IdleProducers, PageSource, Pages, ProducerStateManager};
+use crate::producer_state::{Bounds, IdleProducers, PageSource, ProducerPages, ProducerStateManager};
 use crate::segment::{
     Access, Frame, Next, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
     corrupt,
@@ -114,7 +114,7 @@ impl PageSource for CheckpointSource {
         BlockSource::of_file(self.storage.open(&self.path)?, self.blocks_at)
     }
 
-    fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<Pages, Error> {
+    fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<ProducerPages, Error> {
         // After a shortage the block may well be intact. Fail instead of rebuilding, which finds fewer batches of each
         // producer.
         if is_shortage(&cause) {
