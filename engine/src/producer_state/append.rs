@@ -1,7 +1,7 @@
 //! Applies the batches of an append to the producer state, in two phases, so that a failed write leaves the state unchanged.
 //!
-//! [`analyze_batch`](ProducerStateManager::analyze_batch) validates each batch without changing state. After the log has written
-//! the batches, [`apply_analysis`](ProducerStateManager::apply_analysis) updates the state.
+//! [`analyze_batch`](ProducerStateManager::analyze_batch) validates each batch without changing state. After the log
+//! has written the batches, [`apply_analysis`](ProducerStateManager::apply_analysis) updates the state.
 //!
 //! | step of an append | call | changes |
 //! |---|---|---|
@@ -212,7 +212,8 @@ impl ProducerStateManager {
         Some(self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
     }
 
-    /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the caller must end.
+    /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the
+    /// caller must end.
     #[inline(always)]
     pub(super) fn record_marker(
         &mut self,

@@ -1,7 +1,8 @@
 //! Stores the idle producers in a recovery checkpoint, as a [tree of blocks](crate::checkpoint).
 //!
-//! A leaf is a sequence of [pages](super::page). Each block has a summary of the pages below it, so an open log reads only the
-//! blocks of the producers that it needs. An update of the checkpoint reuses the leaves whose pages have not changed.
+//! A leaf is a sequence of [pages](super::page). Each block has a summary of the pages below it, so an open log reads
+//! only the blocks of the producers that it needs. An update of the checkpoint reuses the leaves whose pages have not
+//! changed.
 //!
 //! | position | type | field of a block's summary |
 //! |---|---|---|

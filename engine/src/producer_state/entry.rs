@@ -1,6 +1,7 @@
 //! The state of one producer in one partition (Kafka's ProducerStateEntry).
 //!
-//! It has the epochs that fence old writers, the open transaction, and the last five batches, by which a retry is recognized.
+//! It has the epochs that fence old writers, the open transaction, and the last five batches, by which a retry is
+//! recognized.
 
 use super::{BatchMetadata, ProducerEntry};
 use crate::types::{Offset, ProducerId};

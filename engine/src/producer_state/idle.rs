@@ -1,8 +1,9 @@
-//! The idle producers of a partition: those that the [table](super::table) has evicted to compact [pages](super::page) to save
-//! memory. A change rewrites only the pages that it affects.
+//! The idle producers of a partition: those that the [table](super::table) has evicted to compact [pages](super::page)
+//! to save memory. A change rewrites only the pages that it affects.
 //!
-//! After a restart, the pages are still on disk, in the *unread* [blocks](super::blocks) of the recovery checkpoint. Reading a
-//! block can fail, so it is a separate step, which the caller must take before it uses any producer in the block's range.
+//! After a restart, the pages are still on disk, in the *unread* [blocks](super::blocks) of the recovery checkpoint.
+//! Reading a block can fail, so it is a separate step, which the caller must take before it uses any producer in the
+//! block's range.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,7 +25,8 @@ const EXPIRATION_PAGES: usize = 256;
 pub(crate) struct IdleProducers {
     /// The pages by their first id. No page is empty, and their id ranges do not overlap.
     pages: BTreeMap<ProducerId, Page>,
-    /// The unread blocks by their first id. Their ranges overlap neither each other nor a page, and contain no active producer.
+    /// The unread blocks by their first id. Their ranges overlap neither each other nor a page, and contain no active
+    /// producer.
     unread: BTreeMap<ProducerId, Arc<TreeBlock<ProducerPages>>>,
     /// The source of the unread blocks, while there are any.
     source: Option<Arc<dyn PageSource>>,
@@ -46,8 +48,8 @@ impl IdleProducers {
         Some(idle)
     }
 
-    /// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also returns
-    /// the leaves of the new tree.
+    /// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`.
+    /// Also returns the leaves of the new tree.
     pub(crate) fn encode(&self, stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
         blocks::encode(&Vec::from_iter(self.pages()), stored, start)
     }
@@ -127,7 +129,8 @@ impl IdleProducers {
         (producer_id <= block.summary().last_id).then_some(*first_id)
     }
 
-    /// Replaces an unread block with its pages or child blocks. `file` keeps the checkpoint open for the caller's next block.
+    /// Replaces an unread block with its pages or child blocks. `file` keeps the checkpoint open for the caller's next
+    /// block.
     fn read_block(&mut self, first_id: ProducerId, file: &mut Option<BlockSource>) -> Result<(), Error> {
         let block = Arc::clone(&self.unread[&first_id]);
         let source = Arc::clone(self.source.as_ref().expect("blocks come with their source"));
@@ -216,13 +219,14 @@ impl IdleProducers {
         Some(entry)
     }
 
-    /// Adds producers that are not idle yet. `entries` must be in ascending order of id. A page gets at most `page_rows` rows.
+    /// Adds producers that are not idle yet. `entries` must be in ascending order of id. A page gets at most
+    /// `page_rows` rows.
     pub(super) fn insert(&mut self, entries: &[(ProducerId, StateEntry)], page_rows: usize) {
         self.insert_rows(&IdleRow::of_entries(entries, &mut Vec::new()), page_rows);
     }
 
-    /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, and returns the id to continue from. If `is_expired`
-    /// holds for a timestamp, it must hold for all earlier ones.
+    /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, and returns the id to continue from. If
+    /// `is_expired` holds for a timestamp, it must hold for all earlier ones.
     pub(super) fn remove_expired(
         &mut self,
         from: ProducerId,

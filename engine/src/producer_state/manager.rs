@@ -1,7 +1,8 @@
 //! The producer state of one partition (Kafka's ProducerStateManager): its queries, expiration and snapshots.
 //!
-//! The methods that apply batches are in [`append`](super::append) and [`markers`](super::markers). An *idle* producer is one
-//! that is kept encoded to save memory; see [`table`](super::table). It is *unread* while it is only in the recovery checkpoint.
+//! The methods that apply batches are in [`append`](super::append) and [`markers`](super::markers). An *idle* producer
+//! is one that is kept encoded to save memory; see [`table`](super::table). It is *unread* while it is only in the
+//! recovery checkpoint.
 
 use std::borrow::Cow;
 

@@ -16,8 +16,8 @@ const UNKNOWN: u32 = u32::MAX;
 /// The maximum number of markers whose producers are looked up together, so that their cache misses overlap.
 const LOOKUPS: usize = 64;
 
-/// The producers of the markers that have been validated and wait to be written. A group has at most one marker per producer,
-/// so no marker affects the validation of another.
+/// The producers of the markers that have been validated and wait to be written. A group has at most one marker per
+/// producer, so no marker affects the validation of another.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerGroup {
     /// The slot number of each marker's producer, or [`UNKNOWN`].

@@ -16,10 +16,11 @@
 //! | [`TransactionCoordinatorFenced`](ProducerRejection::TransactionCoordinatorFenced) | TRANSACTION_COORDINATOR_FENCED |
 //! | duplicate batch | none: the append returns the original offsets |
 //!
-//! To read the source, start with `manager`, the state of one partition, and `entry`, that of one producer. `append` applies
-//! batches to the state under the checks of `rules`, and `markers` does so for many markers at once. `transactions` yields
-//! the last stable offset, and `verification` has the checks of KIP-890. `snapshot` is Kafka's file format, and `reload` plans
-//! a rebuild from it. `table`, `idle`, `page` and `blocks` keep millions of producers in little memory.
+//! To read the source, start with `manager`, the state of one partition, and `entry`, that of one producer. `append`
+//! applies batches to the state under the checks of `rules`, and `markers` does so for many markers at once.
+//! `transactions` yields the last stable offset, and `verification` has the checks of KIP-890. `snapshot` is Kafka's
+//! file format, and `reload` plans a rebuild from it. `table`, `idle`, `page` and `blocks` keep millions of producers
+//! in little memory.
 //!
 //! One difference from Kafka: the last stable offset recorded for an aborted transaction is always the one at
 //! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later

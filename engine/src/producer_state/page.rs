@@ -1,7 +1,7 @@
 //! The compact encoding of idle producers, which are those that the [table](super::table) has evicted to save memory.
 //!
-//! A page has up to 128 delta-encoded rows, one per producer, in ascending order of id. Removing a row only clears its *live*
-//! bit. Memory and the recovery checkpoint use the same encoding, so loading a page decodes no row.
+//! A page has up to 128 delta-encoded rows, one per producer, in ascending order of id. Removing a row only clears its
+//! *live* bit. Memory and the recovery checkpoint use the same encoding, so loading a page decodes no row.
 //!
 //! | position | type | field of a stored page |
 //! |---|---|---|
@@ -10,7 +10,8 @@
 //! | 32 | u128 | bit n is set if row n is live |
 //! | 48 | u32 | the size of the rows, which follow |
 //!
-//! The fields of a row are zigzag varints, as in a record. Differences wrap around. The first row is relative to a row of zeros.
+//! The fields of a row are zigzag varints, as in a record. Differences wrap around. The first row is relative to a row
+//! of zeros.
 //!
 //! | field of a row | relative to |
 //! |---|---|

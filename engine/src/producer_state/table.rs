@@ -233,8 +233,8 @@ impl ProducerTable {
         }
     }
 
-    /// The maximum number of rows in a new page. It is small if `active_min` is, so that tests with a few producers split and
-    /// merge pages.
+    /// The maximum number of rows in a new page. It is small if `active_min` is, so that tests with a few producers
+    /// split and merge pages.
     pub(super) fn page_rows(&self) -> usize {
         self.active_min.clamp(2, ROWS_MAX)
     }

@@ -1,8 +1,8 @@
 //! Tracks the transactions that hold back a partition's last stable offset (Kafka's TxnMetadata, CompletedTxn).
 //!
-//! A transaction is *open* until its marker is in the log. It is then *ended* until the log *completes* it, which for an abort
-//! must wait for the entry in the transaction index. Open and ended transactions are *undecided*. A completed transaction is
-//! *unreplicated* until the high watermark passes its marker.
+//! A transaction is *open* until its marker is in the log. It is then *ended* until the log *completes* it, which for
+//! an abort must wait for the entry in the transaction index. Open and ended transactions are *undecided*. A completed
+//! transaction is *unreplicated* until the high watermark passes its marker.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,9 @@
 //! A cache of the large batches that readers are paging through.
 //!
-//! A reader that starts inside a batch must check its CRC, decompress it and walk to its record. Repeating that for every page
-//! of records would take quadratic time. The first such reader only registers the batch, because it may be a single lookup. The
-//! second one caches the decompressed records with an index of their blocks. A reader that reaches the end of the batch removes
-//! it from the cache.
+//! A reader that starts inside a batch must check its CRC, decompress it and walk to its record. Repeating that for
+//! every page of records would take quadratic time. The first such reader only registers the batch, because it may be a
+//! single lookup. The second one caches the decompressed records with an index of their blocks. A reader that reaches
+//! the end of the batch removes it from the cache.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::threshold::Threshold;
 pub(super) const LARGE_BATCH_BYTES: Threshold<usize> = Threshold::new(16 << 10, &[0]);
 /// A block ends once it has this size.
 const BLOCK_BYTES: Threshold<usize> = Threshold::new(2 << 10, &[20]);
-/// The limits of one log's cache, which bound the memory that unfinished reads leave behind. The newest batch is always kept.
+/// The limits of one log's cache, which bound the memory that unfinished reads leave behind. The newest batch is always
+/// kept.
 const BATCHES_MAX: usize = 16;
 const BYTES_MAX: usize = 8 << 20;
 

@@ -2,9 +2,10 @@
 //! consumer skips aborted ones and markers.
 //!
 //! There are two loops. [`CommittedRecords::next`] is the *simple loop*, which returns one record at a time.
-//! [`CommittedRecords::take_run`] is the *fast path*, which passes a *run* of many records to a [`RecordSink`]. It is compiled
-//! once for each supported instruction set, and shares its CRC and record decoders with the replay. The fast path reports no
-//! errors itself: it leaves any batch or record that it does not accept to the functions of the simple loop.
+//! [`CommittedRecords::take_run`] is the *fast path*, which passes a *run* of many records to a [`RecordSink`]. It is
+//! compiled once for each supported instruction set, and shares its CRC and record decoders with the replay. The fast
+//! path reports no errors itself: it leaves any batch or record that it does not accept to the functions of the simple
+//! loop.
 
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -27,8 +28,8 @@ use crate::types::{Offset, ProducerId};
 const BATCH_AHEAD: usize = 2048;
 /// The prefetch distance in bytes in a run of whole batches.
 const RUN_AHEAD: usize = 4 << 10;
-/// The prefetch distance in bytes at each record. It exceeds the size of a store's batch, because the CRC check reads the whole
-/// next batch before its first record.
+/// The prefetch distance in bytes at each record. It exceeds the size of a store's batch, because the CRC check reads
+/// the whole next batch before its first record.
 const RECORD_AHEAD: usize = 10 << 10;
 /// A caller asks for runs of this size only during a long read, so the reader then takes its page faults ahead of time.
 const LONG_RUN_BYTES: usize = 20 << 10;
@@ -88,8 +89,8 @@ struct CurrentBatch {
     bytes: Range<usize>,
     /// The byte position of the next record in the batch's records, after decompression.
     next_byte: usize,
-    /// The indexes of the records that have passed the CRC check and are still unread. They are the rest of the batch or, in a
-    /// cached large batch, the rest of one block.
+    /// The indexes of the records that have passed the CRC check and are still unread. They are the rest of the batch
+    /// or, in a cached large batch, the rest of one block.
     indexes: Range<i32>,
 }
 
@@ -202,8 +203,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
 
             let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
             match Records::resume(&frame, &records[next_byte..], indexes.start).peek_offset() {
-                // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not above the
-                // previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers them.
+                // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not
+                // above the previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers
+                // them.
                 Some(offset) if offset < self.next_offset => _ = self.read_record()?,
                 _ => return Ok(true),
             }
@@ -245,9 +247,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
     }
 
-    /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that starts at
-    /// or before the byte `until`, and before a batch that is invalid or only partly wanted. Reports no error, because the
-    /// caller then continues with [`next_batch`](Self::next_batch).
+    /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that
+    /// starts at or before the byte `until`, and before a batch that is invalid or only partly wanted. Reports no
+    /// error, because the caller then continues with [`next_batch`](Self::next_batch).
     #[inline(always)]
     fn take_whole_batches(
         &mut self,
@@ -358,7 +360,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     true
                 },
             );
-            // `take` is called in each branch, because merging the two spans would make the compiler pass them through memory.
+            // `take` is called in each branch, because merging the two spans would make the compiler pass them through
+            // memory.
             is_valid = if let Some(span) = common_span(records, byte) {
                 take(span)
             } else if let Some(span) = record_span(records, byte) {
