@@ -20,6 +20,7 @@ pub use crate::log::append::CoordinatorRecord;
 pub use crate::log::core::LogOwner;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
+pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::machine::mapping::evict_file;
 pub use crate::machine::memory::{free_container_memory, memory_limit};
@@ -46,7 +47,10 @@ pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, Timestamp
 pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
 pub use crate::store::config_file::stored_topics;
 pub use crate::store::partitioner::partition_for as partition_for_key;
-pub use crate::store::salvage::{SalvageReport, SalvagedLog, can_salvage, refuse_damaged, salvage};
+pub use crate::store::recovery::{RecoverOptions, RecoveredLog, StoreRecovery, check_store_recovery};
+pub use crate::store::salvage::{
+    SalvageReport, SalvagedLog, can_salvage, recover_store, refuse_damaged, salvage,
+};
 pub use crate::store::tombstones::ExpiredTombstones;
 pub use crate::threshold::vary_thresholds;
 pub use crate::transaction_log::outline::ValueOutline;

@@ -8,7 +8,7 @@ use super::files::{JournalFiles, identity};
 use super::format::{Entry, Frame, HEADER_BYTES, Header, LogEnd, LogEntry, Origin, Salt};
 use crate::error::Error;
 use crate::io::storage::read_small;
-use crate::types::ProducerId;
+use crate::types::{Offset, ProducerId};
 
 /// Above twice the largest `redrive.journal.file.bytes`.
 const FILE_BYTES_MAX: usize = 1 << 30;
@@ -38,6 +38,15 @@ pub(crate) struct Expected {
     pub(crate) facts: Facts,
 }
 
+impl Expected {
+    /// The offset from which the journal has the log's records. After a power loss, no segment may have them.
+    pub(crate) fn tail_offset(&self) -> Offset {
+        // A batch starts with its base offset.
+        self.tail.first_chunk().map_or(self.entry.end.offset, |base| Offset(i64::from_be_bytes(*base)))
+    }
+}
+
+/// What the journal's files say about the logs.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
     /// By slot.

@@ -9,6 +9,7 @@
 //! | [`StoppedLog`] | appends markers while the broker is stopped |
 //! | [`files`] | the names and formats of the small files |
 
+pub(crate) mod changed_files;
 mod compat;
 pub mod files;
 mod journal_recovery;

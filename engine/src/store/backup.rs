@@ -16,21 +16,20 @@ use std::sync::Arc;
 use super::broker::services::PRODUCER_IDS;
 use super::config::file::{self as config_file, ConfigFile};
 use super::error::{Result, StoreError};
-use super::recovery::{create_directory, policies};
+use super::recovery::{create_directory, new_journal};
 use super::store::Store;
 use super::topic::additions;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{Entry, EntryKind, FileCache, Storage};
-use crate::journal::{Journal, JournalFiles, create_witness};
+use crate::journal::{Journal, JournalFiles};
 use crate::log::{Log, LogView, compacting_below, marker_path};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::{LogManager, OpenOptions};
 use crate::producer_state::ProducerStateManager;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Few, because the store's own files may already take half of the process's descriptors.
@@ -171,34 +170,12 @@ impl Store {
         }
         let files = JournalFiles::list(&context.options.storage, root.path())?;
         let journal = Journal::new(files, true, context.settings.journal_file_bytes, next_producer_id);
-        write_journal(&Arc::new(journal), &root, settings, sources)?;
+        let topic_ids = sources.iter().map(|source| (&*source.name().topic, source.topic_id));
+        let topic_ids: BTreeMap<_, _> = topic_ids.cold_collect();
+        new_journal::write_closed(journal, &root, settings, &|topic| *topic_ids.get(topic)?)?;
         root.close(-1)?;
         sources.iter().try_for_each(|source| source.write_producers(&*context.options.storage, target))
     }
-}
-
-/// Opens and closes a journal, as a store does.
-fn write_journal(
-    journal: &Arc<Journal>,
-    root: &LogManager,
-    settings: &ConfigFile,
-    sources: &[Source],
-) -> Result<(), Error> {
-    for source in sources {
-        if let Some(log) = root.log(source.name()) {
-            log.attach(journal, source.topic_id.map_or([0; 16], |id| id.0))?;
-            additions::vouch(&log);
-        }
-    }
-    root.vouch()?;
-    policies::vouch(root, settings);
-    journal.start()?;
-    if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
-    {
-        create_witness(&*state.directory_storage(), &state.directory())?;
-    }
-    let synced = journal.sync_logs(NonZero::<usize>::MIN);
-    synced.and(journal.close())
 }
 
 fn write_checkpoint(

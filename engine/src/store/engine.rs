@@ -1,7 +1,6 @@
 //! Starts and stops the parts of a store.
 
 use std::fmt;
-use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +15,7 @@ use super::config::{Settings, TopicConfig};
 use super::context::Context;
 use super::error::{Result, StoreError, ignore_read_only};
 use super::job::{Job, Work};
-use super::recovery::{Leftovers, Phases, Recovered};
+use super::recovery::{Leftovers, Phases, Purpose, Recovered, new_journal};
 use super::table::Tables;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
@@ -26,8 +25,7 @@ use crate::compaction::{Cleaner, StoreCleaner};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::Error;
-use crate::log_dir::files::change_file;
-use crate::log_dir::{LogManager, restore_witness};
+use crate::log_dir::LogManager;
 use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -61,63 +59,45 @@ impl Engine {
     pub(crate) fn open(path: &Path, options: StoreOptions) -> Result<Self> {
         let mut phases = Phases::start();
         check_options(&options)?;
-        let storage = Arc::clone(&options.storage);
         let path = std::path::absolute(path).map_err(Error::io("open", path))?;
-        recovery::create_directory(&*storage, &path)?;
+        recovery::create_directory(&*options.storage, &path)?;
         let Recovered {
-            mut file,
-            mut settings,
+            file,
+            settings,
             root,
+            topics,
             files,
             journal,
             next_producer_id,
-            interrupted,
+            deletions,
             leftovers,
-        } = recovery::open_root(&path, &options, &mut phases)?;
-        let mut wanted = file.clone();
-        wanted.properties.extend(options.properties.clone());
-        let root = Arc::new(root);
-        let mut topics = recovery::find_topics(&root, &settings, &mut wanted)?;
-        recovery::forget_deleted(&root, &topics, &wanted, &interrupted)?;
-        let (count, is_new) = recovery::state_partitions(&mut topics, &settings, &wanted)?;
-        settings.coordinator.partition_count =
-            NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
+            ..
+        } = recovery::open_root(&path, &options, Purpose::Run, &mut phases)?;
 
         let context = Context::new(options, settings, files, journal);
         let scheduler = context.scheduler.clone();
         let syncer = Syncer::with_owner(move |due| scheduler.schedule(&Job::Sync, due));
-        file.update(&*storage, &path, |file| *file = wanted)?;
-        if interrupted.is_recorded {
-            // Only the positions of deleted topics are left, and they need a running store.
-            change_file::write(&*storage, root.path(), &interrupted.deletions)?;
-        }
         let directory = Directory {
-            root,
+            root: Arc::new(root),
             file,
-            changes: interrupted.deletions,
+            changes: deletions,
             syncer: Arc::clone(&syncer),
             has_deleted: false,
             is_reserve_released: false,
         };
         let engine = Self::new(context, directory, next_producer_id)?;
-        for (name, (config, logs)) in topics {
+
+        for (name, (config, logs)) in topics.logs {
             engine.catalog().publish(&name, config, logs, &syncer)?;
         }
-        if is_new {
-            engine.catalog().configure(
-                TRANSACTION_STATE_TOPIC,
-                TopicConfig::partitions(count).compacted(),
-                false,
-            )?;
+        if let Some(count) = topics.new_state_partitions {
+            let config = TopicConfig::partitions(count).compacted();
+            engine.catalog().configure(TRANSACTION_STATE_TOPIC, config, false)?;
         }
+
         if let Some(journal) = &engine.context().journal {
             let directory = engine.catalog().directory()?;
-            directory.root.vouch()?;
-            recovery::policies::vouch(&directory.root, &directory.file);
-            drop(directory);
-            journal.start()?;
-            let state = engine.catalog().state_partitions();
-            state.first().map_or(Ok(()), |first| restore_witness(&*storage, &first.log().directory()))?;
+            new_journal::start(journal, &directory.root, &directory.file)?;
         }
         // Only now: after an interrupted open, the segments must still match the old journal.
         engine.start(syncer, phases, leftovers)?;

@@ -36,7 +36,7 @@ mod maintenance;
 mod metrics;
 mod offsets;
 mod producer;
-mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod salvage;
 mod store;
 mod table;

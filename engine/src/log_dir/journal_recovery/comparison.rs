@@ -188,10 +188,8 @@ impl<'a> Comparison<'a> {
         let bytes = self.bytes(self.active())?;
         let before_tail = &bytes[..bytes.len().min(wanted as usize)];
         let (position, offset) = walk_from(before_tail, from.min(wanted), end.segment);
-        let next = match self.expected.tail.first_chunk() {
-            Some(base_offset) => Offset(i64::from_be_bytes(*base_offset)),
-            None => end.offset,
-        };
+        let next = self.expected.tail_offset();
+
         // A segment's name is synced before its first append.
         let is_there = self.active().is_some() || end.position == 0;
         let is_intact = is_there && position >= wanted && offset.is_none_or(|offset| offset == next);

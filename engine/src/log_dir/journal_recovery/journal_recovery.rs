@@ -4,6 +4,7 @@
 //! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
 //! bytes again, even those that a segment seems to have.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::comparison::{Patch, Scan};
 use super::policies;
 use super::repairs::{Repair, Repairs};
 use super::witness::{Witness, remove_durably};
-use crate::cold::ColdSort;
+use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::{Contents, JournalFiles, StoredJournal};
@@ -182,6 +183,11 @@ impl JournalRecovery {
     /// The small files that [`repair_files`](Self::repair_files) would replace.
     pub(crate) fn repairs(&self) -> &[Repair] {
         &self.repairs.list
+    }
+
+    /// The reason for each of those [`repairs`](Self::repairs), by the path of its file.
+    pub(crate) fn repair_reasons(&self) -> BTreeMap<PathBuf, String> {
+        self.repairs.list.iter().map(|repair| (repair.path.clone(), repair.fault.to_string())).cold_collect()
     }
 
     pub(crate) fn into_status(self) -> JournalStatus {

@@ -449,11 +449,9 @@ impl Search<'_> {
         partition: &PartitionDir,
         expected: &Expected,
     ) -> Result<Option<Offset>, Error> {
-        let Expected { entry, facts, tail, .. } = expected;
-        // After a power loss, the records from this offset on may be only in the journal.
-        let journaled_from =
-            tail.first_chunk().map_or(entry.end.offset, |base| Offset(i64::from_be_bytes(*base)));
-        let trusted_end = if name == RECOVERY_POINTS { journaled_from } else { entry.end.offset };
+        let Expected { entry, facts, .. } = expected;
+        // After a power loss, the journal's records may be in no segment, and then were never flushed.
+        let trusted_end = if name == RECOVERY_POINTS { expected.tail_offset() } else { entry.end.offset };
         match name {
             LOG_STARTS if self.has_facts => {
                 // An entry at or below the first segment has no effect.

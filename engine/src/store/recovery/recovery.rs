@@ -1,4 +1,4 @@
-//! Opens a log directory and ends the transactions that a crash left unfinished.
+//! Recovers the logs of a store's directory. An open, `redrive recover` and a salvage all go through [`open_root`].
 //!
 //! # When a directory is refused
 //!
@@ -8,61 +8,89 @@
 //! | check | refuses | files are changed |
 //! |---|---|---|
 //! | [`JournalRecovery::check_repairable`] | malformed log start offsets, of which the journal has no copy | no |
-//! | [`missing_partitions`] | a stored topic that lacks a partition | no |
+//! | [`topics::missing_partitions`] | a stored topic that lacks a partition | no |
 //! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
 //! | [`JournalRecovery::plan_without`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
-//! | [`LogManager::open_with`] | a log that crash recovery cannot read, or could repair only by changing acknowledged batches | yes |
 //! | [`JournalRecovery::check_recovered`] | a log that crash recovery has truncated below the journal's end | yes |
-//! | [`state_partitions`] | a partition count of `__transaction_state` other than the configured one | yes |
-//! | [`finish_transactions`] | a partition of `__transaction_state` that does not load, or a transaction that does not end | yes |
 //!
-//! So is a directory that is locked or has a malformed settings file or file of producer ids, or a topic's
-//! policy that the store has not written.
-//! `accept_data_loss` overrides the first five checks and `check_recovered`. The losses that no check can see are listed
-//! in `docs/design/crash-recovery.md`.
+//! `accept_data_loss` overrides those checks, but not these:
+//!
+//! - the directory is locked;
+//! - its settings file or file of producer ids is malformed, or has a topic's policy that the store has not written;
+//! - crash recovery cannot read a log;
+//! - `__transaction_state` has another partition count than the configured one.
+//!
+//! The losses that no check can see are listed in `docs/design/crash-recovery.md`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::fmt;
 use std::io::ErrorKind;
 use std::num::NonZero;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use super::interrupted::{Interrupted, topic_id};
+use super::interrupted::Interrupted;
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
+use super::topics::{self, FoundTopics};
 use super::{consistency, copied};
-use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Log, Opener};
+use crate::log::{Log, LogConfig, LogRecovery, Opener};
+use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
     self, AcknowledgedEnds, JournalRecovery, LogDir, LogManager, OpenOptions, PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
 use crate::pool::map_on_threads;
-use crate::store::broker::requests::Requests;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
-use crate::store::config::file::{self as config_file, ConfigFile};
+use crate::store::config::Settings;
+use crate::store::config::file::ConfigFile;
 use crate::store::config::options::StoreOptions;
-use crate::store::config::{Settings, TopicConfig};
-use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
+use crate::store::error::Result;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{ProducerId, TopicPartition};
 
-/// Kafka's default for `transaction.state.log.num.partitions`.
-const KAFKA_STATE_PARTITIONS: i32 = 50;
 /// Checking fewer partitions does not pay for a thread.
 const PARTITIONS_PER_CHECKING_THREAD: usize = 8;
 /// The active segment and its two indexes.
 const FILES_PER_PARTITION: usize = 3;
-const POLL: Duration = Duration::from_micros(200);
+/// A time at which no producer has expired yet.
+const BEFORE_ANY_EXPIRATION_MS: i64 = 0;
 
-pub(crate) type Topics = BTreeMap<String, (TopicConfig, Vec<Arc<Log>>)>;
+/// The reason for the repair of each small file, by its path.
+pub(crate) type RepairReasons = BTreeMap<PathBuf, String>;
+
+/// Options for the recovery of a store that is not going to run.
+#[derive(Clone, Copy, Default)]
+pub struct RecoverOptions<'a> {
+    /// Whether to salvage the store, and give up its damaged batches.
+    pub accepts_loss: bool,
+    /// Whether to empty a log that ends before its log start offset.
+    pub may_reset: bool,
+    /// The threads that recover the logs, in place of the store's own setting.
+    pub threads: Option<NonZero<usize>>,
+    /// Called after each partition with the number done and the total.
+    pub progress: Option<&'a (dyn Fn(usize, usize) + Sync)>,
+}
+
+impl fmt::Debug for RecoverOptions<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecoverOptions").field("accepts_loss", &self.accepts_loss).finish_non_exhaustive()
+    }
+}
+
+/// What the caller does with the recovered logs.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose<'a> {
+    /// It runs a store on them.
+    Run,
+    /// It closes them again.
+    Close(&'a RecoverOptions<'a>),
+}
 
 /// Creates a directory and its parents durably.
 pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
@@ -76,58 +104,82 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
     log_dir::create_directory(storage, path)
 }
 
+/// A locked directory whose logs are recovered and durable.
 pub(crate) struct Recovered {
     /// The settings file as it is stored.
     pub(crate) file: ConfigFile,
-    /// Its store properties, overridden by those of the options.
+    /// The store properties of that file, overridden by those of the options.
     pub(crate) settings: Settings,
     pub(crate) root: LogManager,
-    /// The storage of its logs.
+    pub(crate) topics: FoundTopics,
+    /// The storage of the logs.
     pub(crate) files: FileCache,
-    /// Not started yet.
+    /// The new journal, which is not started yet.
     pub(crate) journal: Option<Journal>,
     /// No lower id is unused.
     pub(crate) next_producer_id: ProducerId,
-    /// Their partitions are removed.
-    pub(crate) interrupted: Interrupted,
+    /// The interrupted deletions of topics. Their partitions are removed, but not yet their positions.
+    pub(crate) deletions: Vec<Change>,
     pub(crate) leftovers: Leftovers,
+    pub(super) work: RecoveryWork,
+}
+
+/// What a recovery has done, for the report of `redrive recover`.
+#[derive(Default)]
+pub(super) struct RecoveryWork {
+    pub(super) repairs: RepairReasons,
+    pub(super) logs: BTreeMap<TopicPartition, LogRecovery>,
+    /// The ends that the old journal required, and that the logs have reached.
+    pub(super) acknowledged: AcknowledgedEnds,
+}
+
+/// The result of one attempt to recover a directory.
+enum Attempt {
+    Recovered(Box<Recovered>),
+    /// The settings file was among these repairs. No log was opened, because the wrong settings might expire producers.
+    RepairedSettings(RepairReasons),
 }
 
 /// Recovers every log. Transactions span logs, so it fails if one is unreadable or incomplete, and what can be known of
 /// that in advance is checked before any file is changed.
-pub(crate) fn open_root(path: &Path, options: &StoreOptions, phases: &mut Phases) -> Result<Recovered> {
-    if let Some(recovered) = open_with_stored_settings(path, options, phases)? {
-        return Ok(recovered);
-    }
-    phases.finished.clear();
-    let recovered = open_with_stored_settings(path, options, phases)?;
-    Ok(recovered.ok_or_else(|| Error::HeldByBroker { path: path.to_owned() })?)
-}
-
-/// Returns `None` if it has repaired the settings file. No log was opened then, because the old settings may expire producers.
-fn open_with_stored_settings(
+pub(crate) fn open_root(
     path: &Path,
     options: &StoreOptions,
+    purpose: Purpose<'_>,
     phases: &mut Phases,
-) -> Result<Option<Recovered>> {
-    let file = ConfigFile::read(&*options.storage, path)?;
+) -> Result<Recovered> {
+    let repairs = match attempt(path, options, purpose, phases)? {
+        Attempt::Recovered(recovered) => return Ok(*recovered),
+        Attempt::RepairedSettings(repairs) => repairs,
+    };
+
+    phases.finished.clear();
+    match attempt(path, options, purpose, phases)? {
+        Attempt::Recovered(mut recovered) => {
+            recovered.work.repairs.extend(repairs);
+            Ok(*recovered)
+        }
+        // Only another writer can have changed the file again.
+        Attempt::RepairedSettings(_) => Err(Error::HeldByBroker { path: path.to_owned() }.into()),
+    }
+}
+
+/// Recovers the directory with the settings that it has now.
+fn attempt(
+    path: &Path,
+    options: &StoreOptions,
+    purpose: Purpose<'_>,
+    phases: &mut Phases,
+) -> Result<Attempt> {
+    let mut file = ConfigFile::read(&*options.storage, path)?;
     let mut properties = file.properties.clone();
     properties.extend(options.properties.clone());
-    let settings = Settings::parse(&properties)?;
-    let config = |TopicPartition { topic, .. }: &TopicPartition| {
-        let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, &settings).ok());
-        stored.unwrap_or_else(|| settings.unmanaged(topic))
-    };
-    let accepts_loss = options.accepts_data_loss;
-    let resumes = settings.has_checkpoints();
+    let mut settings = Settings::parse(&properties)?;
+
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
-    let partitions = unlocked.as_ref().map_or(0, |dir| dir.partitions().len());
-    if partitions >= PARTITIONS_PER_CHECKING_THREAD {
-        // Before any of the store's threads exists.
-        let kept = (FILES_PER_PARTITION * partitions).min(settings.open_files_max.get());
-        reserve_descriptors(kept + FILES_PER_PARTITION * settings.recovery_threads.get());
-    }
+    reserve_descriptors_for(unlocked.as_ref().map_or(0, |dir| dir.partitions().len()), &settings);
+
     let mut prepared = Prepared::default();
     let mut leftovers = Leftovers::new();
     let mut has_repaired_settings = false;
@@ -144,65 +196,124 @@ fn open_with_stored_settings(
         }
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
-        let plan = prepared.plan.as_ref().filter(|_| !accepts_loss);
-        Ok(plan.map_or_else(AcknowledgedEnds::new, JournalRecovery::acknowledged_ends))
+        Ok(prepared.acknowledged.clone())
     };
-    let open = OpenOptions {
-        threads: settings.recovery_threads,
-        config: &config,
-        may_reset: options.is_replicated || accepts_loss,
-        now_ms: options.clock.now_ms(),
-        progress: None,
+    let config = |TopicPartition { topic, .. }: &TopicPartition| {
+        let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, &settings).ok());
+        stored.unwrap_or_else(|| settings.unmanaged(topic))
     };
     let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
     let opened = LogManager::open_with(
         Arc::new(files.clone()),
         path,
-        &open,
+        &open_options(options, &settings, purpose, &config),
         &|_| Ok(()),
-        Opener::Store { resumes, acknowledged: None },
+        Opener::Store { resumes: settings.has_checkpoints(), acknowledged: None },
         &mut before_recovery,
     );
+    let Prepared { interrupted, plan, unused_from, repairs, acknowledged } = prepared;
     if has_repaired_settings {
-        return Ok(None);
+        return Ok(Attempt::RepairedSettings(repairs));
     }
-    let (root, _) = opened?;
+    let (root, recovery) = opened?;
     let root = root.into_complete()?;
     phases.finish("logs");
-    let Prepared { interrupted, plan, unused_from } = prepared;
+
     // The new journal will start from the logs' ends, and the old one is then reused.
     if options.durability.is_synced() || !options.is_replicated {
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
     phases.finish("sync");
+
     let mut next_producer_id = ProducerId(0);
-    let mut journal = None;
-    if let Some(plan) = plan {
-        next_producer_id = plan.next_producer_id().max(unused_from.unwrap_or(ProducerId(0)));
-        if !accepts_loss {
-            plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
-        } else if coordinates_alone(options) && root.logs().iter().any(|log| is_state(log.topic_partition()))
-        {
-            next_producer_id =
-                next_producer_id.max(consistency::repair(&options.storage, &root, open.now_ms)?);
-        }
-        if !options.is_read_only {
-            let is_synced = options.durability.is_synced();
-            journal =
-                Some(Journal::new(plan.files, is_synced, settings.journal_file_bytes, next_producer_id));
-        }
+    if let Some(plan) = &plan {
+        next_producer_id = reconcile(&root, plan, options)?.max(unused_from.unwrap_or(ProducerId(0)));
     }
-    Ok(Some(Recovered { file, settings, root, files, journal, next_producer_id, interrupted, leftovers }))
+    let journal = plan.filter(|_| !options.is_read_only).map(|plan| {
+        Journal::new(
+            plan.files,
+            options.durability.is_synced(),
+            settings.journal_file_bytes,
+            next_producer_id,
+        )
+    });
+    let topics = topics::settle(&root, options, &mut settings, &mut file, &interrupted)?;
+    Ok(Attempt::Recovered(Box::new(Recovered {
+        file,
+        settings,
+        root,
+        topics,
+        files,
+        journal,
+        next_producer_id,
+        deletions: interrupted.deletions,
+        leftovers,
+        work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged },
+    })))
+}
+
+/// Grows the process's table of descriptors now, while none of the store's threads exists.
+fn reserve_descriptors_for(partitions: usize, settings: &Settings) {
+    if partitions >= PARTITIONS_PER_CHECKING_THREAD {
+        let kept = (FILES_PER_PARTITION * partitions).min(settings.open_files_max.get());
+        reserve_descriptors(kept + FILES_PER_PARTITION * settings.recovery_threads.get());
+    }
+}
+
+/// The options for the crash recovery of the logs.
+fn open_options<'a>(
+    options: &StoreOptions,
+    settings: &Settings,
+    purpose: Purpose<'a>,
+    config: &'a (dyn Fn(&TopicPartition) -> LogConfig + Sync),
+) -> OpenOptions<'a> {
+    let mut open = OpenOptions {
+        threads: settings.recovery_threads,
+        config,
+        may_reset: options.is_replicated || options.accepts_data_loss,
+        now_ms: options.clock.now_ms(),
+        progress: None,
+    };
+    // The consistency check sees expired producers too, so the repair that answers it must not miss them.
+    if options.accepts_data_loss && !options.is_replicated {
+        open.now_ms = BEFORE_ANY_EXPIRATION_MS;
+    }
+    if let Purpose::Close(recover) = purpose {
+        open.threads = recover.threads.unwrap_or(open.threads);
+        open.may_reset |= recover.may_reset;
+        open.progress = recover.progress;
+        // Only a running store knows its clock.
+        open.now_ms = BEFORE_ANY_EXPIRATION_MS;
+    }
+    open
+}
+
+/// Checks the recovered logs against the old journal, or after an accepted loss makes them agree with the coordinator. Returns
+/// a producer id above all that are in use.
+fn reconcile(root: &LogManager, plan: &JournalRecovery, options: &StoreOptions) -> Result<ProducerId> {
+    if !options.accepts_data_loss {
+        plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
+        return Ok(plan.next_producer_id());
+    }
+    let has_coordinator = root.logs().iter().any(|log| is_state(log.topic_partition()));
+    if !has_coordinator || !coordinates_alone(options) {
+        return Ok(plan.next_producer_id());
+    }
+    let unused_from = consistency::repair(&options.storage, root, options.clock.now_ms())?;
+    Ok(plan.next_producer_id().max(unused_from))
 }
 
 /// What was found before crash recovery.
 #[derive(Default)]
 struct Prepared {
     interrupted: Interrupted,
-    /// It was applied. `None` in a replicated store.
+    /// The comparison with the old journal, which has been applied. `None` in a replicated store.
     plan: Option<JournalRecovery>,
     /// A lower bound for new producer ids.
     unused_from: Option<ProducerId>,
+    repairs: RepairReasons,
+    /// The ends below which crash recovery may change no log. There are none if a loss is accepted.
+    acknowledged: AcknowledgedEnds,
 }
 
 /// Refuses the directory, or completes its logs from the journal and removes what topic changes have left. `unlocked`
@@ -221,8 +332,9 @@ fn prepare(
         phases.finish("check");
         JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
-        return Ok(Prepared { interrupted, plan: None, unused_from: None });
+        return Ok(Prepared { interrupted, ..Prepared::default() });
     }
+
     let threads =
         settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
     let mut plan =
@@ -231,6 +343,9 @@ fn prepare(
         plan.check_repairable()?;
     }
     plan.check_policies()?;
+    let repairs = plan.repair_reasons();
+
+    // The checks see the small files as they will be after their repair.
     let repaired = plan.repaired(unlocked)?;
     let unlocked = repaired.as_ref().unwrap_or(unlocked);
     let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan, threads) {
@@ -240,18 +355,21 @@ fn prepare(
         Err(error) if options.accepts_data_loss => {
             tracing::warn!(%error, "accepting data loss");
             plan.distrust_logs(dir)?;
-            create_missing(dir, file)?;
+            topics::create_missing(dir, file)?;
             None
         }
         Err(error) => return Err(error),
     };
     phases.finish("check");
+
     plan.apply()?;
     interrupted.remove(dir)?;
     if !options.is_read_only && !dir.partitions().is_empty() && !plan.is_original()? {
         copied::sync_all(dir, &interrupted.remaining(dir), settings.recovery_threads.get())?;
     }
-    Ok(Prepared { interrupted, plan: Some(plan), unused_from })
+    let acknowledged =
+        if options.accepts_data_loss { AcknowledgedEnds::new() } else { plan.acknowledged_ends() };
+    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, acknowledged })
 }
 
 fn is_state(partition: &TopicPartition) -> bool {
@@ -272,10 +390,11 @@ fn check_directory(
     plan: &mut JournalRecovery,
     threads: usize,
 ) -> Result<ProducerId, Error> {
-    if let Some(partition) = missing_partitions(dir, file)?.first() {
-        let error = if plan.lists(partition) { lost_partition } else { missing_partition };
+    if let Some(partition) = topics::missing_partitions(dir, file)?.first() {
+        let error = if plan.lists(partition) { topics::lost_partition } else { topics::missing_partition };
         return Err(error(dir.root(), partition));
     }
+
     let partitions = interrupted.remaining(dir);
     let check_partition = |partition: &PartitionDir| {
         match dir.missing_records(partition) {
@@ -289,6 +408,7 @@ fn check_directory(
     if let Some(refusal) = plan.take_refusal() {
         return Err(refusal);
     }
+
     if options.producer_ids.is_none() {
         // A malformed file is refused now, before anything has changed.
         producer_id_file(options, dir.root())?;
@@ -303,199 +423,8 @@ fn check_directory(
     }
 }
 
-/// The partitions of stored topics that have no directory, unless the topic was recreated elsewhere.
-pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
-    let found: HashMap<_, _> = dir.partitions().iter().map(|one| (&one.topic_partition, &one.path)).collect();
-    let mut missing = Vec::new();
-    for (name, stored) in &file.topics {
-        let names = (0..stored.partitions).map(|number| TopicPartition::new(&**name, number));
-        let (present, absent): (Vec<_>, Vec<_>) = names.partition(|partition| found.contains_key(partition));
-        if absent.is_empty() {
-            continue;
-        }
-        let id = match present.first() {
-            Some(partition) => topic_id(&**dir.storage(), found[partition])?,
-            None => None,
-        };
-        if id.zip(stored.id).is_none_or(|(found, stored)| found == stored) {
-            missing.extend(absent);
-        }
-    }
-    Ok(missing)
-}
-
-/// Only the settings file requires the partition. That file may be wrong, or another program has deleted the topic.
-fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
-    let topic = &partition.topic;
-    let file = root.join(config_file::NAME);
-    let reason = format!(
-        "partition {partition} is missing; restore it, remove [{topic}] from {}, or open with accept_data_loss",
-        file.display()
-    );
-    Error::Config { reason }
-}
-
-/// The journal shows that it must exist.
-fn lost_partition(root: &Path, partition: &TopicPartition) -> Error {
-    let reason = format!("partition {partition} is missing");
-    Error::Inconsistent { path: root.join(partition.to_string()), reason }
-}
-
-fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
-    let missing = missing_partitions(dir, file)?;
-    missing
-        .iter()
-        .try_for_each(|partition| create_directory(&**dir.storage(), &dir.root().join(partition.to_string())))
-}
-
 /// After a process crash, recovered records may be in the page cache only. Syncs their logs in parallel.
 fn sync_recovered(mut logs: Vec<Arc<Log>>, threads: NonZero<usize>) -> Result<(), Error> {
     logs.retain(|log| log.durable_offset() < log.log_end_offset());
     map_on_threads(&logs, threads.get(), |log| log.sync()).into_iter().collect()
-}
-
-/// Matches the logs with the stored configuration, and drops the entries of topics that no longer exist.
-pub(crate) fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) -> Result<Topics> {
-    let mut topics = Topics::new();
-    for log in root.logs() {
-        let TopicPartition { topic, partition } = log.topic_partition();
-        let (config, logs) = topics.entry(topic.clone()).or_insert((TopicConfig::partitions(0), Vec::new()));
-        config.partitions = partition.saturating_add(1);
-        if config.id.is_none() {
-            config.id = topic_id(&*log.storage(), &log.directory())?;
-        }
-        logs.push(log);
-    }
-    for (name, stored) in std::mem::take(&mut file.topics) {
-        if let Some((config, logs)) = topics.get(&name)
-            && config.id.zip(stored.id).is_some_and(|(found, stored)| found != stored)
-        {
-            tracing::warn!(topic = name, "the topic was recreated elsewhere; ignoring its stored policy");
-            logs.iter().for_each(|log| _ = log.set_config(settings.unmanaged(&name)));
-            continue;
-        }
-        let mut expected = (0..stored.partitions).map(|number| TopicPartition::new(&*name, number));
-        if let Some(missing) = expected.find(|partition| root.log(partition).is_none()) {
-            return Err(missing_partition(root.path(), &missing).into());
-        }
-        topics.entry(name.clone()).and_modify(|(config, _)| config.properties = stored.properties.clone());
-        file.topics.insert(name, stored);
-    }
-    Ok(topics)
-}
-
-/// Drops the checkpoint entries that deleted topics have left.
-pub(crate) fn forget_deleted(
-    root: &LogManager,
-    topics: &Topics,
-    file: &ConfigFile,
-    interrupted: &Interrupted,
-) -> Result<()> {
-    // In a directory that is not wholly a store's, such an entry may be the only sign of a lost topic.
-    let has_all_settings = !topics.is_empty() && file.topics.len() == topics.len();
-    let is_deleted = |partition: &TopicPartition| {
-        interrupted.has(partition)
-            || interrupted.deletions.iter().any(|deletion| deletion.topic == partition.topic)
-            || has_all_settings && !topics.contains_key(&partition.topic)
-    };
-    Ok(root.forget_deleted(is_deleted)?)
-}
-
-/// Settles the partition count of `__transaction_state`, and returns it with whether the topic must be created.
-pub(crate) fn state_partitions(
-    topics: &mut Topics,
-    settings: &Settings,
-    file: &ConfigFile,
-) -> Result<(i32, bool)> {
-    let Some((config, logs)) = topics.get_mut(TRANSACTION_STATE_TOPIC) else {
-        return Ok((settings.state_partitions.unwrap_or(1), true));
-    };
-    let found = config.partitions;
-    let is_stored = file.topics.contains_key(TRANSACTION_STATE_TOPIC);
-    // Gaps mean that this is one broker's share of a cluster.
-    let inferred = if logs.len() == found as usize { found } else { found.max(KAFKA_STATE_PARTITIONS) };
-    let count = settings.state_partitions.unwrap_or(inferred);
-    if count < found || count > found && is_stored {
-        return Err(StoreError::InvalidConfig(format!(
-            "transaction.state.log.num.partitions is {count}, but the log directory has {found}; the count cannot change"
-        )));
-    }
-    config.partitions = count;
-    Ok((count, !is_stored && logs.iter().all(|log| log.log_end_offset().0 == 0)))
-}
-
-pub(crate) fn unfinished() -> TransactionFilter {
-    let states = [Ongoing, PrepareCommit, PrepareAbort].map(|state| state.name().to_owned()).into();
-    TransactionFilter { states, ..TransactionFilter::default() }
-}
-
-/// Waits for the coordinator to load, aborts undecided transactions, and waits for all markers.
-pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
-    let context = &requests.catalog.context;
-    let states = requests.coordinator.states();
-    while states.is_loading() {
-        context.check()?;
-        std::thread::sleep(POLL);
-    }
-    let mut left = Vec::new();
-    for (number, shard) in states.partitions() {
-        let explain = |error| requests.explain(number, error);
-        let shard = shard.map_err(explain)?;
-        let rows = shard.list_matching(&unfinished(), context.now_ms()).map_err(explain)?;
-        left.extend(rows.into_iter().map(|row| (Arc::clone(&shard), row.transactional_id)));
-    }
-    let mut progressed = Instant::now();
-    while let Some((_, id)) = left.first() {
-        if progressed.elapsed() > context.request_timeout() {
-            let id = decode_utf8(id);
-            return Err(StoreError::Unavailable(format!(
-                "the transaction of {id:?} does not complete; inspect it with `redrive describe`, or open with keep_open_transactions"
-            )));
-        }
-        for (shard, id) in std::mem::take(&mut left) {
-            match finish(requests, &shard, &id)? {
-                true => progressed = Instant::now(),
-                false => left.push((shard, id)),
-            }
-        }
-        if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 && raise_epochs(requests)? {
-            return finish_transactions(requests);
-        }
-        std::thread::sleep(POLL);
-    }
-    context.check()
-}
-
-/// Aborts a transaction if it is undecided, and returns whether nothing is left to wait for.
-fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
-    let found = shard.describe(id).map_err(|error| requests.explain(shard.partition(), error))?;
-    let Some(found) = found else { return Ok(true) };
-    // A two-phase commit has no timeout, and only its transaction manager may decide it.
-    if found.state() != Ongoing || found.transaction_timeout_ms() == i32::MAX {
-        return Ok(!found.state().is_pending_completion());
-    }
-    let version = shard.leadership().transaction_version;
-    shard.end_transaction(
-        id,
-        found.producer(),
-        false,
-        version,
-        requests.catalog.context.now_ms(),
-        Box::new(|_| {}),
-    );
-    Ok(false)
-}
-
-/// Handles a coordinator that wrote markers under an epoch and crashed before its own log recorded that epoch.
-fn raise_epochs(requests: &Requests) -> Result<bool> {
-    let mut newest = None;
-    for partition in requests.catalog.partitions().iter() {
-        let producers = partition.log().try_producer_state()?;
-        newest = newest.max(producers.snapshot_entries().map(|entry| entry.coordinator_epoch).max());
-    }
-    let epoch = newest.unwrap_or(0);
-    let mut stale = requests.catalog.state_partitions();
-    stale.retain(|partition| partition.latest_epoch() < epoch);
-    stale.iter().try_for_each(|partition| partition.lead(epoch))?;
-    Ok(!stale.is_empty())
 }

@@ -5,7 +5,7 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `salvage` | the steps, and their order on the disk |
+//! | `salvage` | `redrive recover` for a store; the steps of a salvage, and their order on the disk |
 //! | `small_files` | replaces the settings and other small files that are malformed |
 //! | `scan` | finds the intact batches of a segment |
 //! | `survey` | finds the offsets that a log has lost, and those that the journal still has |
@@ -23,4 +23,4 @@ mod transactions;
 
 pub use report::{SalvageReport, SalvagedLog};
 pub(super) use salvage::refuse_unfinished;
-pub use salvage::{can_salvage, refuse_damaged, salvage};
+pub use salvage::{can_salvage, recover_store, refuse_damaged, salvage};

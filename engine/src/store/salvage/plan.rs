@@ -72,6 +72,13 @@ impl LogPlan {
         self.segments.last().map_or(0, |last| last.offsets.end)
     }
 
+    /// The offset of the first batch whose bytes are damaged. Zeros or a torn write after a segment's last batch do not count.
+    pub(super) fn first_damaged(&self) -> Option<Offset> {
+        let mut edits = self.segments.iter().flat_map(|segment| &segment.edits);
+        let replaces_batch = |edit: &Edit| !edit.gap.is_empty() || !edit.batches.is_empty();
+        edits.find(|edit| !edit.removed.is_empty() && replaces_batch(edit)).map(|edit| Offset(edit.gap.start))
+    }
+
     /// Adds a gap after a segment, up to the offset `end`.
     pub(super) fn extend(&mut self, mut number: usize, end: i64) {
         let segment = &self.segments[number];

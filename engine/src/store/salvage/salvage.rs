@@ -1,10 +1,12 @@
-//! The steps of a salvage.
+//! `redrive recover` for a store's directory, and the steps of a salvage.
+//!
+//! Without an accepted loss, the logs are searched for damage, and the store's own recovery follows. A salvage has these steps:
 //!
 //! 1. The small files are repaired, every log is read, and the new segments are staged. No log has changed yet.
 //! 2. The empty file `redrive-salvaging` is created. From here on no store opens, and another salvage starts at step 3.
 //! 3. The staged files are renamed, and the journal and all derived files are removed.
-//! 4. Crash recovery rebuilds the indexes, and brings the coordinator's log into line with the others.
-//! 5. A new journal is written, and `redrive-salvaging` is removed.
+//! 4. The store's own recovery rebuilds the indexes, brings the coordinator's log into line with the others, and writes a journal.
+//! 5. `redrive-salvaging` is removed.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -21,17 +23,17 @@ use crate::error::Error;
 use crate::inspect::Origin;
 use crate::io::Storage;
 use crate::io::storage::file_exists;
-use crate::journal::{Contents, JournalFiles, StoredJournal, create_witness};
+use crate::journal::{Contents, Expected, JournalFiles, StoredJournal};
+use crate::log::LogRecovery;
 use crate::log_dir::files::layout::META_PROPERTIES;
 use crate::log_dir::{JournalRecovery, LogDir, PartitionDir, create_directory, lock_root, refuse_symlink};
 use crate::store::config::file::ConfigFile;
-use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
 use crate::store::recovery::{
-    Interrupted, Phases, Recovered, find_topics, missing_partitions, open_root, policies,
+    Interrupted, RecoverOptions, RepairReasons, StoreRecovery, missing_partitions, recover_and_close,
 };
-use crate::store::topic::additions;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
 
 fn marker_path(root: &Path) -> PathBuf {
     root.join(StoreFile::Salvaging.facts().name)
@@ -80,8 +82,46 @@ fn state_files(dir: &LogDir) -> Result<Vec<StoreFile>, Error> {
     Ok(names_in(&**dir.storage(), &first.path)?.iter().filter_map(|name| StoreFile::of(name)).collect())
 }
 
-/// Fails if a store's journal shows that acknowledged batches are damaged, which Kafka's recovery would truncate or overlook.
-/// It reads every log.
+/// Recovers the directory of a store [without replicas](can_salvage) as an open would, and closes it cleanly. It reads every log.
+/// Unless a loss is accepted, it refuses a damaged store, and the salvage report is empty. After an error or a crash, call it again.
+///
+/// # Errors
+/// Those of [`Store::open`](crate::Store::open), [`refuse_damaged`] and [`salvage`].
+pub fn recover_store(
+    storage: &Arc<dyn Storage>,
+    root: &Path,
+    options: &RecoverOptions<'_>,
+) -> Result<(StoreRecovery, SalvageReport)> {
+    if !options.accepts_loss {
+        refuse_damaged(&LogDir::open_root_for_writing(Arc::clone(storage), root)?)?;
+        return Ok((recover_and_close(storage, root, options)?, SalvageReport::default()));
+    }
+
+    let (report, repairs) = replace_damaged(storage, root)?;
+    let mut recovery = recover_and_close(storage, root, options)?;
+    let marker = marker_path(root);
+    storage.remove_file(&marker).map_err(Error::io("remove", &marker))?;
+    sync_directory(&**storage, root)?;
+
+    recovery.repairs.extend(repairs);
+    // The salvage has removed every index itself, so rebuilding them is no finding about a log.
+    for log in recovery.logs.values_mut().filter(|log| !log.recovery.lost_records()) {
+        log.recovery = LogRecovery::default();
+    }
+    Ok((recovery, report))
+}
+
+/// Leaves a store that opens and reads to its end, without its damaged batches. After an error or a crash, call it again.
+///
+/// # Errors
+/// The directory is locked, is an unfinished backup or needs a newer release; any I/O error.
+pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport> {
+    let options = RecoverOptions { accepts_loss: true, ..RecoverOptions::default() };
+    Ok(recover_store(storage, root, &options)?.1)
+}
+
+/// Fails if an acknowledged batch is damaged, and the journal cannot replace it. An open reads only the ends of the logs, and
+/// this reads them whole. Missing segments and partitions are left to the open.
 ///
 /// # Errors
 /// [`Error::Inconsistent`]; [`Error::Config`] after an interrupted salvage; [`Error::Io`]
@@ -91,29 +131,38 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
         return Ok(());
     }
     let Some(journal) = read_journal(dir)? else { return Ok(()) };
-    for LogPlan { partition, report, .. } in survey(dir, Some(&journal), &ConfigFile::default())? {
-        let reason = match report.lost_offsets.first() {
-            Some(lost) => format!("the batch at offset {} is damaged or missing", lost.start),
-            None if report.repaired_batches > 0 => "the header of a batch is damaged".to_owned(),
-            None => continue,
+
+    let journaled = logs_by_name(Some(&journal));
+    for partition in dir.partitions() {
+        // A partition that the journal does not list has no acknowledged record.
+        let Some(&expected) = journaled.get(&partition.topic_partition) else { continue };
+        let survey = Survey {
+            dir,
+            partition,
+            journal: Some(expected),
+            is_journal_whole: journal.damage.is_none(),
+            keeps_all_keys: false,
         };
-        return Err(Error::Inconsistent { path: partition.path, reason });
+        if let Some(offset) = survey.run()?.first_damaged().filter(|offset| *offset < expected.tail_offset())
+        {
+            let reason = format!("the batch at offset {offset} is damaged");
+            return Err(Error::Inconsistent { path: partition.path.clone(), reason });
+        }
     }
     Ok(())
 }
 
-/// Leaves a store that opens and reads to its end, without its damaged batches. After an error or a crash, call it again.
-///
-/// # Errors
-/// The directory is locked, is an unfinished backup or needs a newer release; any I/O error.
-pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport> {
-    let lock = lock_root(&**storage, root)?;
+/// Steps 1 to 3. It releases the directory's lock, which the recovery takes itself.
+fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageReport, RepairReasons)> {
+    let _lock = lock_root(&**storage, root)?;
     let dir = LogDir::open_root_for_writing(Arc::clone(storage), root)?;
     dir.partitions().iter().try_for_each(|partition| refuse_symlink(&**storage, &partition.path))?;
-    let marker = marker_path(root);
+
     let mut report = SalvageReport { was_resumed: true, ..SalvageReport::default() };
+    let mut repairs = RepairReasons::new();
     if !is_unfinished(&**storage, root)? {
-        report = stage(&dir)?;
+        (report, repairs) = stage(&dir)?;
+        let marker = marker_path(root);
         storage.create_file(&marker).map_err(Error::io("create", &marker))?;
     }
     sync_directory(&**storage, root)?;
@@ -129,39 +178,11 @@ pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport>
         }
     }
     report.logs.retain(|_, log| *log != SalvagedLog::default());
+
     // Only now, because without these files another program would scan every segment, and truncate a damaged one.
     remove_journal(storage, root)?;
     staging::install(&**storage, root)?;
-
-    // Crash recovery takes the lock itself.
-    drop(lock);
-    recover(storage, root)?;
-    storage.remove_file(&marker).map_err(Error::io("remove", &marker))?;
-    sync_directory(&**storage, root)?;
-    Ok(report)
-}
-
-/// Rebuilds the derived files, and closes the directory with a new journal. Unlike a store, it neither deletes nor compacts.
-fn recover(storage: &Arc<dyn Storage>, path: &Path) -> Result<()> {
-    let options = StoreOptions::default().storage(Arc::clone(storage)).accept_data_loss();
-    let Recovered { file, settings, root, journal, .. } = open_root(path, &options, &mut Phases::start())?;
-    let journal = Arc::new(journal.expect("the options have no replicas"));
-    for (config, logs) in find_topics(&root, &settings, &mut file.clone())?.into_values() {
-        for log in logs {
-            log.attach(&journal, config.id.map_or([0; 16], |id| id.0))?;
-            additions::vouch(&log);
-        }
-    }
-    root.vouch()?;
-    policies::vouch(&root, &file);
-    journal.start()?;
-    if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
-    {
-        create_witness(&*state.directory_storage(), &state.directory())?;
-    }
-    journal.sync_logs(settings.recovery_threads).and(journal.close())?;
-    root.close(-1)?;
-    Ok(())
+    Ok((report, repairs))
 }
 
 /// Lists the partitions and reads the small files again.
@@ -185,7 +206,8 @@ fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
     Ok(is_current.then_some(contents))
 }
 
-fn stage(dir: &LogDir) -> Result<SalvageReport> {
+/// Step 1.
+fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     let storage = &**dir.storage();
     let journal = read_journal(dir)?;
     let journal = journal.as_ref();
@@ -194,10 +216,11 @@ fn stage(dir: &LogDir) -> Result<SalvageReport> {
 
     let files = SmallFiles { storage, root: dir.root() };
     let settings = files.repair_settings(dir, whole_journal)?;
-    files.restore_from_journal(dir)?;
+    let repairs = files.restore_from_journal(dir)?;
     files.repair_topic_changes()?;
     files.repair_producer_ids(journal)?;
     dir.partitions().iter().try_for_each(|partition| files.repair_partition(partition, &settings))?;
+
     // A deletion can be completed only while its witness files exist.
     Interrupted::find(dir, &settings)?.remove(dir)?;
     for topic_partition in missing_partitions(dir, &settings)? {
@@ -210,34 +233,32 @@ fn stage(dir: &LogDir) -> Result<SalvageReport> {
     files.repair_log_starts(&logs)?;
     end_doubtful(storage, &mut logs, has_lost_journal)?;
     logs.iter().try_for_each(|log| staging::stage(storage, log))?;
+
     let mut removed_files = staging::saved_files(storage, dir.root())?;
     for log in &logs {
         removed_files.extend(staging::saved_files(storage, &log.partition.path)?);
     }
     let logs = logs.into_iter().map(|log| (log.partition.topic_partition, log.report)).collect();
-    Ok(SalvageReport { was_resumed: false, has_lost_journal, removed_files, logs })
+    Ok((SalvageReport { was_resumed: false, has_lost_journal, removed_files, logs }, repairs))
+}
+
+fn logs_by_name(journal: Option<&Contents>) -> HashMap<&TopicPartition, &Expected> {
+    let logs = journal.into_iter().flat_map(|journal| journal.logs.values());
+    logs.map(|log| (&log.entry.partition, log)).collect()
 }
 
 fn survey(dir: &LogDir, journal: Option<&Contents>, settings: &ConfigFile) -> Result<Vec<LogPlan>, Error> {
-    let journaled = journal.iter().flat_map(|journal| journal.logs.values());
-    let journaled: HashMap<_, _> = journaled.map(|log| (&log.entry.partition, log)).collect();
+    let journaled = logs_by_name(journal);
     let is_journal_whole = journal.is_some_and(|journal| journal.damage.is_none());
     let mut logs = Vec::new();
     for partition in dir.partitions() {
         let name = &partition.topic_partition;
-        let policy = settings.topics.get(&name.topic).map(|topic| topic.properties.get("cleanup.policy"));
-        let keeps_all_keys =
-            policy.is_some_and(|policy| policy.is_none_or(|policy| !policy.contains("compact")));
-        logs.push(
-            Survey {
-                dir,
-                partition,
-                journal: journaled.get(name).copied(),
-                is_journal_whole,
-                keeps_all_keys,
-            }
-            .run()?,
-        );
+        // A topic without settings may have been compacted by another program.
+        let keeps_all_keys = settings.topics.get(&name.topic).is_some_and(|topic| {
+            topic.properties.get("cleanup.policy").is_none_or(|policy| !policy.contains("compact"))
+        });
+        let journal = journaled.get(name).copied();
+        logs.push(Survey { dir, partition, journal, is_journal_whole, keeps_all_keys }.run()?);
     }
     Ok(logs)
 }

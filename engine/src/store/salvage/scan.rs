@@ -35,6 +35,8 @@ pub(super) struct Surroundings<'a> {
     pub(super) is_active: bool,
     /// The positions in the segment's offset index, in order.
     pub(super) indexed: &'a [usize],
+    /// The position from which the file has only zeros, as after a power loss or with `preallocate`. The last batch may end later.
+    pub(super) data_end: usize,
 }
 
 /// The unchecked header of a batch.
@@ -104,7 +106,7 @@ pub(super) fn scan(segment: &mut SegmentPlan, bytes: &[u8], surroundings: &Surro
     let offset_limit = surroundings.next_base.map_or(widest, |next| next.min(widest));
     let mut scan = Scan { bytes, surroundings, segment, offset_limit, kept_end: 0, run_start: 0 };
     let mut position = 0;
-    while position < bytes.len() {
+    while position < surroundings.data_end {
         position = scan.step(position);
     }
     if scan.kept_end < bytes.len() {
@@ -146,7 +148,9 @@ impl Scan<'_> {
                 return self.keep(position, resized);
             }
         }
-        // The fields on both sides of the length are right. Unless the index disproves it, a run before its end is part of a value.
+
+        // The base offset and magic are plausible, so trust the length. Batches inside it are record data, unless the index
+        // points at one.
         let indexed = self.surroundings.indexed;
         let next_indexed = indexed.get(indexed.partition_point(|start| *start < self.run_start));
         if self.is_plausible(position, &header)
@@ -175,7 +179,9 @@ impl Scan<'_> {
 
     /// The position of the next run of intact batches that belongs to the log, or the end of the file.
     fn next_run(&self, mut position: usize) -> usize {
-        while let Some(header) = Header::at(self.bytes, position) {
+        while position < self.surroundings.data_end
+            && let Some(header) = Header::at(self.bytes, position)
+        {
             if !self.is_plausible(position, &header) || !self.passes_crc(position, &header) {
                 position += 1;
                 continue;
@@ -247,9 +253,9 @@ impl Scan<'_> {
         self.segment.offsets.end = offset;
     }
 
-    /// The offset at which the log continues after a batch, if the next bytes or the end of the file show that.
+    /// The offset at which the log continues after a batch, if the next batch or the end of the data shows that.
     fn offset_after(&self, batch: &Header) -> Option<i64> {
-        if batch.end == self.bytes.len() {
+        if batch.end >= self.surroundings.data_end {
             return Some(self.surroundings.next_base.unwrap_or(self.surroundings.log_end));
         }
         self.intact_at(batch.end).map(|next| next.base_offset)

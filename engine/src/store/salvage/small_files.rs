@@ -16,7 +16,7 @@ use crate::log_dir::{JournalRecovery, LogDir, PartitionDir};
 use crate::store::broker::services::PRODUCER_IDS;
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::error::{Result, StoreError};
-use crate::store::recovery::policies;
+use crate::store::recovery::{RepairReasons, policies};
 use crate::store::topic::additions;
 
 pub(super) struct SmallFiles<'a> {
@@ -84,13 +84,15 @@ impl SmallFiles<'_> {
         Ok(file)
     }
 
-    /// Repairs the files of which the journal has a copy.
-    pub(super) fn restore_from_journal(&self, dir: &LogDir) -> Result<(), Error> {
+    /// Repairs the files of which the journal has a copy, and returns the reasons.
+    pub(super) fn restore_from_journal(&self, dir: &LogDir) -> Result<RepairReasons, Error> {
         let mut recovery = JournalRecovery::plan(dir, false)?;
         if recovery.check_repairable().is_err() {
             self.set_aside(&self.root.join(LOG_STARTS), None)?;
         }
-        recovery.repair_files()
+        let reasons = recovery.repair_reasons();
+        recovery.repair_files()?;
+        Ok(reasons)
     }
 
     pub(super) fn repair_topic_changes(&self) -> Result<(), Error> {

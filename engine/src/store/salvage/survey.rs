@@ -17,10 +17,10 @@ use crate::error::Error;
 use crate::io::storage::{read_full_at, read_small};
 use crate::io::{Entry, Storage};
 use crate::journal::{Expected, LogEntry};
-use crate::log::{LogListing, compacting_below};
-use crate::log_dir::{LogDir, PartitionDir};
+use crate::log::{LogListing, SegmentInfo, compacting_below};
+use crate::log_dir::{Lengths, LogDir, PartitionDir};
 use crate::segment::index::{AbortedTransaction, OffsetIndex, TransactionIndex};
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState, nonzero_end};
 use crate::types::Offset;
 
 const INDEX_BYTES_MAX: usize = 1 << 30;
@@ -38,7 +38,8 @@ pub(super) struct Survey<'a> {
 
 impl Survey<'_> {
     pub(super) fn run(&self) -> Result<LogPlan, Error> {
-        let (listing, _) = self.dir.listing(self.partition)?;
+        // This listing has the lengths of the files, including any zeros after the last batch.
+        let (listing, ..) = self.dir.list_segments(self.partition, Lengths::OfLogs)?;
         let files = self.dir.list_names(&self.partition.path)?;
         let last_base = listing.segments.last().map(|last| last.base_offset);
         // An older journal says nothing about these segments.
@@ -126,10 +127,12 @@ impl Survey<'_> {
             let is_active =
                 next.is_none() && self.journal.is_some_and(|log| log.entry.end.segment == base_offset);
             let next_base = next.map(|next| next.base_offset.0);
+            let data_end = data_end(storage, info)?;
+            let indexed = &indexed;
             scan(
                 &mut segment,
                 &bytes,
-                &Surroundings { next_base, next_epoch, log_end, is_dense, is_active, indexed: &indexed },
+                &Surroundings { next_base, next_epoch, log_end, is_dense, is_active, indexed, data_end },
             );
             stamp = segment.stamp;
             segments.push(segment);
@@ -162,6 +165,12 @@ fn index_base(file: &Entry) -> Option<i64> {
     let name = SegmentFileName::parse(file.name.to_str()?)?;
     (name.kind == SegmentFileKind::OffsetIndex && name.state == SegmentFileState::Live)
         .then_some(name.offset.0)
+}
+
+/// The position after the last byte of a segment that is not zero.
+fn data_end(storage: &dyn Storage, segment: &SegmentInfo) -> Result<usize, Error> {
+    let end = storage.open(&segment.path).and_then(|file| nonzero_end(&*file, segment.len));
+    Ok(end.map_err(Error::io("read", &segment.path))? as usize)
 }
 
 fn first_leader_epoch(storage: &dyn Storage, segment: &Path) -> Result<Option<i32>, Error> {

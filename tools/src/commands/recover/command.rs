@@ -1,14 +1,23 @@
+//! The options of `recover`, and the choice between Kafka's recovery and a store's.
+
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::{ChangeTracker, can_salvage};
+use redrive::io::{FileSystem, Storage};
+use redrive::log_dir::NoticeKind;
 
-use super::report::{self, Report, Settings};
-use super::{json, text};
+use super::report::{Report, Settings};
+use super::{broker, json, store, text};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt};
+use crate::input::partition::open_root;
+use crate::input::preflight::preflight;
 use crate::output::console::{Console, Style};
 use crate::parallel::threads_or_cores;
+use crate::progress::Bar;
 
 /// The exit status section of the help.
 pub const EXIT_STATUS: &str = "\
@@ -16,8 +25,8 @@ Exit status:
   0    no records were lost
   1    records were lost or would be, or a partition was refused
   2    bad usage
-  3    an I/O error, no logs were found, the broker is running, or --memory
-       was too low; it is safe to run --in-place again
+  3    an I/O error, no logs were found, the broker is running, a store was
+       refused, or --memory was too low; it is safe to run --in-place again
   130  interrupted; with --in-place, run it again";
 
 /// Options of `redrive recover`.
@@ -52,16 +61,16 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 
-    /// index.interval.bytes for rebuilt indexes
-    #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = clap::value_parser!(u32).range(..=MOST))]
+    /// index.interval.bytes for a broker's rebuilt indexes
+    #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = clap::value_parser!(u32).range(..=SETTING_MAX))]
     pub index_interval_bytes: u32,
 
-    /// segment.index.bytes for rebuilt indexes
+    /// segment.index.bytes for a broker's rebuilt indexes
     #[arg(
         long,
         value_name = "BYTES",
         default_value_t = 10 << 20,
-        value_parser = clap::value_parser!(u32).range(FEWEST..=MOST)
+        value_parser = clap::value_parser!(u32).range(INDEX_BYTES_MIN..=SETTING_MAX)
     )]
     pub segment_index_bytes: u32,
 }
@@ -77,9 +86,9 @@ pub(crate) struct RecoverFlags {
 }
 
 /// Largest value of both settings.
-const MOST: i64 = i32::MAX as i64;
+const SETTING_MAX: i64 = i32::MAX as i64;
 /// Smallest size of an index file: one entry of a time index, and the one that a close needs.
-const FEWEST: i64 = 24;
+const INDEX_BYTES_MIN: i64 = 24;
 
 /// Runs the command. Partitions that cannot be recovered are reported in the status.
 ///
@@ -105,14 +114,14 @@ pub(crate) fn run_with(
         index_interval_bytes: args.index_interval_bytes,
         segment_index_bytes: args.segment_index_bytes,
     };
-    let (report, closed) = report::recover(&args.directory, &settings, console.shows_progress).map_err(
-        |failure| match failure {
+    let (report, closed) =
+        recover(&args.directory, &settings, console.shows_progress).map_err(|failure| match failure {
             Failure::Engine(Error::HeldByBroker { path }) => {
                 Failure::Input(format!("a running broker holds {}: stop the broker first", path.display()))
             }
             other => other,
-        },
-    )?;
+        })?;
+
     let wrap = console.wrap();
     let written = match args.format {
         Format::Text => text::write(&mut *console.out, &report, console.paint_out, wrap),
@@ -125,6 +134,31 @@ pub(crate) fn run_with(
         console.say(Style::Dim, "this was a dry run: nothing was changed");
     }
     Ok(status)
+}
+
+/// Recovers and closes a log directory. The second value is the result of closing it.
+fn recover(
+    directory: &Path,
+    settings: &Settings,
+    shows_progress: bool,
+) -> Result<(Report, Result<(), Error>), Failure> {
+    // Opens read-only first, so that a mistyped path creates nothing.
+    let found = open_root(Arc::new(FileSystem), directory)?;
+    let futures =
+        found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
+    let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(futures).collect();
+    let tracker = ChangeTracker::new(preflight(&found, &paths, settings.is_dry_run)?);
+    let storage: Arc<dyn Storage> = Arc::new(tracker.clone());
+
+    let bar = Bar::new("recovering", shows_progress);
+    let progress = |done, total| bar.partitions(done, total);
+    let (mut report, closed) = if can_salvage(&found)? {
+        (store::recover(&found, &storage, settings, &progress)?, Ok(()))
+    } else {
+        broker::recover(&found, &storage, settings, &progress)?
+    };
+    report.files = tracker.changes();
+    Ok((report, closed))
 }
 
 fn status(report: &Report) -> Status {

@@ -2,12 +2,14 @@
 
 use std::io::{self, Write};
 use std::ops::Range;
+use std::path::Path;
 
+use redrive::internals::FileChange;
 use redrive::log::{LogRecovery, ProducerReport, RecoveryReason, SegmentRecovery};
 use redrive::types::Offset;
 use serde::Serialize;
 
-use super::report::{Outcome, PartitionReport, Recovered, Report};
+use super::report::{Outcome, PartitionReport, Recovered, Report, participle};
 use super::salvage;
 use crate::output::json::{ErrorJson, NoticeJson, path_text, write_line};
 
@@ -27,7 +29,19 @@ struct ReportJson<'a> {
     notices: Vec<NoticeJson>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
+    /// Every changed file, including those of the partitions.
+    files: Vec<FileJson<'a>>,
     partitions: Vec<PartitionJson<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct FileJson<'a> {
+    /// Relative to the log directory.
+    path: String,
+    change: &'static str,
+    /// Why a small file was repaired.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -37,6 +51,7 @@ struct PartitionJson<'a> {
     partition: i32,
     #[serde(flatten)]
     outcome: OutcomeJson<'a>,
+    files: Vec<FileJson<'a>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -140,8 +155,18 @@ fn word(why: &RecoveryReason) -> &'static str {
     }
 }
 
-impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
-    fn from(recovered: &'a Recovered) -> Self {
+impl<'a> FileJson<'a> {
+    fn new(report: &'a Report, path: &Path, change: FileChange) -> Self {
+        Self {
+            path: path_text(path.strip_prefix(&report.root).unwrap_or(path).as_os_str()),
+            change: participle(change),
+            reason: report.repairs.get(path).map(String::as_str),
+        }
+    }
+}
+
+impl<'a> RecoveredJson<'a> {
+    fn new(recovered: &'a Recovered, changed: bool) -> Self {
         let LogRecovery { tidied, segments, dropped, was_reset, producers, epochs_changed, sync_had_failed } =
             &recovered.recovery;
         let ProducerReport { snapshot, unusable, replayed_batches } = producers;
@@ -150,7 +175,7 @@ impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
         Self {
             log_start_offset: recovered.log_start_offset.0,
             log_end_offset: recovered.log_end_offset.0,
-            changed: recovered.is_changed(),
+            changed,
             lost_records: recovered.lost_records(),
             missing_records: recovered.missing.as_ref().map(ToString::to_string),
             tidied,
@@ -179,16 +204,18 @@ impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
     }
 }
 
-impl<'a> From<&'a PartitionReport> for PartitionJson<'a> {
-    fn from(report: &'a PartitionReport) -> Self {
-        Self {
-            topic: &report.topic_partition.topic,
-            partition: report.topic_partition.partition,
-            outcome: match &report.outcome {
-                Outcome::Recovered(recovered) => OutcomeJson::Recovered(recovered.as_ref().into()),
-                Outcome::Refused { error, .. } => OutcomeJson::Refused { error },
-            },
-        }
+impl<'a> PartitionJson<'a> {
+    fn new(report: &'a Report, partition: &'a PartitionReport) -> Self {
+        let name = &partition.topic_partition;
+        let outcome = match &partition.outcome {
+            Outcome::Recovered(recovered) => {
+                OutcomeJson::Recovered(RecoveredJson::new(recovered, report.is_changed(partition)))
+            }
+            Outcome::Refused { error, .. } => OutcomeJson::Refused { error },
+        };
+        let files =
+            report.files_of(name).into_iter().map(|(path, change)| FileJson::new(report, path, change));
+        Self { topic: &name.topic, partition: name.partition, outcome, files: files.collect() }
     }
 }
 
@@ -206,12 +233,13 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         partitions_refused: report.refused(),
         notices: report.notices.iter().map(NoticeJson::from).collect(),
         warnings: salvage::warnings(&report.salvage),
-        partitions: report.partitions.iter().map(PartitionJson::from).collect(),
+        files: report.files.iter().map(|(path, change)| FileJson::new(report, path, *change)).collect(),
+        partitions: report.partitions.iter().map(|partition| PartitionJson::new(report, partition)).collect(),
     };
     write_line(out, &document)
 }
 
 /// Writes one line per partition.
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    report.partitions.iter().try_for_each(|partition| write_line(out, &PartitionJson::from(partition)))
+    report.partitions.iter().try_for_each(|partition| write_line(out, &PartitionJson::new(report, partition)))
 }

@@ -1,10 +1,14 @@
-//! `redrive recover`: runs or previews a broker's log recovery, or the salvage of a store.
+//! `redrive recover`: runs or previews the recovery of a broker's or a store's directory.
+//!
+//! `command` chooses between `broker` and `store`. Either fills in a `report`, which `text` or `json` prints.
 
+mod broker;
 mod command;
 mod control_records;
 mod json;
 mod report;
 mod salvage;
+mod store;
 mod text;
 
 pub use command::{EXIT_STATUS, RecoverArgs, run};

@@ -1,31 +1,11 @@
-//! The salvage of a store's directory, and the sentences that describe it.
+//! The sentences that describe the salvage of a store.
 
 use std::ops::Range;
-use std::sync::Arc;
 
-use redrive::internals::{SalvageReport, SalvagedLog, can_salvage, refuse_damaged, salvage};
-use redrive::io::Storage;
-use redrive::log_dir::LogDir;
+use redrive::internals::{SalvageReport, SalvagedLog};
 
-use crate::failure::Failure;
 use crate::input::load::shown_path;
-use crate::output::text::{numbered, sanitize};
-
-/// Salvages a store if a loss is accepted, and otherwise refuses a damaged one. Any other directory is left to Kafka's rules.
-pub(super) fn run(
-    dir: &LogDir,
-    storage: &Arc<dyn Storage>,
-    accepts_loss: bool,
-) -> Result<Option<SalvageReport>, Failure> {
-    if !can_salvage(dir)? {
-        return Ok(None);
-    }
-    if !accepts_loss {
-        refuse_damaged(dir)?;
-        return Ok(None);
-    }
-    salvage(storage, dir.root()).map(Some).map_err(|error| Failure::Input(sanitize(&error.to_string())))
-}
+use crate::output::text::numbered;
 
 /// A sentence for each change to a log. `be` is "would be " in a dry run.
 pub(super) fn changes(log: &SalvagedLog, be: &str) -> Vec<String> {

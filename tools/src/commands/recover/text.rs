@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::Path;
 
+use redrive::internals::FileChange;
 use redrive::log::SegmentRecovery;
 
-use super::report::{Outcome, PartitionReport, Recovered, Report};
+use super::report::{Outcome, PartitionReport, Recovered, Report, participle};
 use super::salvage;
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
@@ -15,12 +17,18 @@ use crate::output::wrap::Wrap;
 /// Maximum number of names shown in a list.
 const NAMES_MAX: usize = 6;
 
-/// A paragraph for each changed partition, then the totals.
+/// A paragraph for each partition with findings, then the repairs and the changed files, and then the totals.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let be = if report.is_dry_run { "would be " } else { "" };
     for partition in &report.partitions {
         write_partition(out, partition, be, paint, wrap)?;
     }
+    for (path, reason) in &report.repairs {
+        let text = format!("{}: {}", shown_path(below(&report.root, path)), sanitize(reason));
+        wrap.write(out, &format!("{be}repaired: "), 4, &text)?;
+    }
+    write_files(out, report, be, wrap)?;
+
     for notice in &report.notices {
         let text = format!("{}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()));
         wrap.write(out, "note: ", 6, &text)?;
@@ -29,9 +37,10 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     for warning in &warnings {
         wrap.write(out, "warning: ", 9, warning)?;
     }
-    if report.changed() + report.refused() + report.notices.len() + warnings.len() > 0 {
+    if report.changed() + report.refused() + report.files.len() + report.notices.len() + warnings.len() > 0 {
         writeln!(out)?;
     }
+
     let before = if report.was_clean { "was cleanly shut down" } else { "was not cleanly shut down" };
     let totals = format!(
         "{} {before} · {} · {} scanned",
@@ -40,13 +49,18 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         counted(report.segments() as u64, "segment"),
     );
     wrap.write(out, "  ", 4, &totals)?;
-    let truncations: Vec<u64> = report.truncations().collect();
-    let mut verdict = Vec::new();
+    wrap.write(out, "  ", 4, &verdict(report, be, paint))
+}
+
+/// The last line: the losses and refusals, or that there are none.
+fn verdict(report: &Report, be: &str, paint: Paint) -> String {
+    let mut problems = Vec::new();
     if report.salvage.has_loss() {
-        verdict.push(format!("{be}salvaged with losses"));
+        problems.push(format!("{be}salvaged with losses"));
     }
+    let truncations: Vec<u64> = report.lossy_truncations().collect();
     if !truncations.is_empty() {
-        verdict.push(format!(
+        problems.push(format!(
             "{} {be}truncated by {} bytes",
             counted(truncations.len() as u64, "segment"),
             count(truncations.iter().sum())
@@ -59,15 +73,41 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         (report.refused() + report.inactive_failed(), "partition", "refused"),
     ] {
         if number > 0 {
-            verdict.push(format!("{} {be}{participle}", counted(number as u64, noun)));
+            problems.push(format!("{} {be}{participle}", counted(number as u64, noun)));
         }
     }
-    let verdict = match (verdict.is_empty(), report.changed()) {
-        (true, 0) if report.was_clean => paint.style(Style::Good, "nothing to do"),
-        (true, _) => paint.style(Style::Good, format!("{be}recovered, no record lost")),
-        (false, _) => paint.style(Style::Bad, verdict.join(" · ")),
-    };
-    wrap.write(out, "  ", 4, &verdict)
+
+    if !problems.is_empty() {
+        paint.style(Style::Bad, problems.join(" · "))
+    } else if report.had_nothing_to_do() {
+        paint.style(Style::Good, "nothing to do")
+    } else {
+        paint.style(Style::Good, format!("{be}recovered, no record lost"))
+    }
+}
+
+/// Lists every changed file, with a line for each kind of change in each directory.
+fn write_files(out: &mut dyn Write, report: &Report, be: &str, wrap: Wrap) -> io::Result<()> {
+    let mut lines: BTreeMap<(&Path, FileChange), Vec<String>> = BTreeMap::new();
+    for (path, change) in &report.files {
+        let directory = below(&report.root, path.parent().unwrap_or(path));
+        let name = sanitize(&path.file_name().unwrap_or_default().to_string_lossy());
+        lines.entry((directory, *change)).or_default().push(name);
+    }
+
+    if !lines.is_empty() {
+        writeln!(out, "files")?;
+    }
+    for ((directory, change), names) in lines {
+        let place =
+            if directory == Path::new("") { String::new() } else { format!(" in {}", shown_path(directory)) };
+        wrap.write(out, "    ", 6, &format!("{be}{}{place}: {}", participle(change), names.join(", ")))?;
+    }
+    Ok(())
+}
+
+fn below<'p>(root: &Path, path: &'p Path) -> &'p Path {
+    path.strip_prefix(root).unwrap_or(path)
 }
 
 fn write_partition(
@@ -84,7 +124,7 @@ fn write_partition(
             let text = format!("{refused}: {}{hint}", sanitize(sentence));
             wrap.write(out, &format!("{}  ", paint.style(Style::Bold, name)), 4, &text)
         }
-        Outcome::Recovered(recovered) if recovered.is_changed() => {
+        Outcome::Recovered(recovered) if recovered.has_findings() => {
             writeln!(
                 out,
                 "{}  offsets {} to {}",
@@ -119,10 +159,12 @@ fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
         let bases = names(recovery.dropped.iter().map(ToString::to_string));
         changes.push(format!("later segments {be}{dropped}, by base offset: {bases}"));
     }
+
     let mut by_reason: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     for segment in &recovery.segments {
         let (segments, batches) = by_reason.entry(segment.why.to_string()).or_default();
-        (*segments, *batches) = (*segments + 1, *batches + segment.batches);
+        *segments += 1;
+        *batches += segment.batches;
     }
     for (reason, (segments, batches)) in by_reason {
         changes.push(format!(
@@ -132,15 +174,13 @@ fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
             sanitize(&reason)
         ));
     }
+
     for (offset, reason) in &recovery.producers.unusable {
         let unusable = paint.style(Style::Warning, "unusable");
         changes.push(format!("producer snapshot {offset} {unusable}, {be}deleted: {}", sanitize(reason)));
     }
     if recovery.sync_had_failed {
         changes.push(format!("{be}rewritten from the recovery point: a sync failed before the shutdown"));
-    }
-    if recovery.epochs_changed {
-        changes.push(format!("leader epochs {be}repaired"));
     }
     if !recovery.tidied.is_empty() {
         changes.push(format!(

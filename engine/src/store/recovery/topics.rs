@@ -1,0 +1,168 @@
+//! Compares the partitions in a directory with the topics in its settings file, before and after the logs are recovered.
+
+use std::collections::{BTreeMap, HashMap};
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::interrupted::{Interrupted, topic_id};
+use crate::error::Error;
+use crate::log::Log;
+use crate::log_dir::files::change_file;
+use crate::log_dir::{LogDir, LogManager, create_directory};
+use crate::store::config::file::{self as config_file, ConfigFile};
+use crate::store::config::options::StoreOptions;
+use crate::store::config::{Settings, TopicConfig};
+use crate::store::error::{Result, StoreError};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
+
+/// Kafka's default for `transaction.state.log.num.partitions`.
+const KAFKA_STATE_PARTITIONS: i32 = 50;
+
+/// Each topic's configuration and logs, by name.
+pub(crate) type TopicLogs = BTreeMap<String, (TopicConfig, Vec<Arc<Log>>)>;
+
+/// The topics of a recovered directory.
+pub(crate) struct FoundTopics {
+    pub(crate) logs: TopicLogs,
+    /// The partition count of `__transaction_state`, if the store has yet to create that topic.
+    pub(crate) new_state_partitions: Option<i32>,
+}
+
+/// The partitions of stored topics that have no directory, unless the topic was recreated elsewhere.
+pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
+    let found: HashMap<_, _> = dir.partitions().iter().map(|one| (&one.topic_partition, &one.path)).collect();
+    let mut missing = Vec::new();
+    for (name, stored) in &file.topics {
+        let names = (0..stored.partitions).map(|number| TopicPartition::new(&**name, number));
+        let (present, absent): (Vec<_>, Vec<_>) = names.partition(|partition| found.contains_key(partition));
+        if absent.is_empty() {
+            continue;
+        }
+
+        let id = match present.first() {
+            Some(partition) => topic_id(&**dir.storage(), found[partition])?,
+            None => None,
+        };
+        if id.zip(stored.id).is_none_or(|(found, stored)| found == stored) {
+            missing.extend(absent);
+        }
+    }
+    Ok(missing)
+}
+
+/// Only the settings file requires the partition. That file may be wrong, or another program has deleted the topic.
+pub(super) fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
+    let topic = &partition.topic;
+    let file = root.join(config_file::NAME);
+    let reason = format!(
+        "partition {partition} is missing; restore it, remove [{topic}] from {}, or open with accept_data_loss",
+        file.display()
+    );
+    Error::Config { reason }
+}
+
+/// The journal shows that the partition must exist.
+pub(super) fn lost_partition(root: &Path, partition: &TopicPartition) -> Error {
+    let reason = format!("partition {partition} is missing");
+    Error::Inconsistent { path: root.join(partition.to_string()), reason }
+}
+
+/// Creates the missing partitions empty.
+pub(super) fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
+    let missing = missing_partitions(dir, file)?;
+    missing
+        .iter()
+        .try_for_each(|partition| create_directory(&**dir.storage(), &dir.root().join(partition.to_string())))
+}
+
+/// Finds the topics of the recovered logs, and brings the settings and the record of topic changes up to date.
+pub(super) fn settle(
+    root: &LogManager,
+    options: &StoreOptions,
+    settings: &mut Settings,
+    file: &mut ConfigFile,
+    interrupted: &Interrupted,
+) -> Result<FoundTopics> {
+    let mut wanted = file.clone();
+    wanted.properties.extend(options.properties.clone());
+    let mut logs = find_topics(root, settings, &mut wanted)?;
+    forget_deleted(root, &logs, &wanted, interrupted)?;
+    let (count, is_new) = state_partitions(&mut logs, settings, &wanted)?;
+    settings.coordinator.partition_count = NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
+
+    file.update(&*options.storage, root.path(), |file| *file = wanted)?;
+    if interrupted.is_recorded {
+        // Only the positions of deleted topics are left, and they need a running store.
+        change_file::write(&*options.storage, root.path(), &interrupted.deletions)?;
+    }
+    Ok(FoundTopics { logs, new_state_partitions: is_new.then_some(count) })
+}
+
+/// Matches the logs with the stored configuration, and drops the entries of topics that no longer exist.
+fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) -> Result<TopicLogs> {
+    let mut topics = TopicLogs::new();
+    for log in root.logs() {
+        let TopicPartition { topic, partition } = log.topic_partition();
+        let (config, logs) = topics.entry(topic.clone()).or_insert((TopicConfig::partitions(0), Vec::new()));
+        config.partitions = partition.saturating_add(1);
+        if config.id.is_none() {
+            config.id = topic_id(&*log.storage(), &log.directory())?;
+        }
+        logs.push(log);
+    }
+
+    for (name, stored) in std::mem::take(&mut file.topics) {
+        if let Some((config, logs)) = topics.get(&name)
+            && config.id.zip(stored.id).is_some_and(|(found, stored)| found != stored)
+        {
+            tracing::warn!(topic = name, "the topic was recreated elsewhere; ignoring its stored policy");
+            logs.iter().for_each(|log| _ = log.set_config(settings.unmanaged(&name)));
+            continue;
+        }
+        let mut expected = (0..stored.partitions).map(|number| TopicPartition::new(&*name, number));
+        if let Some(missing) = expected.find(|partition| root.log(partition).is_none()) {
+            return Err(missing_partition(root.path(), &missing).into());
+        }
+        topics.entry(name.clone()).and_modify(|(config, _)| config.properties = stored.properties.clone());
+        file.topics.insert(name, stored);
+    }
+    Ok(topics)
+}
+
+/// Drops the checkpoint entries that deleted topics have left.
+fn forget_deleted(
+    root: &LogManager,
+    topics: &TopicLogs,
+    file: &ConfigFile,
+    interrupted: &Interrupted,
+) -> Result<()> {
+    // In a directory that is not wholly a store's, such an entry may be the only sign of a lost topic.
+    let has_all_settings = !topics.is_empty() && file.topics.len() == topics.len();
+    let is_deleted = |partition: &TopicPartition| {
+        interrupted.has(partition)
+            || interrupted.deletions.iter().any(|deletion| deletion.topic == partition.topic)
+            || has_all_settings && !topics.contains_key(&partition.topic)
+    };
+    Ok(root.forget_deleted(is_deleted)?)
+}
+
+/// Settles the partition count of `__transaction_state`, and returns it with whether the topic must be created.
+fn state_partitions(topics: &mut TopicLogs, settings: &Settings, file: &ConfigFile) -> Result<(i32, bool)> {
+    let Some((config, logs)) = topics.get_mut(TRANSACTION_STATE_TOPIC) else {
+        return Ok((settings.state_partitions.unwrap_or(1), true));
+    };
+    let found = config.partitions;
+    let is_stored = file.topics.contains_key(TRANSACTION_STATE_TOPIC);
+    // Gaps mean that this is one broker's share of a cluster.
+    let inferred = if logs.len() == found as usize { found } else { found.max(KAFKA_STATE_PARTITIONS) };
+    let count = settings.state_partitions.unwrap_or(inferred);
+    if count < found || count > found && is_stored {
+        return Err(StoreError::InvalidConfig(format!(
+            "transaction.state.log.num.partitions is {count}, but the log directory has {found}; the count cannot change"
+        )));
+    }
+    config.partitions = count;
+    Ok((count, !is_stored && logs.iter().all(|log| log.log_end_offset().0 == 0)))
+}

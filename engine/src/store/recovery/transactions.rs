@@ -1,0 +1,94 @@
+//! Ends the transactions that a crash left unfinished. This needs the running coordinator, so it is the last step of an open.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::coordinator::{Shard, TransactionFilter};
+use crate::store::broker::requests::Requests;
+use crate::store::error::{Result, StoreError};
+use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
+use crate::transaction_log::decode_utf8;
+
+const POLL: Duration = Duration::from_micros(200);
+
+/// Selects the transactions that are open or lack markers.
+pub(crate) fn unfinished() -> TransactionFilter {
+    let states = [Ongoing, PrepareCommit, PrepareAbort].map(|state| state.name().to_owned()).into();
+    TransactionFilter { states, ..TransactionFilter::default() }
+}
+
+/// Waits for the coordinator to load, aborts undecided transactions, and waits for all markers.
+pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
+    let context = &requests.catalog.context;
+    let states = requests.coordinator.states();
+    while states.is_loading() {
+        context.check()?;
+        std::thread::sleep(POLL);
+    }
+
+    let mut left = Vec::new();
+    for (number, shard) in states.partitions() {
+        let explain = |error| requests.explain(number, error);
+        let shard = shard.map_err(explain)?;
+        let rows = shard.list_matching(&unfinished(), context.now_ms()).map_err(explain)?;
+        left.extend(rows.into_iter().map(|row| (Arc::clone(&shard), row.transactional_id)));
+    }
+
+    // The timeout restarts whenever a transaction ends, so that their number does not matter.
+    let mut progressed = Instant::now();
+    while let Some((_, id)) = left.first() {
+        if progressed.elapsed() > context.request_timeout() {
+            let id = decode_utf8(id);
+            return Err(StoreError::Unavailable(format!(
+                "the transaction of {id:?} does not complete; inspect it with `redrive describe`, or open with keep_open_transactions"
+            )));
+        }
+        for (shard, id) in std::mem::take(&mut left) {
+            match finish(requests, &shard, &id)? {
+                true => progressed = Instant::now(),
+                false => left.push((shard, id)),
+            }
+        }
+        if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 && raise_epochs(requests)? {
+            return finish_transactions(requests);
+        }
+        std::thread::sleep(POLL);
+    }
+    context.check()
+}
+
+/// Aborts a transaction if it is undecided, and returns whether nothing is left to wait for.
+fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
+    let found = shard.describe(id).map_err(|error| requests.explain(shard.partition(), error))?;
+    let Some(found) = found else { return Ok(true) };
+    // A two-phase commit has no timeout, and only its transaction manager may decide it.
+    if found.state() != Ongoing || found.transaction_timeout_ms() == i32::MAX {
+        return Ok(!found.state().is_pending_completion());
+    }
+    let version = shard.leadership().transaction_version;
+    shard.end_transaction(
+        id,
+        found.producer(),
+        false,
+        version,
+        requests.catalog.context.now_ms(),
+        Box::new(|_| {}),
+    );
+    Ok(false)
+}
+
+/// Handles a coordinator that wrote markers under an epoch and crashed before its own log recorded that epoch. Returns whether
+/// any partition of `__transaction_state` got a higher epoch.
+fn raise_epochs(requests: &Requests) -> Result<bool> {
+    let mut newest = None;
+    for partition in requests.catalog.partitions().iter() {
+        let producers = partition.log().try_producer_state()?;
+        newest = newest.max(producers.snapshot_entries().map(|entry| entry.coordinator_epoch).max());
+    }
+    let epoch = newest.unwrap_or(0);
+
+    let mut stale = requests.catalog.state_partitions();
+    stale.retain(|partition| partition.latest_epoch() < epoch);
+    stale.iter().try_for_each(|partition| partition.lead(epoch))?;
+    Ok(!stale.is_empty())
+}

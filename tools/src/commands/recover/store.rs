@@ -1,0 +1,64 @@
+//! Runs a store's own recovery or its salvage, and puts the result into the command's report.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use redrive::internals::{RecoverOptions, RecoveredLog, recover_store};
+use redrive::io::Storage;
+use redrive::log_dir::LogDir;
+use redrive::{Error, StoreError};
+
+use super::report::{Outcome, PartitionReport, Recovered, Report, Settings, truncated_at};
+use crate::failure::Failure;
+use crate::output::text::sanitize;
+
+/// Recovers and closes the directory `found`, through `storage`. A transaction spans logs, so a store is refused as a whole.
+pub(super) fn recover(
+    found: &LogDir,
+    storage: &Arc<dyn Storage>,
+    settings: &Settings,
+    progress: &(dyn Fn(usize, usize) + Sync),
+) -> Result<Report, Failure> {
+    let options = RecoverOptions {
+        accepts_loss: settings.accepts_loss,
+        may_reset: settings.may_reset,
+        threads: Some(settings.threads),
+        progress: Some(progress),
+    };
+    let (store, salvage) = recover_store(storage, found.root(), &options).map_err(failure)?;
+
+    let mut partitions = Vec::new();
+    for (topic_partition, RecoveredLog { offsets, recovery, is_complete }) in store.logs {
+        let directory = found.root().join(topic_partition.to_string());
+        let recovered = Recovered {
+            log_start_offset: offsets.start,
+            log_end_offset: offsets.end,
+            is_complete,
+            missing: None,
+            salvaged: salvage.logs.get(&topic_partition).cloned(),
+            truncated_at: truncated_at(storage, &directory, &recovery)?,
+            recovery,
+        };
+        partitions
+            .push(PartitionReport { topic_partition, outcome: Outcome::Recovered(Box::new(recovered)) });
+    }
+    Ok(Report {
+        root: found.root().to_path_buf(),
+        is_dry_run: settings.is_dry_run,
+        was_clean: found.is_clean_shutdown(),
+        partitions,
+        notices: store.notices,
+        salvage,
+        repairs: store.repairs,
+        files: BTreeMap::new(),
+    })
+}
+
+fn failure(error: StoreError) -> Failure {
+    let sentence = Failure::Input(sanitize(&error.to_string()));
+    match error {
+        StoreError::Locked(path) => Error::HeldByBroker { path }.into(),
+        StoreError::Storage(error) => Arc::into_inner(error).map_or(sentence, Failure::Engine),
+        _ => sentence,
+    }
+}
