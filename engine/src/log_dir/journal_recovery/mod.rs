@@ -6,12 +6,13 @@
 //! | `comparison` | checks one log |
 //! | `journal_recovery` | writes what the logs lack |
 //! | `policies` | checks the settings that delete records |
-//! | `repairs` | replaces the small files that are damaged |
+//! | `repairs`, `assigned_id` | replace the small files that are damaged, but no topic id that Kafka has assigned |
 //! | `witness` | tells an interrupted open from the work of another program |
 //!
 //! The first two only read, so a refusal changes nothing. They check the batches that crash recovery is about to scan,
 //! because recovery would truncate a log at the first bad one.
 
+mod assigned_id;
 mod case;
 mod comparison;
 mod journal_recovery;

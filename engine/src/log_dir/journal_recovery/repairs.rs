@@ -6,7 +6,8 @@
 //! | cleaner offsets | restored | removed, so the next pass reads the whole log |
 //! | recovery points, high watermarks | an entry that the segments do not reach is corrected | removed |
 //! | leader epochs | restored | rebuilt from the batches |
-//! | topic id, `redrive-partitions-added` | restored | left |
+//! | topic id | restored, unless Kafka has [assigned](is_assigned) the other one | left |
+//! | `redrive-partitions-added` | restored | left |
 //! | the expiration times in `redrive-store.conf` | restored | left |
 //! | `.txnindex` | removed with its offset index, so that any recovery rebuilds both | left to the log's recovery |
 //!
@@ -21,6 +22,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::assigned_id::is_assigned;
 use super::comparison::Comparison;
 use super::policies::{
     SETTINGS_HEADER, describe_expirations, stored_topic, stored_topic_id, with_expirations,
@@ -187,6 +189,15 @@ impl Repair {
     }
 }
 
+/// How a partition's topic id compares with the journal's.
+enum TopicId {
+    Same,
+    Damaged(Repair),
+    /// Another program has replaced the topic or taken it over, so the journal's record of it is outdated.
+    OfAnotherTopic,
+}
+
+/// The search for the files that need a repair.
 struct Search<'a> {
     dir: &'a LogDir,
     storage: &'a dyn Storage,
@@ -204,18 +215,15 @@ impl Search<'_> {
         (partition, mut expected): Listed<'e>,
     ) -> Result<(Vec<Repair>, Option<&'e Expected>), Error> {
         let mut repairs = Vec::new();
-        let journaled_id = expected.map(|known| Uuid(known.entry.topic_id)).filter(|id| id.0 != [0; 16]);
-        if expected.is_none() {
-            repairs.extend(self.unjournaled_topic_id(partition)?);
-        } else if let Some((known, id)) = expected.zip(journaled_id)
-            && let Some(repair) = self.topic_id(partition, id)?
-        {
-            if self.is_as_recorded(partition, known)? {
-                repairs.push(repair);
-            } else {
-                expected = None;
-            }
+        match expected {
+            None => repairs.extend(self.unjournaled_topic_id(partition)?),
+            Some(known) => match self.compare_topic_id(partition, known)? {
+                TopicId::Same => {}
+                TopicId::Damaged(repair) => repairs.push(repair),
+                TopicId::OfAnotherTopic => expected = None,
+            },
         }
+
         let vouched = expected.filter(|_| self.has_facts);
         repairs.extend(self.epochs(partition, vouched)?);
         if let Some(Expected { facts, .. }) = vouched {
@@ -260,16 +268,33 @@ impl Search<'_> {
         Ok(Some(Repair { path, fault: FileFault::Malformed(fault.to_string()), action }))
     }
 
-    fn topic_id(&self, partition: &PartitionDir, topic_id: Uuid) -> Result<Option<Repair>, Error> {
-        let path = partition.path.join(PARTITION_METADATA);
-        let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?);
-        let right = PartitionMetadata { version: 0, topic_id };
-        if found.is_ok_and(|found| found == right) {
-            return Ok(None);
+    fn compare_topic_id(&self, partition: &PartitionDir, expected: &Expected) -> Result<TopicId, Error> {
+        let topic_id = Uuid(expected.entry.topic_id);
+        if topic_id.0 == [0; 16] {
+            return Ok(TopicId::Same);
         }
-        let fault = FileFault::Wrong(format!("it does not match topic id {topic_id} in the store's journal"));
+        let right = PartitionMetadata { version: 0, topic_id };
+        let path = partition.path.join(PARTITION_METADATA);
+        let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?).ok();
+        if found.as_ref() == Some(&right) {
+            return Ok(TopicId::Same);
+        }
+        if !self.is_as_recorded(partition, expected)? {
+            return Ok(TopicId::OfAnotherTopic);
+        }
+
+        let reason = match found.map(|found| found.topic_id).filter(|found| *found != topic_id) {
+            Some(found) if is_assigned(self.dir, &partition.topic_partition.topic, found)? => {
+                return Ok(TopicId::OfAnotherTopic);
+            }
+            Some(found) => format!(
+                "it has topic id {found}, but the store's journal has {topic_id}; if you have changed the id to move the \
+                 topic to Kafka, leave the file as it is, and neither open nor recover this directory"
+            ),
+            None => format!("it does not match topic id {topic_id} in the store's journal"),
+        };
         let action = Action::Write(right.encode());
-        Ok(Some(Repair { path, fault, action }))
+        Ok(TopicId::Damaged(Repair { path, fault: FileFault::Wrong(reason), action }))
     }
 
     fn epochs(&self, partition: &PartitionDir, vouched: Option<&Expected>) -> Result<Option<Repair>, Error> {
