@@ -6,16 +6,15 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::reserve;
+use crate::checkpoint::StoreFile;
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Storage};
 use crate::log::note_if_failed_sync;
-use crate::log_dir::files::layout::LOCK;
 use crate::log_dir::{LogDir, PartitionDir, sync_parent};
 use crate::pool::map_on_threads;
 
-/// Syncs the files and names of a log directory and of its partitions.
+/// Syncs the store's files and the names of a log directory and of its partitions.
 pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize) -> Result<(), Error> {
     let storage = &**dir.storage();
     let sync_partition = |PartitionDir { path, .. }: &PartitionDir| {
@@ -29,15 +28,19 @@ pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize
 
 fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     for entry in list_names(storage, directory).map_err(Error::io("list", directory))? {
-        // Closing any descriptor of the lock file can release its lock.
-        let is_skipped = entry.name == LOCK || entry.name == reserve::NAME;
-        if is_skipped || !matches!(entry.kind, EntryKind::File { .. }) {
+        // Another program's file may be one that must not be opened, such as a running binary.
+        let Some(kind) = entry.name.to_str().and_then(StoreFile::of) else { continue };
+        // Closing any descriptor of the lock file can release its lock, and the reserve's bytes do not matter.
+        if matches!(kind, StoreFile::Lock | StoreFile::Reserve)
+            || !matches!(entry.kind, EntryKind::File { .. })
+        {
             continue;
         }
+
         let path = directory.join(entry.name);
         match storage.open_writable(&path) {
             Ok(file) => file.sync_data().map_err(Error::sync(path))?,
-            // Such a file belongs to another program.
+            // The store does not write to such a file. Another user may have left it, for example with a salvage.
             Err(error)
                 if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {}
             Err(error) => return Err(Error::io("open", path)(error)),

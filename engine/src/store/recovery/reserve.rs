@@ -11,7 +11,7 @@ use crate::log_dir::LogManager;
 use crate::store::error::{Result, StoreError};
 use crate::threshold::Threshold;
 
-pub(super) const NAME: &str = "redrive-reserve";
+const NAME: &str = "redrive-reserve";
 const BYTES_MIN: Threshold<u64> = Threshold::new(256 << 10, &[1, 100, 4096]);
 const BYTES_MAX: u64 = 64 << 20;
 /// Recovery may need a new block in each of a partition's six files.
