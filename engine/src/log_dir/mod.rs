@@ -19,13 +19,15 @@ mod view;
 
 pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
+pub(crate) use files::settings_file::SETTINGS_HEADER;
 pub use journal_recovery::JournalStatus;
 pub(crate) use journal_recovery::{
-    AcknowledgedEnds, FileFault, JournalRecovery, SETTINGS_HEADER, expirations, policy_checksum,
-    restore_witness,
+    AcknowledgedEnds, FileFault, JournalRecovery, expirations, policy_checksum, restore_witness,
 };
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
-pub(crate) use manager::{create_directory, discard_partition, remove_tree, sync_parent};
+pub(crate) use manager::{
+    create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
+};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{
     Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,

@@ -216,6 +216,7 @@ fn deleted_partitions_that_stay_are_recovered_before_a_shutdown_is_marked_clean(
         let disk = crash_after_deletion()?;
         // A store leaves the deleted partitions of a directory that has another program's topic.
         disk.create_dir(Path::new("/data/store/foreign-0"))?;
+        disk.create_file(Path::new("/data/store/foreign-0/00000000000000000000.log"))?;
         let fail = move |call, path: &Path| match call {
             "open_writable" if is_deleted(path) && !can_recover => {
                 Err(io::ErrorKind::PermissionDenied.into())

@@ -51,6 +51,15 @@ pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec
     }
 }
 
+/// Like [`read`], for a caller that looks for an explanation of what it has found. A damaged file explains nothing.
+pub(crate) fn read_unless_damaged(storage: &dyn Storage, directory: &Path) -> Result<Vec<Change>, Error> {
+    match read(storage, directory) {
+        Ok(changes) => Ok(changes.unwrap_or_default()),
+        Err(error @ Error::Io { .. }) => Err(error),
+        Err(_) => Ok(Vec::new()),
+    }
+}
+
 /// Durably replaces the file, or removes it if there are no changes.
 pub(crate) fn write(storage: &dyn Storage, directory: &Path, changes: &[Change]) -> Result<(), Error> {
     let path = directory.join(NAME);

@@ -30,6 +30,7 @@ pub(super) mod directory_name;
 pub(crate) mod identity;
 pub mod layout;
 mod offset_checkpoint;
+pub(crate) mod settings_file;
 
 pub use identity::{CleanShutdown, IdentityError, MetaProperties, NotAUuid, PartitionMetadata, Uuid};
 pub use offset_checkpoint::OffsetCheckpoint;

@@ -148,12 +148,7 @@ impl Findings {
     ) -> Result<(), Error> {
         // A store records a deletion in the journal before it touches the partition. If the journal has failed, the
         // deletion stays in the file of topic changes instead.
-        let changes = match change_file::read(&**dir.storage(), dir.root()) {
-            Ok(changes) => changes.unwrap_or_default(),
-            Err(error @ Error::Io { .. }) => return Err(error),
-            // A damaged file explains nothing.
-            Err(_) => Vec::new(),
-        };
+        let changes = change_file::read_unless_damaged(&**dir.storage(), dir.root())?;
         for LogEntry { partition, end, .. } in &logs.missing {
             let deletes =
                 |change: &Change| change.action == Action::Delete && change.topic == partition.topic;

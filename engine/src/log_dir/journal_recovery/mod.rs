@@ -23,6 +23,6 @@ mod witness;
 pub(crate) use case::AcknowledgedEnds;
 pub(crate) use journal_recovery::JournalRecovery;
 pub use journal_recovery::JournalStatus;
-pub(crate) use policies::{SETTINGS_HEADER, expirations, policy_checksum};
+pub(crate) use policies::{expirations, policy_checksum};
 pub(crate) use repairs::FileFault;
 pub(crate) use witness::restore_witness;

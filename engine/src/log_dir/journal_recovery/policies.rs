@@ -7,17 +7,13 @@
 //! remove its section, but without its lines an expiration time returns to a default that may be shorter.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::checkpoint::StoreFile;
-use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::read_small;
 use crate::journal::{Contents, Expirations};
 use crate::log_dir::files::Uuid;
-use crate::log_dir::files::layout::CHECKPOINT_BYTES_MAX;
+use crate::log_dir::files::settings_file::{self, SETTINGS_HEADER, properties, sections, stored_topic};
 use crate::machine::crc::crc32c;
 use crate::types::TopicPartition;
 
@@ -25,9 +21,6 @@ const PROPERTIES: [&str; 5] =
     ["cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"];
 /// In the order of [`Expirations`].
 const EXPIRATIONS: [&str; 2] = ["transactional.id.expiration.ms", "producer.id.expiration.ms"];
-
-/// The first line of the settings file.
-pub(crate) const SETTINGS_HEADER: &str = "version=1";
 
 /// The expiration times among the properties of a store.
 pub(crate) fn expirations(properties: &BTreeMap<String, String>) -> Expirations {
@@ -69,11 +62,6 @@ fn store_section_len(text: &str) -> usize {
     if text[..end].ends_with("\n\n") { end - 1 } else { end }
 }
 
-/// Each topic of the settings file, with its lines.
-fn sections(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    text.split("\n[").skip(1).filter_map(|section| section.split_once(']'))
-}
-
 fn topic_id(properties: &BTreeMap<String, String>) -> Option<Uuid> {
     properties.get("id")?.parse().ok()
 }
@@ -81,19 +69,6 @@ fn topic_id(properties: &BTreeMap<String, String>) -> Option<Uuid> {
 /// The id of a partition's topic, if the settings file has that partition.
 pub(super) fn stored_topic_id(text: &str, partition: &TopicPartition) -> Option<Uuid> {
     topic_id(&stored_topic(text, partition)?)
-}
-
-/// The properties of a partition's topic, if the settings file has that partition.
-pub(super) fn stored_topic(text: &str, partition: &TopicPartition) -> Option<BTreeMap<String, String>> {
-    let (_, lines) = sections(text).find(|(topic, _)| *topic == partition.topic)?;
-    let properties = properties(lines);
-    let count: i32 = properties.get("partitions")?.parse().ok()?;
-    (partition.partition < count).then_some(properties)
-}
-
-fn properties(section: &str) -> BTreeMap<String, String> {
-    let pairs = section.lines().filter_map(|line| line.split_once('='));
-    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).cold_collect()
 }
 
 /// The checksum of a topic's policy. The id is included, because a policy with another id is dropped.
@@ -108,24 +83,20 @@ pub(crate) fn policy_checksum(id: Option<Uuid>, properties: &BTreeMap<String, St
 
 /// Refuses a policy that the store has not written. A topic without a section has no policy, and so loses no records.
 pub(super) fn check(storage: &dyn Storage, root: &Path, journal: &Contents) -> Result<(), Error> {
-    let path = root.join(StoreFile::Settings.facts().name);
-    let bytes = match read_small(storage, &path, CHECKPOINT_BYTES_MAX) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(Error::io("read", &path))?,
-    };
+    let text = settings_file::read(storage, root)?;
     let recorded: HashMap<&str, u32> = journal
         .logs
         .values()
         .filter_map(|log| Some((&*log.entry.partition.topic, log.facts.policy?)))
         .collect();
-    for (topic, lines) in sections(&String::from_utf8_lossy(&bytes)) {
+    for (topic, lines) in sections(&text) {
         let properties = properties(lines);
         let id = topic_id(&properties);
         if recorded.get(topic).is_some_and(|recorded| *recorded != policy_checksum(id, &properties)) {
             let reason = format!(
                 "{}: the id, cleanup policy or retention of [{topic}] is not what the store has written; restore the file, \
                  or remove that section and configure the topic again with Store::topic",
-                path.display()
+                settings_file::path(root).display()
             );
             return Err(Error::Config { reason });
         }

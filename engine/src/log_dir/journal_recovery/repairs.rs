@@ -24,12 +24,9 @@ use std::sync::Arc;
 
 use super::assigned_id::is_assigned;
 use super::comparison::Comparison;
-use super::policies::{
-    SETTINGS_HEADER, describe_expirations, stored_topic, stored_topic_id, with_expirations,
-};
+use super::policies::{describe_expirations, stored_topic_id, with_expirations};
 use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
-use crate::checkpoint::StoreFile;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{file_exists, read_small, replace_file};
@@ -40,6 +37,7 @@ use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
     PARTITIONS_ADDED, RECOVERY_POINTS,
 };
+use crate::log_dir::files::settings_file::{self, stored_topic};
 use crate::log_dir::files::{CheckpointError, OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, refuse_symlink};
 use crate::pool::map_on_threads;
@@ -105,7 +103,7 @@ impl Repairs {
         }
         let search = Search {
             dir,
-            settings: journal.map(|_| read_settings(dir)).transpose()?,
+            settings: journal.map(|_| settings_file::read(&**dir.storage(), dir.root())).transpose()?,
             storage: &**dir.storage(),
             has_facts: journal.is_some_and(|journal| journal.identity.is_some()),
             is_closed: journal.is_some_and(|journal| journal.is_closed),
@@ -428,7 +426,7 @@ impl Search<'_> {
             "its expiration times differ from those in the store's journal, which has {}",
             describe_expirations(recorded)
         ));
-        Some(Repair { path: settings_path(self.dir), fault, action: Action::Write(restored) })
+        Some(Repair { path: settings_file::path(self.dir.root()), fault, action: Action::Write(restored) })
     }
 
     /// Checks one of the four checkpoints of the log directory. A log that the journal does not list was just created.
@@ -538,19 +536,6 @@ impl Search<'_> {
         } else {
             FileFault::Outdated(reason)
         }
-    }
-}
-
-fn settings_path(dir: &LogDir) -> PathBuf {
-    dir.root().join(StoreFile::Settings.facts().name)
-}
-
-/// A missing file counts as one without settings.
-fn read_settings(dir: &LogDir) -> Result<String, Error> {
-    let path = settings_path(dir);
-    match read_small(&**dir.storage(), &path, CHECKPOINT_BYTES_MAX) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(format!("{SETTINGS_HEADER}\n")),
-        read => Ok(String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned()),
     }
 }
 

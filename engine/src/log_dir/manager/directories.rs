@@ -6,8 +6,9 @@ use std::path::Path;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, remove_if_there};
-use crate::io::{EntryKind, Storage};
+use crate::io::{Entry, EntryKind, Storage};
 use crate::log_dir::files::directory_name::deleted_name;
+use crate::log_dir::files::layout::{has_log_files, is_partition_file};
 use crate::types::TopicPartition;
 
 /// Durably creates a directory in an existing one, unless it is there.
@@ -26,6 +27,23 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
         Some(parent) if is_new => storage.sync_directory(parent).map_err(Error::sync(parent)),
         _ => sync_parent(storage, &resolved),
     }
+}
+
+/// Fails if the name of a new partition is that of a directory with another program's files, which the partition's deletion would
+/// remove. A directory that cannot be listed is left for the creation to report.
+pub(crate) fn refuse_foreign_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
+    let entries = list_names(storage, path).unwrap_or_default();
+    // NFS leaves such a name for each file of a deleted partition that is still open.
+    let is_own =
+        |entry: &Entry| is_partition_file(&entry.name) || entry.name.as_encoded_bytes().starts_with(b".nfs");
+    if has_log_files(&entries) || entries.iter().all(is_own) {
+        return Ok(());
+    }
+    let reason = format!(
+        "{} has other files than a partition's; move it, or give the topic another name",
+        path.display()
+    );
+    Err(Error::Config { reason })
 }
 
 /// Makes the name of a directory durable that another program may have created.
@@ -76,7 +94,7 @@ pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), 
     if remove_tree(storage, path)? {
         return Ok(());
     }
-    tracing::warn!(?path, "the directory is in use; remove it, or it will be opened as an empty partition");
+    tracing::warn!(?path, "the directory of a deleted partition is in use; remove it");
     storage.sync_directory(path).map_err(Error::sync(path))
 }
 

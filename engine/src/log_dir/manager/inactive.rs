@@ -31,6 +31,10 @@ impl InactiveLog {
         mut state: LogState,
     ) -> Option<Self> {
         let name = DirectoryName::parse(path.file_name()?.to_str()?)?;
+        if name.state == DirectoryState::Live {
+            // In a store, a directory without a log is only named like a partition.
+            return None;
+        }
         let partition = &name.topic_partition;
         // Only a future log has checkpoint entries. The others merely have to load, which depends on their last segment.
         if name.state == DirectoryState::Future {

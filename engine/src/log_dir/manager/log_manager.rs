@@ -204,12 +204,16 @@ impl LogManager {
         )?;
         let lock = lock_root(&*storage, &path)?;
         let read = |name| read_checkpoint(&*storage, &path.join(name));
-        let acknowledged = prepare(&LogDir::open_root_for_writing(Arc::clone(&storage), &path)?)?;
+        let list = || match opener {
+            Opener::Store { .. } => LogDir::open_root_for_store(Arc::clone(&storage), &path),
+            _ => LogDir::open_root_for_writing(Arc::clone(&storage), &path),
+        };
+        let acknowledged = prepare(&list()?)?;
         let recovery_points = read(RECOVERY_POINTS)?;
         let log_starts = read(LOG_STARTS)?;
         let high_watermarks = read(HIGH_WATERMARKS)?;
         let mut cleaner_offsets = read(CLEANER_OFFSETS)?;
-        let found = LogDir::open_root_for_writing(Arc::clone(&storage), &path)?;
+        let found = list()?;
         let was_clean = found.is_clean_shutdown();
         let clean = path.join(CLEAN_SHUTDOWN);
         // Syncs even if the marker is absent: an earlier removal may not be durable.

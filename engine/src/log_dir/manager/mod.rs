@@ -7,6 +7,8 @@ mod offset_checkpoints;
 mod retention;
 mod stopped_log;
 
-pub(crate) use directories::{create_directory, discard_partition, remove_tree, sync_parent};
+pub(crate) use directories::{
+    create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
+};
 pub use log_manager::{LogDirRecovery, LogManager, OpenOptions, check_duplicates};
 pub use stopped_log::{AddedMarkers, StoppedLog};

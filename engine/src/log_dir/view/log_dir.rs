@@ -1,10 +1,14 @@
+//! A read-only view of a log directory: its partitions, its checkpoints, and the segments of each partition.
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::foreign_directories::find_foreign;
 use super::segments::{NamedFile, segments};
+use crate::checkpoint::StoreFile;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, read_small};
@@ -198,7 +202,16 @@ impl LogDir {
     pub(crate) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
         let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
         let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
+        dir.take_entries_as_last_writer(entries);
+        Ok(dir)
+    }
+
+    /// As [`open_root_for_writing`](Self::open_root_for_writing), for a store, which may not have written its settings yet.
+    pub(crate) fn open_root_for_store(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
+        let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
+        let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
         dir.take_entries(entries);
+        dir.skip_foreign_directories()?;
         Ok(dir)
     }
 
@@ -220,13 +233,38 @@ impl LogDir {
         entries: Vec<Entry>,
     ) -> Result<Self, Error> {
         let mut dir = Self::with_root_files(storage, root)?;
-        if !dir.take_entries(entries) {
+        if !dir.take_entries_as_last_writer(entries) {
             return Err(Error::NotALogDirectory {
                 path: given.to_path_buf(),
                 reason: "it has no partition directories (topic-N), no checkpoint files and no meta.properties",
             });
         }
         Ok(dir)
+    }
+
+    /// Like [`take_entries`](Self::take_entries), but a directory that is only a store's has the partitions that the store sees.
+    fn take_entries_as_last_writer(&mut self, entries: Vec<Entry>) -> bool {
+        let has = |name: &str| entries.iter().any(|entry| entry.name == name);
+        let is_stores = has(StoreFile::Settings.facts().name) && !has(META_PROPERTIES);
+        let is_root = self.take_entries(entries);
+        if is_stores {
+            // After an error, every such directory stays a partition, and one that is unreadable is reported when it is read.
+            let _ = self.skip_foreign_directories();
+        }
+        is_root
+    }
+
+    /// Turns the partitions that are only named like one into notices. After an error, nothing has changed.
+    fn skip_foreign_directories(&mut self) -> Result<(), Error> {
+        // A recovery point shows a partition without a listing, and also one that has lost all its files.
+        let names = self.partitions.iter().map(|one| &one.topic_partition);
+        let candidates = names.filter(|name| self.recovery_points.get(name).is_none()).cloned().collect();
+        for name in find_foreign(&*self.storage, &self.root, candidates)? {
+            self.partitions.retain(|one| one.topic_partition != name);
+            self.notices.push(Notice { path: self.root.join(name.to_string()), kind: NoticeKind::Foreign });
+        }
+        self.notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(())
     }
 
     /// Collects partitions and notices. Returns whether the entries identify a log directory.
@@ -322,7 +360,8 @@ impl LogDir {
 
     /// The same log directory in a storage that has other small files.
     pub(crate) fn seen_through(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
-        Ok(Self { is_held: self.is_held, ..Self::open_root_for_writing(storage, &self.root)? })
+        let seen = Self::open_root_for_writing(storage, &self.root)?;
+        Ok(Self { is_held: self.is_held, partitions: self.partitions.clone(), ..seen })
     }
 
     /// Reads a file that only serves as evidence. Reporting damage in it is left to `verify`.

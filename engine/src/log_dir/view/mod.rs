@@ -2,6 +2,7 @@
 
 mod cluster;
 mod completion;
+mod foreign_directories;
 mod log_copy;
 mod log_dir;
 mod missing_segments;

@@ -93,7 +93,7 @@ pub fn recover_store(
     options: &RecoverOptions<'_>,
 ) -> Result<(StoreRecovery, SalvageReport)> {
     if !options.accepts_loss {
-        refuse_damaged(&LogDir::open_root_for_writing(Arc::clone(storage), root)?)?;
+        refuse_damaged(&LogDir::open_root_for_store(Arc::clone(storage), root)?)?;
         return Ok((recover_and_close(storage, root, options)?, SalvageReport::default()));
     }
 
@@ -155,7 +155,7 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
 /// Steps 1 to 3. It releases the directory's lock, which the recovery takes itself.
 fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageReport, RepairReasons)> {
     let _lock = lock_root(&**storage, root)?;
-    let dir = LogDir::open_root_for_writing(Arc::clone(storage), root)?;
+    let dir = LogDir::open_root_for_store(Arc::clone(storage), root)?;
     dir.partitions().iter().try_for_each(|partition| refuse_symlink(&**storage, &partition.path))?;
 
     let mut report = SalvageReport { was_resumed: true, ..SalvageReport::default() };
@@ -187,7 +187,7 @@ fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageRe
 
 /// Lists the partitions and reads the small files again.
 fn reopen(dir: &LogDir) -> Result<LogDir, Error> {
-    LogDir::open_root_for_writing(Arc::clone(dir.storage()), dir.root())
+    LogDir::open_root_for_store(Arc::clone(dir.storage()), dir.root())
 }
 
 /// The journal, unless it is unreadable or another program may have changed the logs since it was written.

@@ -1,0 +1,56 @@
+//! Reads a store's `redrive-store.conf` as far as the code below the store needs it, and without validating it.
+//!
+//! `store/config/file.rs` has the format, and is the only writer.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use super::layout::CHECKPOINT_BYTES_MAX;
+use crate::checkpoint::StoreFile;
+use crate::cold::ColdCollect;
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::read_small;
+use crate::types::TopicPartition;
+
+/// The first line of the file.
+pub(crate) const SETTINGS_HEADER: &str = "version=1";
+
+pub(crate) fn path(root: &Path) -> PathBuf {
+    root.join(StoreFile::Settings.facts().name)
+}
+
+/// Returns the text of the file. A missing file counts as one without settings.
+pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<String, Error> {
+    let path = path(root);
+    match read_small(storage, &path, CHECKPOINT_BYTES_MAX) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(format!("{SETTINGS_HEADER}\n")),
+        read => Ok(String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned()),
+    }
+}
+
+/// Each topic, with its lines.
+pub(crate) fn sections(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split("\n[").skip(1).filter_map(|section| section.split_once(']'))
+}
+
+pub(crate) fn properties(section: &str) -> BTreeMap<String, String> {
+    let pairs = section.lines().filter_map(|line| line.split_once('='));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).cold_collect()
+}
+
+/// The partition count of each topic.
+pub(crate) fn partition_counts(text: &str) -> BTreeMap<&str, i32> {
+    sections(text).filter_map(|(topic, lines)| Some((topic, partition_count(lines)?))).cold_collect()
+}
+
+/// The properties of a partition's topic, if the file has that partition.
+pub(crate) fn stored_topic(text: &str, partition: &TopicPartition) -> Option<BTreeMap<String, String>> {
+    let (_, lines) = sections(text).find(|(topic, _)| *topic == partition.topic)?;
+    (partition.partition < partition_count(lines)?).then(|| properties(lines))
+}
+
+fn partition_count(section: &str) -> Option<i32> {
+    section.lines().find_map(|line| line.strip_prefix("partitions="))?.parse().ok()
+}

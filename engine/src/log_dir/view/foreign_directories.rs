@@ -1,0 +1,62 @@
+//! Tells a store's partitions from other directories that are named like one, such as `exports-2026`.
+//!
+//! A broker takes every such name for a partition. A store shares its directory with an application, and knows which partitions it
+//! has created. So a directory is a partition only if it has the files of a log, or one of the store's own files names it.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use crate::error::Error;
+use crate::io::storage::list_names;
+use crate::io::{Entry, Storage};
+use crate::log_dir::files::change_file::{self, Action, Change};
+use crate::log_dir::files::layout::{has_log_files, is_partition_file};
+use crate::log_dir::files::settings_file;
+use crate::types::TopicPartition;
+
+/// Returns those of the `candidates` in a store's directory that are not partitions.
+pub(super) fn find_foreign(
+    storage: &dyn Storage,
+    root: &Path,
+    mut candidates: Vec<TopicPartition>,
+) -> Result<Vec<TopicPartition>, Error> {
+    if candidates.is_empty() {
+        return Ok(candidates);
+    }
+    let settings = settings_file::read(storage, root)?;
+    let counts = settings_file::partition_counts(&settings);
+    candidates.retain(|name| counts.get(&*name.topic).is_none_or(|count| name.partition >= *count));
+
+    let mut foreign = Vec::new();
+    for name in candidates {
+        let path = root.join(name.to_string());
+        let is_partition = match list_names(storage, &path) {
+            Ok(entries) => has_log_files(&entries) || is_left_by_change(storage, root, &name, &entries)?,
+            // A symlink to a file.
+            Err(error) if error.kind() == ErrorKind::NotADirectory => false,
+            Err(error) => return Err(Error::io("list", path)(error)),
+        };
+        if !is_partition {
+            foreign.push(name);
+        }
+    }
+    Ok(foreign)
+}
+
+/// Whether an interrupted creation or deletion of a topic explains a directory that has no log.
+fn is_left_by_change(
+    storage: &dyn Storage,
+    root: &Path,
+    name: &TopicPartition,
+    entries: &[Entry],
+) -> Result<bool, Error> {
+    if !entries.iter().all(|entry| is_partition_file(&entry.name)) {
+        return Ok(false);
+    }
+    let explains = |change: &Change| match &change.action {
+        Action::Create(numbers) => change.topic == name.topic && numbers.contains(&name.partition),
+        Action::Delete => change.topic == name.topic,
+        Action::AssignId => false,
+    };
+    Ok(change_file::read_unless_damaged(storage, root)?.iter().any(explains))
+}
