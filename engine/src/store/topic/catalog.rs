@@ -161,6 +161,10 @@ impl Catalog {
         let config = self.resolve(&directory, name, config, must_be_new)?;
         let log_config = config.log_config(name, &self.context.settings)?;
         self.check_internal(&directory, name, &config, &log_config)?;
+        for number in new_partitions(&directory, name, &config) {
+            let path = directory.root.path().join(TopicPartition::new(name, number).to_string());
+            crate::log_dir::refuse_foreign_directory(&*self.context.options.storage, &path)?;
+        }
         // Only recovery can tell what a failed write left in the directory.
         self.apply(&mut directory, name, config, &log_config)
             .inspect_err(|error| self.context.stopped.set(error.clone()))
