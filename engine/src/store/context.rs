@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::config::Settings;
 use super::config::options::StoreOptions;
+use super::directory_guard::DirectoryGuard;
 use super::error::{Result, StoreError};
 use super::executor::Executor;
 use super::garbage::Garbage;
@@ -30,6 +31,8 @@ const TICK_MS_MAX: i64 = 100;
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
+    /// The storage of the options, which checks that the directory is still the store's.
+    guard: Arc<DirectoryGuard>,
     /// The storage of the logs.
     pub(crate) files: FileCache,
     /// The process that opened the store.
@@ -99,6 +102,7 @@ impl Context {
     pub(crate) fn new(
         options: StoreOptions,
         settings: Settings,
+        guard: Arc<DirectoryGuard>,
         files: FileCache,
         journal: Option<Journal>,
     ) -> Self {
@@ -115,6 +119,7 @@ impl Context {
             opened_ms: options.clock.now_ms(),
             options,
             settings,
+            guard,
             files,
             process: Process::current(),
             executor: Executor::new(scheduler.clone()),
@@ -206,6 +211,13 @@ impl Context {
     pub(crate) fn watch(&self, log: &Log) {
         if let Err(error) = log.check_not_poisoned() {
             self.stopped.set(StoreError::from_log(log, error));
+        }
+    }
+
+    /// Stops the store if its directory was removed or replaced. Cost: one `stat`.
+    pub(crate) fn watch_directory(&self) {
+        if let Err(error) = self.guard.check() {
+            self.stopped.set(error.into());
         }
     }
 

@@ -13,6 +13,7 @@ use super::commit::queue::CommitQueue;
 use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
 use super::context::Context;
+use super::directory_guard::DirectoryGuard;
 use super::error::{Result, StoreError, ignore_read_only};
 use super::job::{Job, Work};
 use super::recovery::{Leftovers, Phases, Purpose, Recovered, new_journal};
@@ -61,6 +62,8 @@ impl Engine {
         check_options(&options)?;
         let path = std::path::absolute(path).map_err(Error::io("open", path))?;
         recovery::create_directory(&*options.storage, &path)?;
+        let guard = Arc::new(DirectoryGuard::new(Arc::clone(&options.storage)));
+        let options = options.storage(guard.clone());
         let Recovered {
             file,
             settings,
@@ -73,8 +76,9 @@ impl Engine {
             leftovers,
             ..
         } = recovery::open_root(&path, &options, Purpose::Run, &mut phases)?;
+        guard.guard(root.path());
 
-        let context = Context::new(options, settings, files, journal);
+        let context = Context::new(options, settings, guard, files, journal);
         let scheduler = context.scheduler.clone();
         let syncer = Syncer::with_owner(move |due| scheduler.schedule(&Job::Sync, due));
         let directory = Directory {
@@ -219,6 +223,7 @@ impl Engine {
 
     pub(crate) fn check(&self) -> Result<()> {
         let context = self.context();
+        context.watch_directory();
         self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
         context.check()?;
         // A write of facts, such as a log start offset, can make the journal fail without poisoning any log.
@@ -242,6 +247,7 @@ impl Engine {
 
     fn shut_down(&self) -> Result<()> {
         let context = self.context();
+        context.watch_directory();
         self.drain();
         context.is_closing.store(true, Ordering::Release);
         if context.check().is_ok() {

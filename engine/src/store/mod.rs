@@ -26,6 +26,7 @@ mod broker;
 mod commit;
 mod config;
 mod context;
+mod directory_guard;
 mod engine;
 mod error;
 mod executor;

@@ -31,6 +31,9 @@ use crate::machine::fork::ProcessBound;
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
 ///
+/// The store also stops if its directory is removed, moved or replaced, and writes nothing to a directory that has taken the path. It
+/// notices that within about 0.1 s of its next write, and at once in `check`, [`sync`](Self::sync) and `close`.
+///
 /// # Host processes
 ///
 /// Every call works from rayon tasks, tokio tasks and scoped threads. The store never starts rayon's global pool.
@@ -169,7 +172,10 @@ impl Store {
     /// # Errors
     /// A storage error.
     pub fn sync(&self) -> Result<()> {
+        self.0.context().check_process()?;
+        self.0.context().watch_directory();
         self.0.context().check()?;
+
         if let Some(journal) = &self.0.context().journal {
             self.0.context().stop_on(journal.checkpoint(true))?;
         }

@@ -47,7 +47,13 @@ impl Runner<Job> for Upkeep {
         if !job.finishes_commits() && *job != Job::Stop && !is_running() {
             return Ok(None);
         }
-        match self.run_job(job, occasion) {
+
+        let next = self.run_job(job, occasion);
+        // Commits write to open files, and so cannot notice that the directory is gone. `Follow` runs soon after each.
+        if next.is_err() || matches!(job, Job::Partition(Work::Follow, _)) {
+            context.watch_directory();
+        }
+        match next {
             // The store's own error says why.
             Err(_) if !is_running() => Ok(None),
             next => next,
