@@ -25,15 +25,25 @@ use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::io::{Entry, EntryKind, FileCache, Storage};
 use crate::journal::{Journal, JournalFiles};
 use crate::log::{Log, LogView, compacting_below, marker_path};
+use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::{LogManager, OpenOptions};
 use crate::producer_state::ProducerStateManager;
+use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Few, because the store's own files may already take half of the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
+
+/// The store at the moment of the backup.
+struct BackupMoment {
+    settings: ConfigFile,
+    /// The deleted topics whose positions the store has not removed yet. The copy does that when it is opened.
+    deletions: Vec<Change>,
+    sources: Vec<Source>,
+}
 
 /// One partition at the moment of the backup.
 struct Source {
@@ -53,6 +63,9 @@ impl Store {
     /// rest. To restore it, open it, or copy it to an empty directory. A copy that is unfinished, or has lost records
     /// since, cannot be opened.
     ///
+    /// It also works on a [read-only](super::StoreOptions::read_only) store, and on one that has stopped, as on a full disk. The copy
+    /// may then lack a commit that has returned an error.
+    ///
     /// Cost: writes every segment and reads it back. Segments that are deleted during the call keep their disk space.
     ///
     /// ```
@@ -69,35 +82,45 @@ impl Store {
     /// [`StoreError::Storage`] if a batch is corrupt or the copy cannot be written, which does not stop the store.
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<()> {
         let context = self.0.context();
-        let target = target.as_ref();
-        context.check()?;
+        context.check_process()?;
+        if context.is_closed() {
+            return Err(StoreError::Closed);
+        }
         if context.options.is_replicated {
             let reason = "a replica's logs may have records that are not replicated; back up a stopped node";
             return Err(StoreError::InvalidConfig(reason.to_owned()));
         }
+
+        let target = target.as_ref();
         let target = &std::path::absolute(target).map_err(Error::io("open", target))?;
-        let storage = &*context.options.storage;
+        let storage = &*self.0.disk;
         // Not `DiskFull`, whose remedy is for this store's disk.
         let failed = |error| StoreError::Storage(Arc::new(error));
         check_target(storage, &self.0.path, target)?;
         create_directory(storage, target).map_err(failed)?;
         write(storage, &target.join(config_file::NAME), config_file::UNFINISHED_BACKUP).map_err(failed)?;
-        let (settings, sources) = self.sources()?;
+
+        let had_stopped = context.check().is_err();
+        let moment = self.moment()?;
         // A copy must not have commits that the store itself could still lose.
-        for source in &sources {
+        for source in &moment.sources {
             let synced = source.log.sync();
             context.watch(&source.log);
             match synced {
                 // Its topic was deleted since.
                 Err(Error::Closed { .. }) if context.check().is_ok() => {}
+                // The store writes no more, so its segments stay as a crash would have left them.
+                Err(_) if had_stopped || matches!(context.check(), Err(StoreError::DiskFull(_))) => {}
                 synced => synced?,
             }
         }
-        self.copy(&settings, &sources, target).map_err(failed)?;
-        write(storage, &target.join(config_file::NAME), settings.encode()).map_err(failed)
+
+        self.copy(&moment, target).map_err(failed)?;
+        write(storage, &target.join(config_file::NAME), moment.settings.encode()).map_err(failed)
     }
 
-    fn sources(&self) -> Result<(ConfigFile, Vec<Source>)> {
+    /// Step 1.
+    fn moment(&self) -> Result<BackupMoment> {
         let catalog = self.0.catalog();
         let mut logs = Vec::new();
         // A deletion must not have removed a topic and not yet its positions.
@@ -105,10 +128,18 @@ impl Store {
         let directory = catalog.directory()?;
         for log in directory.root.logs() {
             let name = log.topic_partition();
-            let topic_id = catalog.topic(&name.topic).and_then(|topic| topic.config.read().id);
+            let stored = directory.file.topics.get(&name.topic);
+            // A topic change that has failed may have left a log that neither the settings nor the readers know.
+            let is_stored = stored.is_some_and(|topic| name.partition < topic.partitions);
+            if !is_stored && catalog.partition(&name.topic, name.partition).is_err() {
+                continue;
+            }
+            let topic_id =
+                stored.and_then(|topic| topic.id).or_else(|| catalog.topic(&name.topic)?.config.read().id);
             // Read before the view, so that it never covers records that are still dirty there.
             logs.push((directory.root.cleaner_offset(name), topic_id, log));
         }
+
         let roles = catalog.context.roles.write();
         let mut sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
             view: log.view(),
@@ -120,6 +151,7 @@ impl Store {
             addition: None,
         }));
         drop(roles);
+
         for source in &mut sources {
             source.producers.read_all_idle()?;
             // A pass stores its end in the checkpoint before it removes its marker, so one of the two has it.
@@ -129,16 +161,23 @@ impl Store {
             source.compacting_below = end.filter(|end| Some(*end) > source.first_dirty);
             source.addition = additions::read(&source.log)?;
         }
-        // A failed write may have left a commit half appended.
-        catalog.context.check()?;
-        Ok((directory.file.clone(), sources))
+
+        let mut deletions = directory.changes.clone();
+        deletions.retain(|change| change.action == Action::Delete && catalog.topic(&change.topic).is_none());
+        Ok(BackupMoment { settings: directory.file.clone(), deletions, sources })
     }
 
-    fn copy(&self, settings: &ConfigFile, sources: &[Source], target: &Path) -> Result<(), Error> {
+    /// Steps 2 to 5.
+    fn copy(&self, moment: &BackupMoment, target: &Path) -> Result<(), Error> {
+        let BackupMoment { settings, deletions, sources } = moment;
         let context = self.0.context();
         let from = self.0.path.join(PRODUCER_IDS);
-        let storage = FileCache::new(Arc::clone(&context.options.storage), OPEN_FILES_MAX);
+        let storage = FileCache::new(Arc::clone(&self.0.disk), OPEN_FILES_MAX);
         sources.iter().try_for_each(|source| source.copy(&storage, target))?;
+        if !deletions.is_empty() {
+            change_file::write(&storage, target, deletions)?;
+        }
+
         let mut next_producer_id = ProducerId(0);
         match read_small(&storage, &from, 4096) {
             Ok(bytes) => {
@@ -148,6 +187,7 @@ impl Store {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io("read", from)(error)),
         }
+
         let checkpoint = |name, offset| write_checkpoint(&storage, &target.join(name), sources, offset);
         checkpoint(LOG_STARTS, Source::raised_log_start)?;
         checkpoint(HIGH_WATERMARKS, |source| Some(source.view.offsets().log_end_offset))?;
@@ -168,13 +208,20 @@ impl Store {
                 io::Error::new(ErrorKind::InvalidData, "it has a corrupt batch; run `redrive verify`");
             return Err(Error::io("back up", self.0.path.join(name.to_string()))(cause));
         }
-        let files = JournalFiles::list(&context.options.storage, root.path())?;
+
+        let files = JournalFiles::list(&self.0.disk, root.path())?;
         let journal = Journal::new(files, true, context.settings.journal_file_bytes, next_producer_id);
         let topic_ids = sources.iter().map(|source| (&*source.name().topic, source.topic_id));
         let topic_ids: BTreeMap<_, _> = topic_ids.cold_collect();
         new_journal::write_closed(journal, &root, settings, &|topic| *topic_ids.get(topic)?)?;
+        // The producer state is that of the view's end, which the copy of a stopped store may not reach.
+        let is_whole = |source: &&Source| {
+            root.log(source.name())
+                .is_some_and(|log| log.log_end_offset() == source.view.offsets().log_end_offset)
+        };
+        let whole = Vec::from_iter(sources.iter().filter(is_whole));
         root.close(-1)?;
-        sources.iter().try_for_each(|source| source.write_producers(&*context.options.storage, target))
+        whole.into_iter().try_for_each(|source| source.write_producers(&*self.0.disk, target))
     }
 }
 
@@ -226,7 +273,6 @@ impl Source {
 
     fn copy(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
         let directory = target.join(self.name().to_string());
-        let segments = self.view.pinned_segments();
         storage.create_dir(&directory).map_err(Error::io("create", &directory))?;
         if let Some(topic_id) = self.topic_id {
             let metadata = PartitionMetadata { version: 0, topic_id };
@@ -239,29 +285,38 @@ impl Source {
             let path = marker_path(&directory, end);
             storage.create_file(&path).map_err(Error::io("create", path))?;
         }
-        for (number, segment) in segments.iter().enumerate() {
-            let len = match number + 1 < segments.len() {
-                true => segment.size(),
-                false => segment.position_of_limit(self.view.offsets().log_end_offset)?,
-            };
-            let kind = SegmentFileKind::Log;
-            let state = SegmentFileState::Live;
-            let path =
-                directory.join(SegmentFileName { offset: segment.base_offset(), kind, state }.to_string());
-            let bytes = segment.bytes()?;
-            // The recovery of the copy would take a corrupt batch for a torn tail, and truncate the log there.
-            let mut walk = segment.walk_at(&bytes[..len as usize], 0);
-            while let Some(found) = walk.next()? {
-                segment.check_crc(&found)?;
-            }
-            let modified_ms = segment.modified_ms()?;
-            let file = storage.create_file(&path).map_err(Error::io("create", &path))?;
-            file.write_at(0, &bytes[..len as usize])
-                .and_then(|()| file.set_modified_ms(modified_ms))
-                .map_err(Error::io("write", &path))?;
-            file.sync_data().map_err(Error::sync(path))?;
+
+        for segment in self.view.pinned_segments() {
+            self.copy_segment(storage, segment, &directory)?;
         }
         storage.sync_directory(&directory).map_err(Error::sync(&directory))
+    }
+
+    /// Copies the batches of the view. After a failed write, the file may end before the view does.
+    fn copy_segment(&self, storage: &dyn Storage, segment: &Segment, directory: &Path) -> Result<(), Error> {
+        let bytes = segment.bytes()?;
+        let end = self.view.offsets().log_end_offset;
+        let mut walk = segment.walk_at(&bytes, 0);
+        let mut next = segment.base_offset();
+        let mut len = 0;
+        while next < end
+            && let Some(found) = walk.next()?
+        {
+            // The recovery of the copy would take a corrupt batch for a torn tail, and truncate the log there.
+            segment.check_crc(&found)?;
+            next = found.frame.last_offset().next();
+            len = (found.position + found.size) as usize;
+        }
+
+        let kind = SegmentFileKind::Log;
+        let state = SegmentFileState::Live;
+        let path = directory.join(SegmentFileName { offset: segment.base_offset(), kind, state }.to_string());
+        let modified_ms = segment.modified_ms()?;
+        let file = storage.create_file(&path).map_err(Error::io("create", &path))?;
+        file.write_at(0, &bytes[..len])
+            .and_then(|()| file.set_modified_ms(modified_ms))
+            .map_err(Error::io("write", &path))?;
+        file.sync_data().map_err(Error::sync(path))
     }
 }
 

@@ -26,6 +26,7 @@ use crate::compaction::{Cleaner, StoreCleaner};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::Error;
+use crate::io::Storage;
 use crate::log_dir::LogManager;
 use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
@@ -40,6 +41,8 @@ pub(crate) type SharedEngine = Arc<ProcessBound<Engine>>;
 /// Owned by the public handles only, so that dropping the last one closes the store.
 pub(crate) struct Engine {
     pub(crate) path: PathBuf,
+    /// The storage for backups. That of a read-only store's options keeps all writes in memory.
+    pub(crate) disk: Arc<dyn Storage>,
     pub(crate) requests: Requests,
     pub(crate) commits: Arc<CommitQueue>,
     pub(crate) producer_ids: Arc<dyn ProducerIds>,
@@ -139,6 +142,7 @@ impl Engine {
         };
         Ok(Self {
             path,
+            disk: Arc::clone(&context.options.storage),
             commits: Arc::new(CommitQueue::new(requests.clone())),
             requests,
             producer_ids,

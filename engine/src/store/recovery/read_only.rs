@@ -33,8 +33,11 @@ impl StoreOptions {
 pub(crate) fn open(directory: &Path, options: StoreOptions) -> Result<Engine> {
     // The overlay tells files apart by their paths.
     let directory = options.storage.resolve(directory).map_err(Error::io("open", directory))?;
-    let overlay = Arc::new(Overlay::new(Arc::clone(&options.storage)));
-    let engine = Engine::open(&directory, options.storage(overlay).set("log.cleaner.threads", 0))?;
+    let disk = Arc::clone(&options.storage);
+    let overlay = Arc::new(Overlay::new(Arc::clone(&disk)));
+
+    let mut engine = Engine::open(&directory, options.storage(overlay))?;
+    engine.disk = disk;
     engine.context().stopped.set(StoreError::ReadOnly);
     Ok(engine)
 }

@@ -174,6 +174,10 @@ fn attempt(
     let mut file = ConfigFile::read(&*options.storage, path)?;
     let mut properties = file.properties.clone();
     properties.extend(options.properties.clone());
+    if options.is_read_only {
+        // This is not among the store's properties, which a backup of it would inherit.
+        properties.insert("log.cleaner.threads".to_owned(), "0".to_owned());
+    }
     let mut settings = Settings::parse(&properties)?;
 
     // Under the lock, the directory would look like a running broker's, which is checked less strictly.
