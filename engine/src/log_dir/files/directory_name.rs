@@ -1,3 +1,5 @@
+//! The names of partition directories, with the suffixes of those that a broker does not serve.
+
 use crate::types::TopicPartition;
 
 /// The role of a partition directory.
@@ -52,7 +54,7 @@ impl DirectoryName {
 }
 
 /// Maximum length of a directory name.
-const NAME_LEN_MAX: usize = 255;
+pub(crate) const NAME_LEN_MAX: usize = 255;
 
 /// Returns a unique `-delete` name (LocalLog.logDeleteDirName), truncating the topic if necessary.
 pub(crate) fn deleted_name(partition: &TopicPartition) -> String {

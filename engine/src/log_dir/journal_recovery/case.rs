@@ -260,7 +260,8 @@ impl Findings {
     }
 
     fn refuse_missing(&mut self, dir: &LogDir, partition: &TopicPartition) {
-        self.refuse(dir.root().join(partition.to_string()), "the partition is missing");
+        let reason = dir.explain_stray(partition).unwrap_or_else(|| "the partition is missing".to_owned());
+        self.refuse(dir.root().join(partition.to_string()), reason);
     }
 
     fn refuse(&mut self, path: impl Into<PathBuf>, reason: impl Into<String>) {

@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::io::storage::{list_names, read_small};
 use crate::io::{Entry, EntryKind, FileLock, Storage};
 use crate::log::{LogListing, RecoveryPoint, RecoveryState};
-use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
+use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, NAME_LEN_MAX};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS,
     META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
@@ -413,6 +413,26 @@ impl LogDir {
             absent.remove(&name.topic_partition);
         }
         absent.into_iter().filter(|(_, offset)| offset.0 > 0).collect()
+    }
+
+    /// Names the `-stray` directory of a missing partition, if it has one, and says what to do.
+    pub(crate) fn explain_stray(&self, partition: &TopicPartition) -> Option<String> {
+        let is_renamed = |notice: &&Notice| {
+            let file_name = notice.path.file_name().and_then(OsStr::to_str).unwrap_or_default();
+            let Some(DirectoryName { topic_partition: found, state }) = DirectoryName::parse(file_name)
+            else {
+                return false;
+            };
+            // A broker shortens a topic's name to make space for the suffix.
+            let is_shortened = file_name.len() == NAME_LEN_MAX && partition.topic.starts_with(&found.topic);
+            let is_topic = found.topic == partition.topic || is_shortened;
+            state == DirectoryState::Stray && is_topic && found.partition == partition.partition
+        };
+        let stray = self.notices.iter().find(is_renamed)?;
+        Some(format!(
+            "a broker has set it aside as {}, which still has its records; rename that and any other -stray directory back",
+            stray.path.display()
+        ))
     }
 
     /// Whether the log directory has a file or directory. A lookup that fails does not show that it is absent.

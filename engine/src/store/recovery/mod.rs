@@ -33,5 +33,5 @@ pub use offline::{RecoveredLog, StoreRecovery, check_store_recovery};
 pub(super) use phases::Phases;
 pub use recovery::RecoverOptions;
 pub(super) use recovery::{Purpose, Recovered, RepairReasons, create_directory, open_root};
-pub(super) use topics::missing_partitions;
+pub(super) use topics::{missing_partitions, refuse_strays};
 pub(super) use transactions::{finish_transactions, unfinished};

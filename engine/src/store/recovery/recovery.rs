@@ -18,6 +18,7 @@
 //!
 //! - the directory is locked;
 //! - its settings file or file of producer ids is malformed, or has a topic's policy that the store has not written;
+//! - a missing partition is still there, as a `-stray` directory;
 //! - crash recovery cannot read a log;
 //! - `__transaction_state` has another partition count than the configured one.
 //!
@@ -339,6 +340,7 @@ fn prepare(
         return Ok(Prepared { interrupted, ..Prepared::default() });
     }
 
+    topics::refuse_strays(dir, file)?;
     let threads =
         settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
     let mut plan =

@@ -9,7 +9,7 @@ use super::interrupted::{Interrupted, topic_id};
 use crate::error::Error;
 use crate::log::Log;
 use crate::log_dir::files::change_file;
-use crate::log_dir::{LogDir, LogManager, create_directory};
+use crate::log_dir::{LogDir, LogManager, NoticeKind, create_directory};
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::config::options::StoreOptions;
 use crate::store::config::{Settings, TopicConfig};
@@ -50,6 +50,19 @@ pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<
         }
     }
     Ok(missing)
+}
+
+/// Fails if a broker has renamed a missing partition to `-stray`. Accepting a loss does not override this, because nothing is lost.
+pub(crate) fn refuse_strays(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
+    if !dir.notices().iter().any(|notice| notice.kind == NoticeKind::Stray) {
+        return Ok(());
+    }
+    for partition in missing_partitions(dir, file)? {
+        if let Some(reason) = dir.explain_stray(&partition) {
+            return Err(Error::Config { reason: format!("partition {partition} is missing: {reason}") });
+        }
+    }
+    Ok(())
 }
 
 /// Only the settings file requires the partition. That file may be wrong, or another program has deleted the topic.

@@ -31,6 +31,7 @@ use crate::store::config::file::ConfigFile;
 use crate::store::error::Result;
 use crate::store::recovery::{
     Interrupted, RecoverOptions, RepairReasons, StoreRecovery, missing_partitions, recover_and_close,
+    refuse_strays,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -213,6 +214,9 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     let journal = journal.as_ref();
     let whole_journal = journal.filter(|journal| journal.damage.is_none());
     let has_lost_journal = whole_journal.is_none() && !dir.is_clean_shutdown();
+
+    // A damaged settings file is repaired next.
+    refuse_strays(dir, &ConfigFile::read(storage, dir.root()).unwrap_or_default())?;
 
     let files = SmallFiles { storage, root: dir.root() };
     let settings = files.repair_settings(dir, whole_journal)?;
