@@ -56,7 +56,7 @@ pub(crate) struct Contents {
     pub(crate) is_closed: bool,
     /// Whether it has version 1, whose writer let large runs of markers bypass it.
     pub(crate) markers_may_bypass: bool,
-    /// Why frames are missing after those that were read.
+    /// Why the journal may not describe the logs: frames are missing after those that were read, or it has files of another copy.
     pub(crate) damage: Option<String>,
     /// The identity that the newest file had when it was written. A journal without one has no facts either.
     pub(crate) identity: Option<[u64; 2]>,
@@ -88,7 +88,10 @@ impl StoredJournal {
         let older = number.checked_sub(1).filter(|older| files.numbers.contains(older));
         let older = older.filter(|_| header.origin == Origin::Rotation).map(read).transpose()?;
         Ok(match Contents::parse(older.as_deref(), &newest) {
-            Ok(contents) => Self::Readable(Contents { path, ..contents }),
+            Ok(contents) => {
+                let damage = contents.damage.or_else(|| files.foreign_files());
+                Self::Readable(Contents { path, damage, ..contents })
+            }
             Err(reason) => Self::Unreadable { path, reason },
         })
     }

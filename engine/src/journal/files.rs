@@ -1,5 +1,5 @@
 //! The journal's files. Two alternate, and each gets the next number when it is reused, so that a backup which is copied
-//! over the directory does not replace the newest.
+//! over the directory does not replace the newest, and shows by its own files.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -98,6 +98,17 @@ impl JournalFiles {
 
     pub(crate) fn exist(&self) -> bool {
         !self.numbers.is_empty()
+    }
+
+    /// Describes the evidence that one copy of a store was written over another, if there is any. A store renames its two files,
+    /// and so never has more.
+    pub(super) fn foreign_files(&self) -> Option<String> {
+        (self.numbers.len() > 2).then(|| {
+            format!(
+                "the directory has {} journal files, so one copy of the store was written over another, and not into an empty directory",
+                self.numbers.len()
+            )
+        })
     }
 
     /// Removes the files, the newest last. The first sync also covers what an earlier, failed call has removed.

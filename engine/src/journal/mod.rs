@@ -39,6 +39,9 @@ pub(crate) use files::{JournalFiles, WITNESS, create_witness};
 pub(crate) use format::{LogEnd, LogEntry};
 pub(crate) use journal::{Journal, JournaledLog, SegmentSink, SyncedLog};
 
+/// A store's producer ids start here. Lower ones are Kafka's, and their coordinator may be another broker.
+pub(crate) const OWN_IDS_FROM: i64 = 1 << 40;
+
 /// Parses one journal file and returns the number of logs that it describes. This is the entry point for fuzzing.
 ///
 /// # Errors

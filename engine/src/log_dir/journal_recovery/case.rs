@@ -211,13 +211,16 @@ impl Findings {
     }
 
     /// Each log must still reach its end. A program can have changed single partitions without opening the one with the
-    /// witness file, so a log may be longer, trimmed by retention, or deleted.
+    /// witness file, so a log may be longer, compacted, trimmed by retention, or deleted.
     fn closed(&mut self, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
-        // A closed journal cannot tell another program's appends from files of a later run.
         let is_any_ahead = logs.any(|log| Ok(log.has_later_segment() || log.has_more()?))?;
         self.is_vouched = logs.are_all_found() && !is_any_ahead;
+
         for log in &logs.found {
-            // It did reach its end, and may have been compacted or trimmed since.
+            if is_any_ahead && let Some(reason) = log.check_no_later_run()? {
+                self.refuse(&log.listing.directory, reason);
+            }
+            // The log did reach its end, and may have been compacted or trimmed since.
             if log.is_rolled_at_end() || log.starts_after_end() && log.is_trimmed() {
                 continue;
             }
@@ -227,6 +230,7 @@ impl Findings {
             }
             if let Some(reason) = self.check_sealed_bytes(log)?
                 && !log.is_trimmed()
+                && !log.is_compacted_into_one()?
             {
                 self.refuse(&log.listing.directory, reason);
             }

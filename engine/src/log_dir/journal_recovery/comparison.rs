@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use crate::batch::BatchFrame;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
 use crate::io::storage::{file_exists, read_full_at};
 use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
-use crate::journal::{Expected, LogEnd};
+use crate::journal::{Expected, LogEnd, OWN_IDS_FROM};
 use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::PARTITION_METADATA;
-use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of};
+use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, marker_of};
 use crate::machine::mapping::prefetch_pages;
 use crate::segment::index::{OffsetIndex, OffsetIndexEntry};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
 /// A longer walk gains from the kernel's read-ahead.
@@ -122,9 +124,28 @@ impl<'a> Comparison<'a> {
         !self.later().is_empty()
     }
 
-    /// Whether a segment starts exactly where the journal says that the log ends.
+    /// Whether a segment starts exactly where the journal says that the log ends. `redrive compact` may also have split the active
+    /// segment before that, at an open transaction.
     pub(super) fn is_rolled_at_end(&self) -> bool {
-        self.later().first().is_some_and(|next| next.base_offset == self.end().offset)
+        self.later().iter().any(|later| later.base_offset == self.end().offset)
+    }
+
+    /// Whether another program has compacted the sealed segments into one. A log whose active segment is empty shows no roll then.
+    pub(super) fn is_compacted_into_one(&self) -> Result<bool, Error> {
+        let Expected { entry, facts, .. } = self.expected;
+        let [sealed] = &self.listing.segments[..self.active] else { return Ok(false) };
+        if entry.end.position > 0 || sealed.base_offset != entry.first {
+            return Ok(false);
+        }
+        // A first pass can add bytes, for the delete horizons. Otherwise a larger segment is an older one.
+        let was_clean = facts.cleaner_offset >= Some(entry.end.segment);
+        if was_clean && sealed.len > entry.sealed_bytes {
+            return Ok(false);
+        }
+
+        // A pass keeps its last batch, so only a loss leaves a gap before the active segment.
+        let (position, next) = walk(&self.bytes(Some(sealed))?, 0, sealed.base_offset);
+        Ok(position == sealed.len && next == Some(entry.end.segment))
     }
 
     fn bytes(&self, segment: Option<&SegmentInfo>) -> Result<Region, Error> {
@@ -234,11 +255,28 @@ impl<'a> Comparison<'a> {
         // Batches that bypassed the journal may follow an open end. A marker there shows that the journal has lost its
         // frame, as one that is not synced can, and the other partitions may then lack that commit.
         let is_ahead = match entry.is_open_ended {
-            true => !markers_may_bypass && self.has_later_marker()?,
+            true => !markers_may_bypass && self.has_later_batch(&|batch| batch.is_control())?,
             false => self.has_more()?,
         };
         Ok(is_ahead
             .then(|| format!("it has records from offset {} on, which the journal lacks", entry.end.offset)))
+    }
+
+    /// Checks that a closed log has no batch that only a later run of the store can have appended. That run would have left a newer
+    /// journal, so some files of the directory are from before it, and its transactions may be in only some of their partitions.
+    pub(super) fn check_no_later_run(&self) -> Result<Option<String>, Error> {
+        let is_state = self.listing.topic_partition.topic == TRANSACTION_STATE_TOPIC;
+        let is_stores = |batch: &BatchFrame<'_>| {
+            // `redrive abort` may end one of the store's transactions.
+            let is_abort =
+                batch.is_control() && marker_of(batch).is_some_and(|found| !found.marker.end.committed);
+            is_state || batch.is_transactional() && batch.producer_id().0 >= OWN_IDS_FROM && !is_abort
+        };
+        let end = self.end().offset;
+        let has_later_run = self.has_later_batch(&|batch| batch.base_offset() >= end && is_stores(batch))?;
+        Ok(has_later_run.then(|| {
+            format!("its records from offset {end} on are from a later run of the store than the journal")
+        }))
     }
 
     /// Checks the total size of the segments before the active one, which shows a lost one without reading any.
@@ -318,15 +356,19 @@ impl<'a> Comparison<'a> {
             && epochs.entries().first().is_none_or(|epoch| epoch.start_offset >= first)
     }
 
+    /// The segments that may have bytes after the journal's end, each with the position of those bytes.
+    fn after_end(&self) -> impl Iterator<Item = (&SegmentInfo, u64)> {
+        let position = self.end().position;
+        let active = self.active().filter(|active| active.len > position).map(|active| (active, position));
+        active.into_iter().chain(self.later().iter().map(|later| (later, 0)))
+    }
+
     /// Whether an intact batch follows the journal's end.
     pub(super) fn has_more(&self) -> Result<bool, Error> {
-        let active = self.active().filter(|active| active.len > self.end().position);
-        let ends = active.map(|active| (active, self.end().position));
-        for (segment, position) in ends.into_iter().chain(self.later().iter().map(|later| (later, 0))) {
+        for (segment, position) in self.after_end() {
             let bytes = self.bytes(Some(segment))?;
-            if BatchCursor::new(&bytes, position)
-                .next()
-                .is_ok_and(|next| next.is_some_and(|next| next.frame.verify().is_ok()))
+            if let Ok(Some(next)) = BatchCursor::new(&bytes, position).next()
+                && next.frame.verify().is_ok()
             {
                 return Ok(true);
             }
@@ -334,17 +376,15 @@ impl<'a> Comparison<'a> {
         Ok(false)
     }
 
-    /// Whether a marker is among the intact batches after the journal's end.
-    fn has_later_marker(&self) -> Result<bool, Error> {
-        let active = self.active().filter(|active| active.len > self.end().position);
-        let ends = active.map(|active| (active, self.end().position));
-        for (segment, position) in ends.into_iter().chain(self.later().iter().map(|later| (later, 0))) {
+    /// Whether any of the intact batches after the journal's end passes a test.
+    fn has_later_batch(&self, test: &dyn Fn(&BatchFrame<'_>) -> bool) -> Result<bool, Error> {
+        for (segment, position) in self.after_end() {
             let bytes = self.bytes(Some(segment))?;
             let mut cursor = BatchCursor::new(&bytes, position);
             while let Ok(Some(found)) = cursor.next()
                 && found.frame.verify().is_ok()
             {
-                if matches!(found.frame, Frame::Batch(batch) if batch.is_control()) {
+                if matches!(&found.frame, Frame::Batch(batch) if test(batch)) {
                     return Ok(true);
                 }
             }

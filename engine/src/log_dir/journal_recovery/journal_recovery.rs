@@ -220,6 +220,11 @@ impl JournalRecovery {
         self.witness.exists() && logs.any(|expected| expected.entry.partition == *partition)
     }
 
+    /// Whether a store was the last to open the directory.
+    pub(crate) fn has_witness(&self) -> bool {
+        self.witness.exists()
+    }
+
     /// Whether the journal shows that the logs agree with each other.
     pub(crate) fn is_vouched(&self) -> bool {
         self.findings.is_vouched

@@ -135,7 +135,7 @@ impl Completions {
 }
 
 /// Decodes a control batch. `None` if it is corrupt or was emptied by compaction.
-fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
+pub(crate) fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
     let mut decompressor = Decompressor::new();
     let batch = frame.verify().ok()?;
     let record = batch.records(&mut decompressor, &Limits::default()).ok()?.next()?.ok()?;

@@ -160,7 +160,7 @@ pub struct LogDir {
     is_held: bool,
     is_single_partition: bool,
     clean_shutdown: bool,
-    recovery_points: StoredOffsets,
+    pub(crate) recovery_points: StoredOffsets,
     pub(crate) log_starts: StoredOffsets,
     pub(crate) high_watermarks: StoredOffsets,
     pub(crate) cleaner_offsets: StoredOffsets,

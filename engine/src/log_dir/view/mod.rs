@@ -10,6 +10,7 @@ mod pinned_log;
 mod segments;
 
 pub use cluster::{Cluster, Replica};
+pub(super) use completion::marker_of;
 pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
 pub use log_copy::LogCopy;
 pub(crate) use log_dir::Lengths;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::batch::{EndTransactionMarker, TransactionMarker};
 use crate::error::Error;
 use crate::io::Storage;
+pub(crate) use crate::journal::OWN_IDS_FROM;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{Log, MarkerRequest};
 use crate::log_dir::{LogDir, LogManager, PartitionDir};
@@ -18,9 +19,6 @@ use crate::store::error::Result;
 use crate::transaction_log::TransactionState::{self, Ongoing};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
 use crate::types::{ProducerId, TopicPartition};
-
-/// A store's producer ids start here. Lower ones are Kafka's, and their coordinator may be another broker.
-pub(crate) const OWN_IDS_FROM: i64 = 1 << 40;
 
 /// The coordinator's view of a producer.
 struct Known {

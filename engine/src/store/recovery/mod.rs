@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `recovery` | checks the directory and recovers its logs |
 //! | `interrupted`, `topics` | undo or complete topic changes, and match the logs with the settings file |
-//! | `consistency`, `copied` | deal with files that no journal vouches for, and with copies |
+//! | `consistency`, `copied`, `log_start` | deal with files that no journal vouches for, and with copies |
 //! | `new_journal`, `policies` | start the next journal |
 //! | `transactions` | ends the unfinished transactions, once the store runs |
 //! | `offline`, `read_only` | close the directory instead of running a store, or recover it in memory |
@@ -16,6 +16,7 @@ pub(super) mod consistency;
 mod copied;
 mod interrupted;
 mod leftovers;
+mod log_start;
 pub(super) mod new_journal;
 mod offline;
 mod phases;

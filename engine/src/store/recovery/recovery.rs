@@ -11,6 +11,7 @@
 //! | [`topics::missing_partitions`] | a stored topic that lacks a partition | no |
 //! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
 //! | [`JournalRecovery::plan_without`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
+//! | [`log_start::check_copied_in`] | a partition that was copied in without its log start offset | no |
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
 //! | [`JournalRecovery::check_recovered`] | a log that crash recovery has truncated below the journal's end | yes |
 //!
@@ -35,7 +36,7 @@ use super::interrupted::Interrupted;
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
 use super::topics::{self, FoundTopics};
-use super::{consistency, copied};
+use super::{consistency, copied, log_start};
 use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
@@ -413,6 +414,17 @@ fn check_directory(
     map_on_threads(&partitions, threads, check_partition).into_iter().collect::<Result<(), Error>>()?;
     if let Some(refusal) = plan.take_refusal() {
         return Err(refusal);
+    }
+
+    // A broker that has crashed may have had partitions that its checkpoints lack.
+    let is_brokers_crash =
+        !dir.is_clean_shutdown() && dir.recovery_points.is_readable() && !plan.has_witness();
+    for partition in partitions.iter().filter(|one| !file.topics.contains_key(&one.topic_partition.topic)) {
+        let is_known = dir.recovery_points.get(&partition.topic_partition).is_some()
+            || plan.lists(&partition.topic_partition);
+        if !is_brokers_crash && !is_known {
+            log_start::check_copied_in(dir, partition)?;
+        }
     }
 
     if options.producer_ids.is_none() {

@@ -1,0 +1,45 @@
+//! Refuses a partition that was copied in without its log start offset.
+//!
+//! That offset is in a checkpoint of the log directory, so a copy of the partition alone would show deleted records again. The
+//! deletion has also moved the partition's first leader epoch. That file has no checksum, so it is reason enough to refuse the
+//! partition, but not to delete records.
+
+use crate::batch::cursor::{BatchCursor, Frame};
+use crate::error::Error;
+use crate::log_dir::files::layout::LOG_STARTS;
+use crate::log_dir::{Lengths, LogDir, PartitionDir};
+use crate::types::TopicPartition;
+
+/// Checks a partition that is in neither the settings, the journal nor the recovery points.
+pub(super) fn check_copied_in(dir: &LogDir, partition: &PartitionDir) -> Result<(), Error> {
+    let name = &partition.topic_partition;
+    if dir.log_starts.get(name).is_some() {
+        return Ok(());
+    }
+    let Some(first) = dir.leader_epochs(partition).into_iter().next() else { return Ok(()) };
+    let start = first.start_offset;
+    let (log, ..) = dir.list_segments(partition, Lengths::OfLogs)?;
+    let Some(segment) = log.segments.iter().rfind(|segment| segment.base_offset < start) else {
+        return Ok(());
+    };
+
+    // An epoch starts with its first batch unless a deletion has moved it. Batches of earlier epochs show nothing, because the
+    // file may have been lost and begun again.
+    let mapped = dir.storage().open(&segment.path).and_then(|file| file.map());
+    let bytes = mapped.map_err(Error::io("read", &segment.path))?;
+    let mut cursor = BatchCursor::new(&bytes, 0);
+    while let Ok(Some(found)) = cursor.next()
+        && found.frame.base_offset() < start
+    {
+        if matches!(found.frame, Frame::Batch(batch) if batch.partition_leader_epoch() == first.epoch) {
+            let TopicPartition { topic, partition: number } = name;
+            let reason = format!(
+                "partition {name} was copied without its log start offset, so its deleted records below offset {start} would \
+                 return; add the line \"{topic} {number} {start}\" to {}, and raise the count in that file's second line",
+                dir.root().join(LOG_STARTS).display()
+            );
+            return Err(Error::Config { reason });
+        }
+    }
+    Ok(())
+}
