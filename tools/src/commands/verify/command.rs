@@ -142,6 +142,10 @@ fn check(
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }
     files.findings.extend(configurations.iter().flat_map(|configuration| configuration.conflicts(&dirs)));
+    for dir in dirs.iter().filter(|_| !is_filtered) {
+        let refusal = super::store::refusal(dir, &files.findings);
+        files.findings.extend(refusal);
+    }
     let has_configuration = dirs.iter().all(|dir| configurations.iter().any(|one| one.names(dir)));
     let Space { findings, doubt: space_doubt } = Space::of(&dirs);
     files.findings.extend(findings);

@@ -11,6 +11,7 @@ mod report;
 mod retention;
 mod space;
 mod startup;
+mod store;
 mod text;
 
 pub(crate) use command::run_with;

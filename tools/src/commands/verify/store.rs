@@ -1,0 +1,32 @@
+//! Predicts whether a store opens, by running its own recovery in memory.
+
+use redrive::inspect::verify::{Finding, FindingKind, Severity};
+use redrive::internals::{can_salvage, check_store_recovery};
+use redrive::log_dir::LogDir;
+use redrive::{Error, StoreError};
+
+/// The reason why a store would refuse a directory, unless one of the `known` findings already gives it.
+pub(super) fn refusal(dir: &LogDir, known: &[Finding]) -> Option<Finding> {
+    if dir.is_single_partition() || dir.is_held() || !can_salvage(dir).ok()? {
+        return None;
+    }
+    let reason = match check_store_recovery(dir).err()? {
+        // The store has started since.
+        StoreError::Locked(_) => return None,
+        // An unreadable file has a finding of its own, and shows nothing about the store.
+        StoreError::Storage(error) if matches!(*error, Error::Io { .. }) => return None,
+        error => error.to_string(),
+    };
+
+    let is_same =
+        |finding: &Finding| matches!(&finding.kind, FindingKind::Journal(text) if reason.contains(text));
+    (!known.iter().any(is_same)).then(|| Finding {
+        severity: Severity::Error,
+        topic_partition: None,
+        path: dir.root().to_owned(),
+        position: None,
+        offset: None,
+        is_repaired_at_start: false,
+        kind: FindingKind::Journal(format!("a store does not open: {reason}")),
+    })
+}
