@@ -17,12 +17,14 @@ use crate::observe::Observer;
 use crate::offline::{OPENED, check_opened};
 use crate::rules::{Checked, Invariant};
 use crate::tables::check_tables;
-use crate::trace;
 use crate::world::{DIRECTORY, World};
+use crate::{routes, trace};
 
 /// The damaged copies that are opened in a history.
 const COPIES: usize = 3;
 const BLOCK_BYTES: usize = 512;
+/// The most zeros after the data of a segment.
+const ZEROS_MAX: u64 = 2000;
 const BASE_OFFSET_BYTES: usize = 8;
 const JOURNAL_HEADER_BYTES: usize = 40;
 /// The position of the id in `partition.metadata`.
@@ -48,6 +50,11 @@ enum Damage {
         position: usize,
     },
     Truncated {
+        len: usize,
+    },
+    /// A power loss has kept the file's length, but not the bytes from `position` on.
+    ZeroedTail {
+        position: usize,
         len: usize,
     },
     Missing,
@@ -81,6 +88,10 @@ impl Damage {
                 bytes[position..].iter_mut().take(BLOCK_BYTES).for_each(|byte| *byte = 0)
             }
             Self::Truncated { len } => bytes.truncate(len),
+            Self::ZeroedTail { position, len } => {
+                bytes.truncate(position);
+                bytes.resize(len, 0);
+            }
             Self::Missing => return None,
             Self::Older { image } => bytes.clone_from(&earlier[image].files[name]),
         }
@@ -92,6 +103,7 @@ impl Damage {
             Self::FlippedBit { .. } => "files with a flipped bit",
             Self::ZeroedBlock { .. } => "files with a zeroed block",
             Self::Truncated { .. } => "files that are truncated",
+            Self::ZeroedTail { .. } => "routes with a zeroed tail",
             Self::Missing => "files that are missing",
             Self::Older { .. } => "files of an older version",
         }
@@ -133,6 +145,35 @@ impl Image {
 
     fn kinds(&self) -> BTreeSet<StoreFile> {
         self.files.keys().map(|name| kind_of(name)).collect()
+    }
+
+    /// The kind is chosen first, because some kinds have a file for each segment.
+    fn choose_file(&self, random: &mut Rng) -> &Path {
+        let kind = *random.pick(&Vec::from_iter(self.kinds()));
+        let names = Vec::from_iter(self.files.keys().filter(|name| kind_of(name) == kind));
+        names[random.below(names.len() as u64) as usize]
+    }
+
+    /// Chooses a file and its damage for [`check_routes`], or none.
+    fn choose_damage(&self, earlier: &[Image], random: &mut Rng) -> Option<(&Path, Damage)> {
+        let mut segments = Vec::from_iter(self.files.keys().map(PathBuf::as_path));
+        segments.retain(|name| name.extension() == Some("log".as_ref()));
+        let name = match random.below(5) {
+            0 => self.choose_file(random),
+            1 if !segments.is_empty() => *random.pick(&segments),
+            2 if !segments.is_empty() => {
+                segments.retain(|name| self.next_segment(name).is_none());
+                let name = *segments.get(random.below(segments.len().max(1) as u64) as usize)?;
+                let end = self.files[name].len();
+                let position = if random.once_in(2) { end } else { random.below(end as u64 + 1) as usize };
+                return Some((
+                    name,
+                    Damage::ZeroedTail { position, len: end + random.below(ZEROS_MAX) as usize },
+                ));
+            }
+            _ => return None,
+        };
+        Some((name, Damage::choose(name, &self.files[name], earlier, random)))
     }
 
     /// Whether the partition of a file has a batch.
@@ -274,9 +315,8 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         let number = random.below(images.len() as u64) as usize;
         let image = &images[number];
         let earlier = &images[..number];
-        // The kind is chosen first, because some kinds have a file for each segment.
-        let kind = *random.pick(&Vec::from_iter(image.kinds()));
-        let name = *random.pick(&Vec::from_iter(image.files.keys().filter(|name| kind_of(name) == kind)));
+        let name = image.choose_file(random);
+        let kind = kind_of(name);
         let damage = Damage::choose(name, &image.files[name], earlier, random);
         if image.may_lack_evidence(name, damage, earlier) {
             continue;
@@ -294,6 +334,39 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         })?;
     }
     Ok(())
+}
+
+/// Takes one image, which may be damaged, through [every route](routes).
+pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) -> Checked {
+    if images.is_empty() {
+        return Ok(());
+    }
+    // Few crashes strike inside a topic change, so such an image is always taken.
+    let interrupted = images.iter().position(|image| image.kinds().contains(&StoreFile::TopicChanges));
+    world.count_event("routes after a topic change", interrupted.is_some().into());
+    let number = interrupted.unwrap_or_else(|| random.below(images.len() as u64) as usize);
+    let image = &images[number];
+    let earlier = &images[..number];
+
+    let chosen = image.choose_damage(earlier, random);
+    let name = chosen.map_or(Path::new(""), |(name, _)| name);
+    let bytes = chosen.and_then(|(name, damage)| damage.apply(name, image.files[name].clone(), earlier));
+    if let Some((_, damage @ Damage::ZeroedTail { .. })) = chosen {
+        world.count_event(damage.event(), 1);
+    }
+    let copies = [Path::new("/recovered"), Path::new("/salvaged")];
+    for copy in copies {
+        image.write(&world.disk.storage, copy, name, bytes.as_deref()).expect("a disk without faults");
+    }
+
+    let has_damaged_batches = chosen.is_some_and(|(name, _)| {
+        kind_of(name) == StoreFile::Segment && !bytes.unwrap_or_default().starts_with(&image.files[name])
+    });
+    world.scheduler.reseed(random.draw());
+    routes::check(world, copies[0], copies[1], has_damaged_batches).map_err(|violation| {
+        let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
+        violation.invariant.violated(format!("{chosen:?}, clean shutdown {has_closed}: {}", violation.detail))
+    })
 }
 
 /// No call may give a wrong answer. One may fail only if no other file can replace the damaged one.

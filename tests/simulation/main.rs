@@ -7,6 +7,7 @@
 //! | `history`, `faults` | generates the steps |
 //! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
+//! | `damage`, `routes` | damage copies of its directory, and compare an open of one with `recover` and a salvage |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `serializable/` | transactions that read, and a checker that searches for their serial order |
@@ -41,6 +42,7 @@ mod process;
 mod producers;
 mod public_api;
 mod races;
+mod routes;
 mod rules;
 mod runner;
 mod scheduler;

@@ -29,9 +29,10 @@ pub(crate) enum Bug {
     RangeIncludesItsEnd,
     RetentionKeepsTooLittle,
     TombstonesExpireEarly,
+    RecoverOpensAsBroker,
 }
 
-const PLANTED: [(Bug, Invariant); 18] = [
+const PLANTED: [(Bug, Invariant); 19] = [
     (Bug::CommitReturnsEarly, Invariant::Durability),
     (Bug::CommitInTwoParts, Invariant::Atomicity),
     (Bug::DiskIgnoresSyncs, Invariant::Availability),
@@ -50,6 +51,7 @@ const PLANTED: [(Bug, Invariant); 18] = [
     (Bug::RangeIncludesItsEnd, Invariant::Lookups),
     (Bug::RetentionKeepsTooLittle, Invariant::Durability),
     (Bug::TombstonesExpireEarly, Invariant::Durability),
+    (Bug::RecoverOpensAsBroker, Invariant::Routes),
 ];
 
 /// The rare operation without which a bug cannot show, if there is one.

@@ -55,10 +55,7 @@ const SIMULATED: [(&str, &str); 16] = [
 
 /// The other methods, with the reason.
 const EXCEPTIONS: [(&str, &str); 7] = [
-    (
-        "SalvageReport::has_loss SalvagedLog::has_loss",
-        "a salvage runs without a store, and has its own fault sweep",
-    ),
+    ("SalvageReport::has_loss SalvagedLog::has_loss", "they only read a report"),
     ("Store::open Store::position_async", "`StoreOptions::open` and `Store::position` run the same code"),
     ("StoreOptions::accept_data_loss", "it gives up the invariants; the journal's tests cover it"),
     (

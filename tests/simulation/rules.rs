@@ -38,6 +38,8 @@ pub(crate) enum Invariant {
     Lookups,
     /// `verify` finds no error in a healthy directory.
     Verify,
+    /// An open, `recover`, a salvage and their dry runs agree about a directory.
+    Routes,
     /// No thread panics.
     NoPanic,
 }

@@ -109,7 +109,8 @@ impl Runner<'_> {
             self.world.scheduler.reseed(random.draw());
             offline::check_backup(self.world, &directory, is_complete, model, &mut random)?;
         }
-        damage::check_copies(self.world, &self.images, &mut random)
+        damage::check_copies(self.world, &self.images, &mut random)?;
+        damage::check_routes(self.world, &self.images, &mut random)
     }
 
     /// A store that reports no failure some time after a fault must work without a restart.
