@@ -11,6 +11,7 @@ mod journal;
 mod loads;
 mod logs;
 mod markers;
+mod moves;
 mod positions;
 mod shared;
 mod store;
