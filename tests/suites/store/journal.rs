@@ -341,7 +341,7 @@ fn a_backup_that_is_copied_over_a_newer_directory_is_refused() -> Outcome {
         }
         let mut image = capture(&storage);
         image.extend(backup.clone());
-        assert_refused(&image, "-0 ")?;
+        assert_refused(&image, DIR)?;
     }
     Ok(())
 }

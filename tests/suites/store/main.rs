@@ -13,6 +13,7 @@ mod costs;
 mod crashes;
 mod damage;
 mod deleted_topics;
+mod directories;
 mod disk_use;
 mod files;
 mod flipped_headers;

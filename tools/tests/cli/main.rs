@@ -45,6 +45,7 @@ mod profile_kafka;
 mod read;
 mod read_latest;
 mod recover;
+mod recover_store;
 mod refusals;
 mod retention;
 mod seccomp;

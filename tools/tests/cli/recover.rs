@@ -596,3 +596,14 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
     assert_eq!(records.map(|record| Ok(record?.offset())).collect::<redrive::Result<Vec<_>>>()?, [0, 2]);
     Ok(())
 }
+
+#[test]
+fn a_leader_epoch_without_records_is_not_called_a_repair() {
+    let dir = scratch_dir().expect("a directory");
+    write_topic(dir.path(), "orders-0", &[data(0, 7, &["value"])]);
+    assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+    fs::write(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 1\n").expect("written");
+    let predicted = dry_run(dir.path(), &[]);
+    assert!(predicted.status == 0 && !predicted.out.contains("repair"), "{predicted:?}");
+    assert!(predicted.out.contains("modified in orders-0: leader-epoch-checkpoint"), "{predicted:?}");
+}

@@ -1,0 +1,326 @@
+//! A store touches only its own files, and does not open a directory whose files are from different moments.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::{fs, io};
+
+use redrive::io::Storage;
+use redrive::testing::CrashStorage;
+use redrive::{Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
+use redrive_tests::scale::{scaled, scratch_dir};
+
+use super::hooked::hooked;
+use super::image::{Image, capture, crash, restore};
+use super::support::{DIR, Outcome, assert_verifies, clock, commit, eventually, on, values, with_orders};
+
+const WITNESS: &str = "__transaction_state-0/09223372036854775807.index.deleted";
+
+fn quiet(disk: &CrashStorage) -> StoreOptions {
+    on(disk).clock(clock())
+}
+
+fn topic(store: &Store, name: &str) -> Outcome<Topic> {
+    Ok(store.get_topic(name).ok_or("no topic")?)
+}
+
+/// The directory after one more run of the store.
+fn after_run(image: &Image, run: impl FnOnce(&Store) -> Outcome) -> Outcome<Image> {
+    let disk = restore(image);
+    let store = quiet(&disk).open(DIR)?;
+    run(&store)?;
+    store.close()?;
+    Ok(capture(&disk))
+}
+
+/// A closed store with one commit in both partitions of `orders`.
+fn closed() -> Outcome<Image> {
+    after_run(&Image::new(), |store| {
+        Ok(commit(&store.producer("p")?, &store.topic("orders", TopicConfig::partitions(2))?, "first")?)
+    })
+}
+
+/// Replaces a directory of `image` with that of `other`.
+fn take_from(image: &mut Image, other: &Image, directory: &str) {
+    image.retain(|path, _| !path.starts_with(directory));
+    image.extend(other.clone().into_iter().filter(|(path, _)| path.starts_with(directory)));
+}
+
+/// Returns the error of an open, which must change nothing.
+fn refusal(image: &Image) -> Outcome<String> {
+    let disk = restore(image);
+    let error = quiet(&disk).open(DIR).err().ok_or("the directory opened")?;
+    assert!(capture(&disk) == *image, "the refusal has changed a file: {error}");
+    Ok(error.to_string())
+}
+
+#[test]
+fn a_copy_that_began_before_a_commit_does_not_open_with_half_of_it() -> Outcome {
+    let before = closed()?;
+    // The coordinator of the earlier files does not know the second id.
+    for id in ["p", "new"] {
+        let after = after_run(&before, |store| {
+            Ok(commit(&store.producer(id)?, &topic(store, "orders")?, "second")?)
+        })?;
+        for newer in [&["__transaction_state-0", "orders-0"][..], &["orders-0"], &["__transaction_state-0"]] {
+            let mut copy = before.clone();
+            newer.iter().for_each(|directory| take_from(&mut copy, &after, directory));
+            let error = refusal(&copy).map_err(|error| format!("{id}, {newer:?}: {error}"))?;
+            assert!(error.contains("does not match the rest of the store"), "{error}");
+        }
+    }
+    Ok(())
+}
+
+/// A store whose topic `events` has the values 0 to 9, and the same after the first five were deleted.
+fn before_and_after_deletion() -> Outcome<(Image, Image)> {
+    let disk = CrashStorage::new(0);
+    let store = quiet(&disk).open("/source")?;
+    let events = store.topic("events", TopicConfig::partitions(1))?;
+    for number in 0..10 {
+        events.append(0, "key", number.to_string())?;
+    }
+    store.backup(DIR)?;
+    let backup = capture(&disk);
+    let trimmed = after_run(&backup, |store| Ok(topic(store, "events")?.delete_records(0, 5).map(drop)?))?;
+    Ok((backup, trimmed))
+}
+
+#[test]
+fn a_topic_that_is_copied_in_by_hand_is_refused_until_it_has_its_log_start_offset() -> Outcome {
+    let (_, source) = before_and_after_deletion()?;
+    let after_deletion = after_run(&source, |store| Ok(store.delete_topic("events")?))?;
+    for mut image in [closed()?, after_deletion] {
+        take_from(&mut image, &source, "events-0");
+        let error = refusal(&image)?;
+        assert!(
+            error.contains("add the line \"events 0 5\" to /data/store/log-start-offset-checkpoint"),
+            "{error}"
+        );
+
+        image.insert("log-start-offset-checkpoint".into(), b"0\n1\nevents 0 5\n".to_vec());
+        assert_eq!(values(&topic(&quiet(&restore(&image)).open(DIR)?, "events")?, 0).concat(), "56789");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_topic_without_deleted_records_can_be_copied_in_by_hand() -> Outcome {
+    let mut image = closed()?;
+    take_from(&mut image, &before_and_after_deletion()?.0, "events-0");
+    assert_eq!(values(&topic(&quiet(&restore(&image)).open(DIR)?, "events")?, 0).concat(), "0123456789");
+    Ok(())
+}
+
+#[test]
+fn a_backup_that_is_copied_over_its_store_is_refused_and_loses_no_record_again() -> Outcome {
+    let (backup, mut image) = before_and_after_deletion()?;
+    image.extend(backup);
+    let error = refusal(&image)?;
+    assert!(error.contains("one copy of the store was written over another"), "{error}");
+
+    let store = quiet(&restore(&image)).accept_data_loss().open(DIR)?;
+    assert_eq!(values(&topic(&store, "events")?, 0).concat(), "0123456789");
+    Ok(())
+}
+
+#[test]
+fn a_newer_copy_over_an_older_one_does_not_revive_a_deleted_topic() -> Outcome {
+    let mut image = closed()?;
+    image.extend(after_run(&image, |store| Ok(store.delete_topic("orders")?))?);
+    let error = refusal(&image)?;
+    assert!(error.contains("one copy of the store was written over another"), "{error}");
+    Ok(())
+}
+
+/// The bytes of every file below a directory.
+fn files(directory: &Path) -> io::Result<Image> {
+    let mut found = Image::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(files(&path)?);
+        } else {
+            found.insert(path.clone(), fs::read(path)?);
+        }
+    }
+    Ok(found)
+}
+
+#[test]
+fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> Outcome {
+    for is_moved in [false, true] {
+        let parent = scratch_dir()?;
+        let [path, aside, backup] = ["data", "aside", "backup"].map(|name| parent.path().join(name));
+        let old = Store::open(&path)?;
+        let orders = old.topic("orders", TopicConfig::partitions(1))?;
+        orders.append(0, "key", "backed up")?;
+        old.backup(&backup)?;
+        orders.append(0, "key", "later")?;
+
+        if is_moved { fs::rename(&path, &aside) } else { fs::remove_dir_all(&path) }?;
+        fs::rename(&backup, &path)?;
+        let restored = files(&path)?;
+        let error = old.close().err().ok_or("the close succeeded")?;
+        assert!(error.to_string().contains("directory was removed or replaced"), "{error}");
+        assert!(files(&path)? == restored, "the old store has written to the new directory");
+
+        assert_eq!(values(&topic(&Store::open(&path)?, "orders")?, 0), ["backed up"]);
+        if is_moved {
+            assert_eq!(values(&topic(&Store::open(&aside)?, "orders")?, 0), ["backed up", "later"]);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_that_only_appends_notices_that_its_directory_is_gone() -> Outcome {
+    let parent = scratch_dir()?;
+    let path = parent.path().join("data");
+    let store = Store::open(&path)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+    fs::rename(&path, parent.path().join("aside"))?;
+    eventually(|| orders.append(0, "key", "value").is_err());
+    assert!(block_on(store.failed()).to_string().contains("directory was removed or replaced"));
+    assert!(!path.exists());
+    Ok(())
+}
+
+#[test]
+fn a_directory_that_is_only_named_like_a_partition_is_left_alone() -> Outcome {
+    let disk = restore(&closed()?);
+    let [empty, full] = ["backup-20260101", "exports-2026"].map(|name| Path::new(DIR).join(name));
+    disk.create_dir(&empty)?;
+    disk.create_dir(&full)?;
+    disk.create_file(&full.join("report.csv"))?;
+
+    let store = quiet(&disk).open(DIR)?;
+    let names = Vec::from_iter(store.topics().iter().map(|topic| topic.name().to_owned()));
+    assert_eq!(names, ["__transaction_state", "orders"]);
+    crash(&disk, &store, None);
+    quiet(&disk).open(DIR)?.close()?;
+    assert_eq!([disk.list(&empty)?.len(), disk.list(&full)?.len()], [0, 1]);
+    assert_verifies(&disk, DIR)?;
+
+    crash(&disk, &quiet(&disk).open(DIR)?, None);
+    disk.remove_dir(&empty)?;
+    assert_eq!(values(&topic(&quiet(&disk).open(DIR)?, "orders")?, 1), ["first"]);
+    Ok(())
+}
+
+#[test]
+fn a_new_store_adopts_no_empty_directory() -> Outcome {
+    let disk = CrashStorage::new(0);
+    for path in ["/data", DIR, "/data/store/exports-2026"] {
+        disk.create_dir(Path::new(path))?;
+    }
+    assert!(quiet(&disk).open(DIR)?.get_topic("exports").is_none());
+    assert_eq!(disk.list(Path::new("/data/store/exports-2026"))?, []);
+    Ok(())
+}
+
+#[test]
+fn a_topic_does_not_take_over_a_directory_with_other_files() -> Outcome {
+    let mut image = closed()?;
+    image.insert("exports-1/report.csv".into(), b"mine".to_vec());
+    let store = quiet(&restore(&image)).open(DIR)?;
+    let refused = store.topic("exports", TopicConfig::partitions(2));
+    assert!(
+        matches!(&refused, Err(StoreError::InvalidConfig(text)) if text.contains("exports-1")),
+        "{refused:?}"
+    );
+    Ok(store.check()?)
+}
+
+#[test]
+fn a_copy_opens_beside_a_running_program() -> Outcome {
+    let parent = scratch_dir()?;
+    let [original, copy] = ["original", "copy"].map(|name| parent.path().join(name));
+    Store::open(&original)?.close()?;
+    assert!(Command::new("cp").arg("-r").arg(&original).arg(&copy).status()?.success());
+    // A program that is running cannot be opened for writing.
+    fs::write(copy.join("program"), "")?;
+    let is_busy = |call, path: &Path| match call == "open_writable" && path.ends_with("program") {
+        true => Err(ErrorKind::ExecutableFileBusy.into()),
+        false => Ok(()),
+    };
+    let storage = redrive_tests::harness::hooked::hooked(Arc::new(redrive::io::FileSystem), is_busy);
+    Ok(Store::options().storage(storage).open(&copy)?.close()?)
+}
+
+#[test]
+fn a_read_only_store_is_backed_up_without_a_change() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let (store, orders) = with_orders(quiet(&disk))?;
+    commit(&store.producer("p")?, &orders, "first")?;
+    crash(&disk, &store, Some(1));
+    let image = capture(&disk);
+
+    quiet(&disk).read_only().open(DIR)?.backup("/backup")?;
+    assert!(capture(&disk) == image);
+    assert_verifies(&disk, "/backup")?;
+    let copy = quiet(&disk).open("/backup")?;
+    assert_eq!(values(&topic(&copy, "orders")?, 1), ["first"]);
+    assert_eq!(copy.properties()?.get("log.cleaner.threads"), None);
+    Ok(())
+}
+
+#[test]
+fn a_store_whose_disk_fills_up_at_any_write_is_backed_up_with_whole_commits_and_topics() -> Outcome {
+    for writes in (0..).step_by(scaled(3, 1)) {
+        let disk = CrashStorage::new(0);
+        let is_filling = Arc::new(AtomicBool::new(false));
+        let has_begun = Arc::clone(&is_filling);
+        let count = AtomicUsize::new(0);
+        let fill = move |call, path: &Path| {
+            let needs_space = call == "write_at" && path.starts_with(DIR) && has_begun.load(Ordering::SeqCst);
+            match needs_space && count.fetch_add(1, Ordering::SeqCst) >= writes {
+                true => Err(ErrorKind::StorageFull.into()),
+                false => Ok(()),
+            }
+        };
+        let (store, orders) = with_orders(hooked(&disk, fill).clock(clock()))?;
+        let producer = store.producer("p")?;
+        commit(&producer, &orders, "first")?;
+        is_filling.store(true, Ordering::SeqCst);
+        let is_committed = commit(&producer, &orders, "second").is_ok();
+        let is_created = store.topic("added", TopicConfig::partitions(3)).is_ok();
+
+        store.backup("/backup").map_err(|error| format!("after {writes} writes: {error}"))?;
+        assert_verifies(&disk, "/backup")?;
+        let copy = quiet(&disk).open("/backup")?;
+        let copied = values(&topic(&copy, "orders")?, 0);
+        assert_eq!(copied, values(&topic(&copy, "orders")?, 1), "after {writes} writes");
+        assert!(
+            copied == ["first", "second"] || copied == ["first"] && !is_committed,
+            "{writes}: {copied:?}"
+        );
+        let added = copy.get_topic("added").map(|added| added.partition_count());
+        assert!(added == Some(3) || added.is_none() && !is_created, "{writes}: {added:?}");
+        if is_created {
+            assert!(writes > 9, "only {writes} writes were tried");
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_partition_that_a_broker_has_set_aside_is_named_and_not_given_up() -> Outcome {
+    let mut whole = closed()?;
+    whole.remove(Path::new(WITNESS));
+    let set_aside = |path: PathBuf| {
+        let suffix = ".0123456789abcdef0123456789abcdef-stray/";
+        PathBuf::from(path.to_string_lossy().replace('/', suffix))
+    };
+    let image = Image::from_iter(whole.clone().into_iter().map(|(path, bytes)| (set_aside(path), bytes)));
+
+    let error = refusal(&image)?;
+    assert!(error.contains("__transaction_state-0.0123456789abcdef0123456789abcdef-stray"), "{error}");
+    assert!(!error.contains("accept"), "{error}");
+    assert!(quiet(&restore(&image)).accept_data_loss().open(DIR).is_err());
+    assert_eq!(values(&topic(&quiet(&restore(&whole)).open(DIR)?, "orders")?, 0), ["first"]);
+    Ok(())
+}

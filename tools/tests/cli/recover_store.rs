@@ -1,0 +1,339 @@
+//! `redrive recover` on a store's directory: it agrees with `Store::open`, and lists every file that it changes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::io::FileSystem;
+use redrive::testing::ManualClock;
+use redrive::{
+    Clock, InitProducerIdRequest, Offset, Store, SystemClock, Topic, TopicConfig, TransactionVersion,
+    block_on,
+};
+use redrive_tests::harness::hooked::hooked;
+use redrive_tests::logs::BatchSpec;
+use redrive_tests::scale::scratch_dir;
+
+use crate::common::{Run, command, files, finish, write_topic};
+use crate::retention::assert_says;
+
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+const SEGMENT: &str = "00000000000000000000.log";
+/// The id whose last byte is 1.
+const OTHER_ID: &str = "AAAAAAAAAAAAAAAAAAAAAQ";
+
+fn recover(root: &Path, options: &[&str]) -> Run {
+    finish(command().arg("recover").arg(root).args(options))
+}
+
+/// Recovers a store, and checks that the dry run and the real run list exactly the files that change.
+#[track_caller]
+fn recover_listing_files(root: &Path, options: &[&str], code: i32) -> serde_json::Value {
+    let before = files(root);
+    let dry = recover(root, &[options, &["--dry-run", "--format", "json"]].concat()).expect(code).json();
+    assert!(files(root) == before, "the dry run has changed a file");
+    let real = recover(root, &[options, &["--in-place", "--format", "json"]].concat()).expect(code).json();
+    assert_eq!(dry, real);
+
+    let after = files(root);
+    let changed = before.keys().chain(after.keys()).filter(|path| before.get(*path) != after.get(*path));
+    let listed = real["files"].as_array().into_iter().flatten();
+    let listed = listed.filter_map(|file| Some(root.join(file["path"].as_str()?)));
+    // `files` has no directories.
+    let listed = listed.filter(|path| before.contains_key(path) || after.contains_key(path));
+    assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(changed.cloned()));
+    real
+}
+
+/// Opens a store on which every storage call fails from the first that `is_fatal` selects, once the returned function was called.
+fn open_mortal(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> Outcome<(Store, impl Fn() + use<>)> {
+    let is_armed = Arc::new(AtomicBool::new(false));
+    let armed = Arc::clone(&is_armed);
+    let is_dead = AtomicBool::new(false);
+    let storage = hooked(Arc::new(FileSystem), move |call, path: &Path| {
+        is_dead.fetch_or(armed.load(Ordering::SeqCst) && is_fatal(call, path), Ordering::SeqCst);
+        if is_dead.load(Ordering::SeqCst) { Err(io::Error::other("killed")) } else { Ok(()) }
+    });
+    Ok((Store::options().storage(storage).open(root)?, move || is_armed.store(true, Ordering::SeqCst)))
+}
+
+/// Leaves a killed store whose topic `orders` has three records of `value_bytes` each.
+fn write_killed(root: &Path, value_bytes: usize) -> Outcome {
+    let (store, arm) = open_mortal(root, |_, _| true)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+    for key in ["a", "b", "c"] {
+        orders.append(0, key, vec![7; value_bytes])?;
+    }
+    store.sync()?;
+    arm();
+    assert!(store.close().is_err());
+    Ok(())
+}
+
+fn offsets(topic: &Topic) -> Outcome<Vec<i64>> {
+    let records = topic.read_committed(0, ..)?;
+    Ok(records.map(|record| Ok(record?.offset())).collect::<redrive::Result<_>>()?)
+}
+
+fn offsets_of_orders(root: &Path) -> Outcome<Vec<i64>> {
+    offsets(&Store::open(root)?.get_topic("orders").ok_or("no topic")?)
+}
+
+fn change(path: PathBuf, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+    let mut bytes = fs::read(&path)?;
+    change(&mut bytes);
+    fs::write(path, bytes)
+}
+
+#[test]
+fn a_last_segment_that_ends_in_zeros_is_recovered_and_salvaged() -> Outcome {
+    for zeros in [100, 1 << 20] {
+        for options in [&[][..], &["--accept-data-loss"]] {
+            let dir = scratch_dir()?;
+            write_killed(dir.path(), 10)?;
+            change(dir.path().join("orders-0").join(SEGMENT), |bytes| bytes.resize(bytes.len() + zeros, 0))?;
+            recover_listing_files(dir.path(), options, 0);
+            assert_eq!(offsets_of_orders(dir.path())?, [0, 1, 2]);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_damaged_store_whose_last_segment_ends_in_zeros_is_salvaged() -> Outcome {
+    let dir = scratch_dir()?;
+    // Such batches bypass the journal, which then cannot restore them.
+    write_killed(dir.path(), 100_000)?;
+    change(dir.path().join("orders-0").join(SEGMENT), |bytes| {
+        bytes[150_000] ^= 1;
+        bytes.resize(2 << 20, 0);
+    })?;
+    assert!(recover(dir.path(), &["--in-place"]).expect(3).stderr.contains("offset 1 is damaged"));
+    recover_listing_files(dir.path(), &["--accept-data-loss"], 1);
+    assert_eq!(offsets_of_orders(dir.path())?, [0, 2]);
+    Ok(())
+}
+
+#[test]
+fn a_store_opens_after_a_salvage_although_the_affected_producer_has_expired() -> Outcome {
+    let dir = scratch_dir()?;
+    let two_days_ago = SystemClock.now_ms() - 2 * 86_400_000;
+    let store = Store::options().clock(Arc::new(ManualClock::new(two_days_ago))).open(&dir)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+    let producer = store.producer("p")?;
+    for _ in 0..5 {
+        let mut transaction = producer.begin()?;
+        transaction.send(&orders, 0, "key", "value")?;
+        transaction.commit()?;
+    }
+    store.close()?;
+    change(dir.path().join("__transaction_state-0").join(SEGMENT), |bytes| {
+        bytes.truncate(bytes.len() - 500)
+    })?;
+
+    recover(dir.path(), &["--in-place", "--accept-data-loss"]).expect(1);
+    assert_says(&recover(dir.path(), &["--in-place", "--accept-data-loss"]).expect(0), &["nothing to do"]);
+    // The logs agree even without the journal's word for it, as after a broker's run.
+    fs::remove_file(dir.path().join("__transaction_state-0/09223372036854775807.index.deleted"))?;
+    assert_eq!(offsets_of_orders(dir.path())?, [0, 2, 4, 6, 8]);
+    Ok(())
+}
+
+#[test]
+fn a_deletion_of_a_topic_that_a_kill_has_interrupted_is_completed() -> Outcome {
+    let first_partition = |call: &str, path: &Path| call == "rename" && path.ends_with("orders-1");
+    let second_partition = |call: &str, path: &Path| call == "rename" && path.ends_with("orders-0");
+    for is_fatal in [first_partition, second_partition] {
+        let dir = scratch_dir()?;
+        let (store, arm) = open_mortal(dir.path(), is_fatal)?;
+        let orders = store.topic("orders", TopicConfig::partitions(2).compacted())?;
+        (0..2).try_for_each(|partition| orders.append(partition, "key", "deleted").map(drop))?;
+        arm();
+        assert!(store.delete_topic("orders").is_err() && store.close().is_err());
+
+        recover(dir.path(), &["--in-place"]).expect(0);
+        assert!(!dir.path().join("orders-0").exists());
+        assert!(Store::open(&dir)?.get_topic("orders").is_none());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() -> Outcome {
+    let dir = scratch_dir()?;
+    let writes_journal =
+        |call: &str, path: &Path| call == "write_at" && path.to_string_lossy().contains("redrive-journal");
+    let (store, arm) = open_mortal(dir.path(), writes_journal)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 600))?;
+    for _ in 0..30 {
+        orders.append(0, "key", "value")?;
+    }
+    orders.delete_records(0, 1)?;
+    arm();
+    assert!(orders.delete_records(0, 20).is_err() && store.close().is_err());
+
+    recover_listing_files(dir.path(), &[], 0);
+    assert_eq!(offsets_of_orders(dir.path())?, Vec::from_iter(1..30));
+    Ok(())
+}
+
+/// Leaves a client's transaction open in partition 0.
+fn begin_client_transaction(store: &Store, topic: &Topic) -> Outcome {
+    let broker = store.broker();
+    let producer = block_on(broker.init_producer_id(Some(b"client"), &InitProducerIdRequest::new(600_000)))?;
+    let mut batch = BatchBuilder::new(Offset(0));
+    batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
+    batch.push(&NewRecord {
+        timestamp: SystemClock.now_ms(),
+        key: Some(b"open"),
+        value: Some(b"v"),
+        headers: &[],
+    })?;
+    let transaction = Some((&b"client"[..], TransactionVersion::V2));
+    block_on(block_on(broker.append(&topic.partition(0)?, &mut batch.build()?, transaction))?)?;
+    Ok(())
+}
+
+#[test]
+fn an_open_transaction_and_records_beyond_their_retention_are_kept() -> Outcome {
+    let dir = scratch_dir()?;
+    let (store, arm) = open_mortal(dir.path(), |_, _| true)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 200))?;
+    for _ in 0..9 {
+        orders.append(0, "key", "value")?;
+    }
+    begin_client_transaction(&store, &orders)?;
+    store.topic("orders", TopicConfig::partitions(1).set("retention.bytes", 1))?;
+    arm();
+    assert!(store.close().is_err());
+
+    let mut logs = files(dir.path());
+    logs.retain(|path, _| path.extension() == Some("log".as_ref()));
+    recover_listing_files(dir.path(), &[], 0);
+    assert!(logs.iter().all(|(path, bytes)| fs::read(path).is_ok_and(|found| found == *bytes)));
+    Ok(())
+}
+
+/// A closed store in which `orders-0` has [`OTHER_ID`].
+fn write_with_other_id(root: &Path) -> Outcome<PathBuf> {
+    let store = Store::open(root)?;
+    store.topic("orders", TopicConfig::partitions(1))?.append(0, "key", "value")?;
+    store.close()?;
+    let path = root.join("orders-0/partition.metadata");
+    fs::write(&path, format!("version: 0\ntopic_id: {OTHER_ID}"))?;
+    Ok(path)
+}
+
+#[test]
+fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
+    let dir = scratch_dir()?;
+    let path = write_with_other_id(dir.path())?;
+    assert_says(
+        &finish(command().arg("verify").arg(dir.path())).expect(1),
+        &[OTHER_ID, "move the topic to Kafka"],
+    );
+    let predicted = recover(dir.path(), &["--dry-run"]).expect(0);
+    assert_says(&predicted, &["would be repaired: orders-0/partition.metadata", OTHER_ID]);
+    assert!(!predicted.text().contains("nothing to do"));
+
+    let report = recover_listing_files(dir.path(), &[], 0);
+    let orders = &report["partitions"][1];
+    assert_eq!(orders["changed"], true);
+    assert_eq!(orders["files"][0]["path"], "orders-0/partition.metadata");
+    assert!(!fs::read_to_string(path)?.contains(OTHER_ID));
+    Ok(())
+}
+
+#[test]
+fn a_topic_id_that_the_metadata_log_assigns_is_kept() -> Outcome {
+    let dir = scratch_dir()?;
+    let path = write_with_other_id(dir.path())?;
+    let topic_record = [&[1, 2, 0, 7][..], b"orders", &1_u128.to_be_bytes(), &[0]].concat();
+    write_topic(dir.path(), "__cluster_metadata-0", &[BatchSpec::single(0, vec![], Some(topic_record))]);
+
+    recover(dir.path(), &["--in-place"]).expect(0);
+    assert_eq!(offsets_of_orders(dir.path())?, [0]);
+    assert!(fs::read_to_string(path)?.ends_with(OTHER_ID));
+    Ok(())
+}
+
+#[test]
+fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome {
+    for active in ["nothing", "records", "an open transaction"] {
+        let dir = scratch_dir()?;
+        let [root, out] = ["store", "out"].map(|name| dir.path().join(name));
+        let store = Store::options().keep_open_transactions().set("log.cleaner.threads", 0).open(&root)?;
+        let orders =
+            store.topic("orders", TopicConfig::partitions(1).compacted().set("delete.retention.ms", 0))?;
+        let producer = store.producer("p")?;
+        let mut transaction = producer.begin()?;
+        transaction.send(&orders, 0, "kept", "value")?;
+        transaction.delete(&orders, 0, "deleted")?;
+        transaction.commit()?;
+        if active == "nothing" {
+            orders.partition(0)?.log().roll(SystemClock.now_ms())?;
+        }
+        if active == "an open transaction" {
+            begin_client_transaction(&store, &orders)?;
+        }
+        store.close()?;
+
+        // The first pass gives the tombstone its horizon, and the second removes it.
+        for expected in [&[0, 1][..], &[0]] {
+            let mut compact = command();
+            compact.arg("compact").arg(&root).args([
+                "--topic",
+                "orders",
+                "--delete-retention-ms",
+                "0",
+                "--out",
+            ]);
+            finish(compact.arg(&out)).expect(0);
+            fs::remove_dir_all(root.join("orders-0"))?;
+            fs::rename(out.join("orders-0"), root.join("orders-0"))?;
+            fs::remove_dir_all(&out)?;
+
+            recover(&root, &["--dry-run"]).expect(0);
+            let store = Store::options().keep_open_transactions().open(&root)?;
+            assert_eq!(offsets(&store.get_topic("orders").ok_or("no topic")?)?, expected, "{active}");
+            store.close()?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn verify_reports_the_refusal_of_an_open() -> Outcome {
+    let dir = scratch_dir()?;
+    Store::open(&dir)?.close()?;
+    fs::write(dir.path().join("redrive-producer-ids"), "damaged")?;
+    assert!(Store::open(&dir).is_err());
+    assert_says(&finish(command().arg("verify").arg(dir.path())).expect(1), &["a store does not open"]);
+    Ok(())
+}
+
+#[test]
+fn the_stores_of_every_release_are_recovered_without_a_loss_or_a_repair() -> Outcome {
+    let mut stores = 0;
+    for release in fs::read_dir(redrive_tests::corpus::fixtures())? {
+        let release = release?.path();
+        for name in
+            ["store-clean", "store-killed", "backup"].into_iter().filter(|name| release.join(name).exists())
+        {
+            let dir = scratch_dir()?;
+            let root = dir.path().canonicalize()?.join("store");
+            assert!(Command::new("cp").arg("-r").arg(release.join(name)).arg(&root).status()?.success());
+            let report = recover_listing_files(&root, &[], 0);
+            assert!(name == "store-killed" || !report.to_string().contains("\"reason\""), "{report}");
+            Store::open(&root)?.close()?;
+            stores += 1;
+        }
+    }
+    assert!(stores >= 17, "{stores}");
+    Ok(())
+}
