@@ -105,6 +105,8 @@ impl Contents {
             markers_may_bypass: !header.salt.is_checksummed,
             ..Self::default()
         };
+
+        // The previous file may have writes that no segment has yet. Only its intact frames count.
         if let Some(older) = older
             && let Ok(Header { number, salt, .. }) = Header::parse(older)
             && number.checked_add(1) == Some(header.number)
@@ -112,6 +114,7 @@ impl Contents {
             let _ = frames(older, salt).try_for_each(|frame| contents.apply(&frame, usize::MAX));
             contents.damage = None;
         }
+
         let mut frames: Vec<_> = frames(newest, header.salt).collect();
         let (first, last) =
             frames.first().copied().zip(frames.last().copied()).ok_or("its first frame is damaged")?;
@@ -123,20 +126,24 @@ impl Contents {
             contents.damage =
                 Some(format!("it was truncated from {} to {} bytes", last.file_bytes, newest.len()));
         }
+
         contents.last_frame =
             (last.position as u64, newest[last.position..last.end().min(newest.len())].to_vec());
+        // A last frame that starts with `Abandoned` says how many entries of the frame before it count.
         let mut last_entries = usize::MAX;
         if let Some(Some(Entry::Abandoned(count))) = last.entries().next() {
             frames.pop();
             last_entries = count as usize;
         }
-        // The first frame lists all logs.
+
+        // The first frame lists all logs, so the logs of the previous file that it does not list are gone.
         let listed = first.entries().filter_map(|entry| match entry? {
             Entry::Log(slot, _) => contents.logs.remove_entry(&slot),
             _ => None,
         });
         contents.logs = listed.collect();
         contents.logs.values_mut().for_each(|log| log.facts = Facts::default());
+
         for (index, frame) in frames.iter().enumerate() {
             let is_last = index + 1 == frames.len();
             if is_last {
@@ -144,6 +151,7 @@ impl Contents {
             }
             contents.apply(frame, if is_last { last_entries } else { usize::MAX })?;
         }
+
         if contents.is_closed
             && let Some(appendix) = Frame::at(newest, first.end(), header.salt.of_appendix())
         {
@@ -171,6 +179,7 @@ impl Contents {
     fn apply(&mut self, frame: &Frame<'_>, count: usize) -> Result<(), String> {
         let ProducerId(next_producer_id) = frame.next_producer_id;
         self.next_producer_id = self.next_producer_id.max(next_producer_id);
+
         let malformed = || format!("the frame at byte {} is malformed", frame.position);
         for entry in frame.entries().take(count) {
             match entry.ok_or_else(malformed)? {

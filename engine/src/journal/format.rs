@@ -141,6 +141,7 @@ impl<'a> Entry<'a> {
     fn parse(rest: &mut &'a [u8]) -> Option<Self> {
         let offset = |rest: &mut &[u8]| rest.try_get_i64().ok().filter(|offset| *offset >= 0).map(Offset);
         let size = |rest: &mut &[u8]| offset(rest).map(|size| size.0.unsigned_abs());
+
         let tag = rest.try_get_u8().ok()?;
         let number = rest.try_get_u32().ok()?;
         Some(match tag {
@@ -225,6 +226,8 @@ impl FrameBuilder {
             Entry::Fact(slot, _) => (FACT, slot),
             Entry::Identity(_) => (IDENTITY, 0),
         };
+
+        // The entry starts here, unless it extends the last write.
         let bytes = &mut self.bytes;
         let start = match self.last_write.take() {
             Some((slot, start)) if tag == WRITE && slot == number => start,
@@ -235,6 +238,7 @@ impl FrameBuilder {
                 bytes.len() - 5
             }
         };
+
         match entry {
             Entry::Log(_, LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended }) => {
                 bytes.put_u8(u8::from(*is_open_ended));

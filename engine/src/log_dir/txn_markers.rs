@@ -113,6 +113,7 @@ pub fn end_transactions(
             partitions.entry(partition).or_default().push(ResultIndex { transaction, number });
         }
     }
+
     let mut results = Results::new(transactions);
     let mut appended = Vec::with_capacity(partitions.len());
     for (partition, indexes) in partitions {
@@ -133,8 +134,11 @@ pub fn end_transactions(
             Err(error) => results.refuse(&indexes, error.into()),
         }
     }
+
+    // The writes of all logs start now, so that the syncs below overlap.
     let logs = appended.iter().map(|(.., log, _)| log);
     logs.filter(|log| log.durability() == Durability::EachAppend).for_each(|log| log.start_writeback());
+
     for (partition, indexes, log, markers) in appended {
         let synced = markers.ticket.as_ref().map_or(Ok(()), |ticket| log.sync_each_append(ticket));
         if let Err(error) = synced {

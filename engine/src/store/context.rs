@@ -113,6 +113,7 @@ impl Context {
             let scheduler = scheduler.clone();
             journal.on_due(move || scheduler.schedule(&Job::SwitchJournal, Due::Now));
         }
+
         Self {
             checkpoint_throttle: Throttle::new(settings.standby.io_max_bytes_per_second),
             opened: Instant::now(),

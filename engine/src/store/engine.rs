@@ -106,7 +106,7 @@ impl Engine {
             let directory = engine.catalog().directory()?;
             new_journal::start(journal, &directory.root, &directory.file)?;
         }
-        // Only now: after an interrupted open, the segments must still match the old journal.
+        // The jobs start only now, because after an interrupted open the segments must still match the old journal.
         engine.start(syncer, phases, leftovers)?;
         Ok(engine)
     }
@@ -121,6 +121,7 @@ impl Engine {
             changing: Mutex::default(),
             directory,
         });
+
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
         let clock = Arc::clone(&services.clock);
@@ -128,11 +129,13 @@ impl Engine {
         let coordinator =
             Arc::new(TransactionCoordinator::with_owner(context.settings.coordinator, services, owner));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
+
         let config = context.settings.cleaner.clone();
         let now_ms = Box::new(move || clock.now_ms());
         let tables = Arc::<Tables>::default();
         let before_pass = Box::new(Arc::clone(&tables).before_pass(Arc::clone(&catalog)));
         let cleaner = StoreCleaner::new(config, now_ms, Cleaner::clean_indexed, before_pass)?;
+
         let requests = Requests {
             catalog,
             coordinator,
@@ -156,6 +159,7 @@ impl Engine {
     fn start(&self, syncer: Arc<Syncer>, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
         let context = self.context();
         let root = Arc::clone(&self.catalog().directory()?.root);
+
         // A broker runs long enough for its background jobs.
         let needs_catch_up =
             !root.was_clean() && !context.options.is_broker() && !context.options.is_read_only;
@@ -163,6 +167,7 @@ impl Engine {
             self.cleaner.expect_catch_up();
         }
         self.cleaner.add_root(root);
+
         self.requests.coordinator.states().elections_known();
         context.scheduler.start(Arc::new(Upkeep {
             requests: self.requests.clone(),
@@ -172,6 +177,7 @@ impl Engine {
             #[cfg(feature = "metrics")]
             path: self.path.clone(),
         }))?;
+
         if !leftovers.is_empty() {
             let served = context.opened + STARTUP_DELAY;
             context.garbage.push(Arc::new(leftovers), served);
@@ -181,6 +187,7 @@ impl Engine {
             context.scheduler.schedule(&Job::RemoveTopics, context.next_tick());
         }
         phases.finish("start");
+
         if !context.options.keeps_open_transactions {
             // This thread would only wait for the loads.
             context.scheduler.run_here(&Job::LoadIds, Occasion::Running);
@@ -188,6 +195,7 @@ impl Engine {
         }
         phases.finish("transactions");
         let _ = context.open_phases.set(phases.finished);
+
         if needs_catch_up {
             self.catch_up_after_crash();
         }
@@ -254,11 +262,13 @@ impl Engine {
         context.watch_directory();
         self.drain();
         context.is_closing.store(true, Ordering::Release);
+
         if context.check().is_ok() {
             self.reclaim_disk_space();
         }
         let health = self.check();
         let refused = self.requests.coordinator.states().refused();
+
         self.stop_jobs();
         let may_write = matches!(context.check(), Err(StoreError::Closed));
         let partitions = if may_write { self.catalog().partitions() } else { Vec::new() };
@@ -268,6 +278,7 @@ impl Engine {
             self.run_last(partition, Work::CheckpointOffsets);
         }
         self.requests.offsets.stop(context);
+
         let directory = self.catalog().directory.lock().take().expect("only a close takes the directory");
         // A deleted partition was not closed cleanly, but a broker would load it as if it had been.
         if !context.options.is_read_only
@@ -276,7 +287,8 @@ impl Engine {
             tracing::warn!(%error, "cannot remove the files of deleted topics");
         }
         let Directory { root, syncer, .. } = directory;
-        // Waits for the appends in progress.
+
+        // Taking the lock waits for the appends in progress.
         drop(context.roles.write());
         for partition in &partitions {
             if partition.is_state() && !refused.contains_key(&partition.topic_partition().partition) {
@@ -292,10 +304,12 @@ impl Engine {
                 self.run_last(partition, Work::CheckpointLog);
             }
         }
+
         context.scheduler.close();
         context.garbage.clear();
-        // The flushes of rolled segments, and the tickets of the last appends.
+        // This completes the flushes of rolled segments, and the tickets of the last appends.
         syncer.sync_waiting();
+
         let logs = root.logs();
         let closed = self.close_files(root);
         // Handles may outlive the store, and must not keep the directory locked.

@@ -104,6 +104,7 @@ impl Metrics {
             state_append: context.state_appends.lock().clone(),
             ..Self::default()
         };
+
         let led = states.partitions();
         for followed in states.all_followed() {
             metrics.ids += followed.ids() as u64;
@@ -117,6 +118,7 @@ impl Metrics {
                 Err(_) => metrics.partitions_refused += 1,
             }
         }
+
         let timeout_ms = context.settings.leadership.config.transaction_timeout_ms_max.into();
         for partition in requests.catalog.partitions() {
             let offsets = partition.offsets();

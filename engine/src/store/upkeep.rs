@@ -81,6 +81,7 @@ impl Upkeep {
         let context = self.context();
         let catalog = self.catalog();
         let coordinator = &self.requests.coordinator;
+
         match job {
             Job::Commit => context.executor.run(),
             Job::Sync => self.syncer.sync_due(),
@@ -143,6 +144,7 @@ impl Upkeep {
         let catalog = self.catalog();
         let offsets = &self.requests.offsets;
         let log = partition.log();
+
         Ok(match work {
             Work::Follow => {
                 self.follow(partition);
@@ -156,7 +158,7 @@ impl Upkeep {
             }
             Work::VerifyIds => {
                 let next = self.run_standby_task(partition, StandbyTask::Verify, occasion)?;
-                // It may have replaced a provisional index, which the shard still uses.
+                // The check may have replaced a provisional index, which the shard still uses.
                 partition.follow_soon();
                 next
             }
@@ -297,6 +299,7 @@ impl Upkeep {
         let context = self.context();
         let log = partition.log();
         let needs = log.needs();
+
         let is_due = [
             (Work::DeleteSegments, needs.has_segment_below_start),
             (Work::Retention, needs.has_retention),
@@ -309,6 +312,7 @@ impl Upkeep {
         for (work, _) in is_due.into_iter().filter(|(_, is_due)| *is_due) {
             partition.schedule(work, Due::Now);
         }
+
         if maintenance::may_have_long_tail(context, log) {
             context.scheduler.schedule(&Job::CheckpointLongestLogs, context.after_opening(FLUSH_INTERVAL_MS));
         }
@@ -323,6 +327,7 @@ impl Upkeep {
         {
             partition.schedule(Work::Compact, due);
         }
+
         let due = context.after_opening(context.settings.checkpoint_interval_ms);
         context.scheduler.schedule(&Job::CheckpointDirectory, due);
     }

@@ -213,6 +213,7 @@ impl MetaProperties {
             Some(text) => text.parse::<i32>().map(Some).map_err(|_| IdentityError::invalid(key, text)),
             None => Ok(None),
         };
+
         let version = match integer("version")?.unwrap_or(0) {
             version @ 0..=1 => version,
             other => return Err(IdentityError::invalid("version", &other.to_string())),
@@ -228,6 +229,7 @@ impl MetaProperties {
             cluster_id: get("cluster.id").map(str::to_owned),
             directory_id,
         };
+
         if version == 1 && read.node_id.is_none() {
             return Err(IdentityError::Missing("node.id"));
         }

@@ -118,10 +118,11 @@ impl<'a> Case<'a> {
             }
             StoredJournal::Readable(contents) => contents,
         };
+
         Ok(match (contents.is_closed, has_witness) {
             (true, true) => Self::Closed(Logs::find(dir, contents, Match::NameAndTopicId, threads)?),
             (true, false) => Self::ClosedThenOpened,
-            // The journal would know of a new topic with the same name.
+            // The topic ids are not compared, because the journal would know of a new topic with the same name.
             (false, true) => Self::Crashed(Logs::find(dir, contents, Match::Name, threads)?),
             (false, false) => {
                 let logs = Logs::find(dir, contents, Match::NameAndTopicId, threads)?;
@@ -152,15 +153,19 @@ impl Findings {
         for LogEntry { partition, end, .. } in &logs.missing {
             let deletes =
                 |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
-            // An interrupted open may have undone its creation. If not, the settings file requires it.
+            // An interrupted open may have undone the partition's creation. If it has not, the settings file requires the
+            // partition.
             let may_be_undone = witness.is_opening && end.offset == Offset(0);
             if !changes.iter().any(deletes) && !may_be_undone {
                 self.refuse_missing(dir, partition);
             }
         }
         self.is_vouched = logs.are_all_found();
-        // An interrupted open may have failed to sync them.
+
+        // An interrupted open may have written the journal's bytes to the logs, and failed to sync them.
         let existing = if witness.is_opening { ExistingBytes::Rewrite } else { ExistingBytes::Trust };
+
+        // A log that is smaller than its share of `FULL_CHECK_BYTES` is checked whole.
         let share = FULL_CHECK_BYTES.get() / logs.found.len().max(1) as u64;
         let check = |log: &Comparison<'_>| {
             log.check_batches(if log.listing.bytes() <= share { Scan::Whole } else { scan })

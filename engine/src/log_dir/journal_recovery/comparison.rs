@@ -153,7 +153,8 @@ impl<'a> Comparison<'a> {
         self.storage.open(path).and_then(|file| file.map()).map_err(Error::io("read", path))
     }
 
-    /// Checks that the batches before the journal's bytes are intact, and lead up to those.
+    /// Checks that the batches before the journal's bytes are intact and lead up to those bytes. Returns the reason if they
+    /// do not.
     pub(super) fn check_batches(&self, scan: Scan) -> Result<Option<String>, Error> {
         let checkpoint = match scan {
             Scan::FromCheckpoint if self.listing.recovery.clean_shutdown => None,
@@ -165,6 +166,7 @@ impl<'a> Comparison<'a> {
             let checkpoint = checkpoint.filter(|point| point.base_offset == segment);
             checkpoint.map_or(0, |point| u64::from(point.last_indexed))
         };
+
         if self.listing.recovery.clean_shutdown {
             // Recovery scans nothing, so only the end is checked. Retention may have deleted that segment since.
             if self.starts_after_end() {
@@ -172,6 +174,7 @@ impl<'a> Comparison<'a> {
             }
             return self.check_active(self.active().map_or(0, |active| self.replay_position(active)));
         }
+
         let flushed = self.listing.recovery.recovery_point.as_broker();
         let flushed = flushed.max(checkpoint.map_or(Offset(0), |point| point.next_offset));
         let first = match scan {
@@ -182,6 +185,7 @@ impl<'a> Comparison<'a> {
                 .partition_point(|segment| segment.base_offset <= flushed)
                 .saturating_sub(1),
         };
+
         for index in first..self.active {
             if let Some(reason) =
                 self.check_sealed(index, start_in(self.listing.segments[index].base_offset))?
@@ -330,12 +334,15 @@ impl<'a> Comparison<'a> {
                 _ => {}
             }
         }
+
         let Some((&first_swap, &last_swap)) = swaps.keys().next().zip(swaps.keys().last()) else {
             return Ok(Vec::new());
         };
+
         // No old segment is renamed before the journal has the new size.
         let before = live.values().sum::<u64>();
-        // After that, replaced segments may be left: the live ones among the swaps, and any number of the next ones.
+        // Once the journal has the new size, replaced segments may be left: the live segments among the swaps, and any
+        // number of the segments that follow.
         let replaced = live.range(first_swap..=last_swap).map(|(_, len)| len).sum::<u64>();
         let mut after = before - replaced + swaps.values().sum::<u64>();
         let mut sizes = vec![before, after];

@@ -128,6 +128,7 @@ impl JournalRecovery {
         if let StoredJournal::Readable(contents) = &mut journal {
             contents.logs.retain(|_, expected| !ignored.contains(&expected.entry.partition));
         }
+
         let scan = if resumes { Scan::FromCheckpoint } else { Scan::FromRecoveryPoint };
         let current = match &journal {
             StoredJournal::Readable(contents) if is_current(contents, &witness) => Some(contents),
@@ -138,8 +139,10 @@ impl JournalRecovery {
             Caller::Manager if !witness.exists() => Repairs::none(dir)?,
             _ => Repairs::find(dir, current, ignored, threads)?,
         };
+
         let repaired = repairs.preview(dir)?;
         let findings = examine(repaired.as_ref().unwrap_or(dir), &journal, &witness, scan, threads)?;
+
         let contents = match journal {
             StoredJournal::Readable(contents) => Some(contents),
             StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
@@ -254,26 +257,31 @@ impl JournalRecovery {
             let reason = "its salvage was interrupted".to_owned();
             return Err(Error::Inconsistent { path: dir.root().to_owned(), reason });
         }
+
         let mut plan = Self::plan_as(caller, dir, false, ignored, 1)?;
         plan.check_policies()?;
         if !accepts_loss {
             plan.check_repairable()?;
         }
         plan.keeps_witness = false;
+
         // With a closed journal or none there is nothing to apply, and the directory is checked as a broker's would be.
         let is_plain = plan.contents.as_ref().map_or(!plan.files.exist(), |contents| contents.is_closed);
         if is_plain {
             plan.repair_files()?;
             return plan.update_witness();
         }
+
         if let Some(error) = plan.take_refusal() {
             if !accepts_loss {
                 return Err(error);
             }
             plan.distrust_logs(dir)?;
         }
+
         plan.apply()?;
-        // A store keeps the journal until crash recovery has synced the logs, but here it goes first.
+        // A store keeps its journal until crash recovery has synced the logs. Here the journal is removed before crash
+        // recovery, so its bytes must be durable in the logs first.
         for patch in &plan.findings.patches {
             if patch.has_failed_sync {
                 // `apply` skips bytes that a reader holds.
@@ -283,6 +291,7 @@ impl JournalRecovery {
                 plan.sync(patch)?;
             }
         }
+
         plan.files.remove()
     }
 
@@ -303,17 +312,19 @@ impl JournalRecovery {
         }
     }
 
-    /// No lower id is unused.
+    /// The journal's next producer id. Every lower id may be in use.
     pub(crate) fn next_producer_id(&self) -> ProducerId {
         ProducerId(self.contents.as_ref().map_or(0, |contents| contents.next_producer_id))
     }
 
-    /// Writes what the logs lack. Safe to interrupt and repeat. Crash recovery must follow, to index those batches.
+    /// Writes the batches that the logs lack. The call is safe to interrupt and repeat. Crash recovery must follow, to index
+    /// those batches.
     pub(crate) fn apply(&mut self) -> Result<(), Error> {
         assert!(
             self.findings.refusal.is_none() || !self.keeps_witness,
             "a refusal was neither returned nor accepted"
         );
+
         self.repair_files()?;
         if let Some(contents) = self.contents.as_ref().filter(|_| !self.is_applied()) {
             // A segment must never be ahead of the durable journal.
@@ -321,6 +332,7 @@ impl JournalRecovery {
             // Crash recovery must run, or the new batches would stay out of the indexes and the producer state.
             remove_durably(&*self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
         }
+
         for patch in &self.findings.patches {
             match self.write(patch, patch.position, &patch.suspect) {
                 // A reader in this process still holds those bytes. If their sync has failed, the partition has a marker,
@@ -330,13 +342,16 @@ impl JournalRecovery {
             }
             self.write(patch, patch.position + patch.suspect.len() as u64, &patch.missing)?;
         }
-        // Before any sync of a segment, and because crash recovery changes the segments without telling the journal.
+
+        // The witness is updated before any sync of a segment, because crash recovery then changes the segments without
+        // telling the journal.
         self.update_witness()?;
         self.findings
             .patches
             .iter()
             .filter(|patch| patch.is_written())
             .try_for_each(|patch| self.sync(patch))?;
+
         for Patch { partition, missing, .. } in self.missing() {
             tracing::info!(%partition, bytes = missing.len(), "completed a log from the journal");
         }

@@ -108,6 +108,7 @@ impl Repairs {
             has_facts: journal.is_some_and(|journal| journal.identity.is_some()),
             is_closed: journal.is_some_and(|journal| journal.is_closed),
         };
+
         let mut repairs = Self::default();
         let found = map_on_threads(&partitions, threads, |listed| search.partition(*listed));
         let mut known = Vec::new();
@@ -118,6 +119,7 @@ impl Repairs {
                 known.push((partition, expected));
             }
         }
+
         for name in CHECKPOINTS {
             let Some(repair) = search.checkpoint(name, &known)? else { continue };
             if name == LOG_STARTS && !search.has_facts {
@@ -129,6 +131,7 @@ impl Repairs {
             }
             repairs.list.push(repair);
         }
+
         if let Some(recorded) = logs.values().find_map(|log| log.facts.expirations) {
             repairs.list.extend(search.expirations(recorded));
         }
@@ -400,10 +403,12 @@ impl Search<'_> {
             Err(error) if error.kind() == ErrorKind::NotFound => Region::from(Vec::new()),
             mapped => mapped.map_err(Error::io("read", &path))?,
         };
+
         let entries = TransactionIndex::new(segment, &bytes).entries().map_while(Result::ok);
         if entries.take(digest.count as usize).fold(AbortDigest::default(), AbortDigest::with) == digest {
             return Ok(None);
         }
+
         let has = |kind, state| {
             let path = path_of(kind, state);
             file_exists(self.storage, &path).map_err(Error::io("read", path))
@@ -414,6 +419,7 @@ impl Search<'_> {
         {
             return Ok(None);
         }
+
         // Another program's rebuild of a compacted segment's index has fewer entries, and is right too.
         let fault = FileFault::Outdated("it does not match its checksum in the store's journal".to_owned());
         Ok(Some(Repair { path, fault, action: Action::RemoveIndexes }))
@@ -435,6 +441,7 @@ impl Search<'_> {
         let parsed = read_offsets(self.storage, &path)?;
         let mut fault = parsed.as_ref().err().map(|fault| FileFault::Malformed(fault.to_string()));
         let mut entries: BTreeMap<_, _> = parsed.unwrap_or_default().entries.into_iter().cold_collect();
+
         for (partition, expected) in logs {
             let log = &partition.topic_partition;
             let found = entries.get(log).copied();
@@ -454,6 +461,7 @@ impl Search<'_> {
             }
         }
         let Some(fault) = fault else { return Ok(None) };
+
         // An empty file of cleaner offsets would say that no gap is from compaction.
         let action = if entries.is_empty() && name == CLEANER_OFFSETS {
             Action::Remove

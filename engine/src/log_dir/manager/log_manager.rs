@@ -186,7 +186,8 @@ impl LogManager {
         Self::open_with(storage, path, options, check, Opener::Manager { resumes: true }, &mut take_over)
     }
 
-    /// `prepare` runs under the lock, before anything is changed. It must repair or refuse a malformed checkpoint.
+    /// Opens the directory. `prepare` runs under the lock, before anything is changed, and must repair or refuse a malformed
+    /// checkpoint.
     pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         path: &Path,
@@ -203,6 +204,7 @@ impl LogManager {
             &list_names(&*storage, &path).map_err(Error::io("list", &path))?,
         )?;
         let lock = lock_root(&*storage, &path)?;
+
         let read = |name| read_checkpoint(&*storage, &path.join(name));
         let list = || match opener {
             Opener::Store { .. } => LogDir::open_root_for_store(Arc::clone(&storage), &path),
@@ -213,10 +215,12 @@ impl LogManager {
         let log_starts = read(LOG_STARTS)?;
         let high_watermarks = read(HIGH_WATERMARKS)?;
         let mut cleaner_offsets = read(CLEANER_OFFSETS)?;
+        // `prepare` may have removed partitions or the clean shutdown marker.
         let found = list()?;
+
         let was_clean = found.is_clean_shutdown();
         let clean = path.join(CLEAN_SHUTDOWN);
-        // Syncs even if the marker is absent: an earlier removal may not be durable.
+        // The directory is synced even if the marker is absent, because an earlier removal may not be durable.
         remove_if_there(&*storage, &clean).map_err(Error::io("remove", &clean))?;
         storage.sync_directory(&path).map_err(Error::sync(&path))?;
 
@@ -236,6 +240,7 @@ impl LogManager {
             let opener = opener.keeping(acknowledged.get(name).copied());
             Log::open_as(opener, Arc::clone(&storage), path, name.clone(), config, &state_of(name))
         });
+
         let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
         let mut logs = BTreeMap::new();
         let mut failed = BTreeMap::new();
@@ -262,6 +267,8 @@ impl LogManager {
                 }
             }
         }
+
+        // The checkpoint entries of partitions that are not open are written back unchanged.
         let mut kept = [recovery_points, log_starts, high_watermarks].map(|mut entries| {
             entries.retain(|partition, _| !logs.contains_key(partition));
             entries
@@ -278,7 +285,8 @@ impl LogManager {
             failed = failed.len(),
             "opened log directory"
         );
-        // As in a broker, the deletion delay restarts.
+
+        // As in a broker, the deletion delay of each `-delete` directory starts again.
         let mut deleted = BTreeMap::new();
         for entry in list_names(&*storage, &path).map_err(Error::io("list", &path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
@@ -287,6 +295,7 @@ impl LogManager {
                 deleted.insert(entry.name, (options.now_ms.saturating_add(delay_ms), delay_ms));
             }
         }
+
         // A cleaner offset after the log end would mark new records as compacted.
         let known = cleaner_offsets.len();
         cleaner_offsets.retain(|partition, offset| {
@@ -296,6 +305,7 @@ impl LogManager {
         let cleaner_offsets = CheckpointFile { entries: cleaner_offsets, is_outdated };
         let points = OffsetCheckpoints::new(Arc::clone(&storage), path.clone(), cleaner_offsets, lock);
         points.update(CLEANER_OFFSETS, &mut points.cleaner_offsets.lock())?;
+
         let root = Self {
             storage,
             path,
@@ -313,6 +323,7 @@ impl LogManager {
             threads: options.threads.get(),
             process: Process::current(),
         };
+
         root.checkpoint()?;
         root.logs().iter().for_each(|log| log.set_checkpoint_owner(Arc::clone(&root.points) as _));
         Ok((root, recovery))
@@ -384,6 +395,7 @@ impl LogManager {
             }
             return Ok(Arc::clone(log));
         }
+
         let name = partition.to_string();
         let path = self.path.join(&name);
         let is_name = DirectoryName::parse(&name).is_some_and(|parsed| {
@@ -396,6 +408,7 @@ impl LogManager {
             };
             return Err(Error::NotRead { path, reason });
         }
+
         if self.kept.lock().iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0 {
             self.stale.lock().insert(partition.clone());
         }
@@ -404,11 +417,13 @@ impl LogManager {
             self.write_checkpoints(&logs, 1)?;
         }
         self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
+
         let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
         let (log, _) = Log::open(Arc::clone(&self.storage), &path, partition.clone(), config, &state)?;
         if let Some(topic_id) = topic_id {
             self.keep_topic_id(&log, topic_id)?;
         }
+
         log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         let log = Arc::new(log);
         logs.insert(partition.clone(), Arc::clone(&log));
@@ -430,12 +445,15 @@ impl LogManager {
             Some(log) if log.is_poisoned() => log,
             other => return Ok(other),
         };
+
         old.retire();
         let _reopening = self.reopening.lock();
+        // Another thread may have reopened or deleted the log while this thread waited for the lock.
         match self.log(partition) {
             Some(log) if Arc::ptr_eq(&log, &old) => {}
             other => return Ok(other),
         }
+
         let start = old.log_start_offset().min(old.recovery_point());
         let durable_start = old.durable_log_start(Some(&*self.points))?.min(start);
         let state = LogState {
@@ -451,12 +469,14 @@ impl LogManager {
         if end < start {
             return Err(Error::EndsBelowLogStart { partition: partition.clone(), end, log_start: start });
         }
+
         log.increment_log_start_offset(start)?;
         log.inherit_settings(&old)?;
         log.set_checkpoint_owner(Arc::clone(&self.points) as _);
         self.points.lower_recovery_point(partition, log.recovery_point())?;
         self.points.lower_cleaner_offset(partition, log.log_end_offset())?;
         tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");
+
         let log = Arc::new(log);
         self.logs.write().insert(partition.clone(), Arc::clone(&log));
         Ok(Some(log))
@@ -518,6 +538,7 @@ impl LogManager {
             // A log must not end before its start after a power failure. A failed flush poisons the log.
             let _ = log.flush(log.log_start_offset());
         }
+
         let mut recovery_file = self.points.recovery_points.lock();
         let mut files = self.kept.lock().clone();
         let mut raised = None;
@@ -533,6 +554,7 @@ impl LogManager {
             }
             files[2].insert(partition.clone(), log.high_watermark());
         }
+
         // The logs share their journal, so one sync serves all.
         raised.map_or(Ok(()), |log| log.sync_facts())?;
         self.points.write_offsets(&mut recovery_file, files, threads)?;

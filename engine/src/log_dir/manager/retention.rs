@@ -71,17 +71,19 @@ impl LogManager {
     /// Durably frees a partition's name, and returns whether it existed.
     fn delete_log(&self, partition: &TopicPartition, frees_now: bool, now_ms: i64) -> Result<bool, Error> {
         self.check_process()?;
-        // Waits before taking the lock, so that other partitions stay available.
+        // A running compaction is awaited before the locks are taken, so that other partitions stay available.
         if let Some(log) = self.log(partition) {
             log.compaction.close();
         }
+
         let reopening = self.reopening.lock();
         let mut logs = self.logs.write();
         let Some(log) = logs.get(partition).cloned() else { return Ok(false) };
+
         let name = OsString::from(deleted_name(partition));
         let renamed = self.path.join(&name);
         let delay_ms = if frees_now { 0 } else { log.config().file_delete_delay_ms };
-        // Locked first, because an unknown `-delete` directory is removed immediately.
+        // `deleted` is locked before the rename, because `remove_deleted` removes an unknown `-delete` directory immediately.
         let mut deleted = self.deleted.lock();
         // The lock on `logs` keeps the name from being reused. If the rename fails, the log stays open.
         match log.rename_directory(&renamed) {
@@ -92,11 +94,13 @@ impl LogManager {
             }
             Err(error) => return Err(error),
         }
+
         logs.remove(partition);
         self.remote_starts.lock().remove(partition);
         self.stale.lock().insert(partition.clone());
         drop(logs);
         drop(reopening);
+
         // No file may be removed while a power loss can still bring the old name back.
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
         // A directory that is still in use is left to `remove_deleted`.
@@ -121,9 +125,11 @@ impl LogManager {
         self.check_process()?;
         let mut removed = 0;
         let mut result = Ok(());
+
         for log in self.logs() {
             result = result.and(log.remove_deleted(now_ms).map(drop));
         }
+
         let mut deleted = self.deleted.lock();
         for entry in list_names(&*self.storage, &self.path).map_err(Error::io("list", &self.path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
@@ -147,6 +153,7 @@ impl LogManager {
             }
         }
         drop(deleted);
+
         result?;
         if removed > 0 {
             self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;

@@ -60,7 +60,8 @@ impl LogDir {
         let storage = Arc::clone(self.storage());
         refuse_symlink(&*storage, &partition.path)?;
         let lock = lock_root(&*storage, self.root())?;
-        // A broker may have run since this directory was looked at.
+
+        // A broker may have run since `self` was listed, so the directory is listed again under the lock.
         let now = Self::open_root_for_writing(Arc::clone(&storage), self.root())?;
         let needs_recovery = |path: &Path, reason: &str| Error::NeedsRecovery {
             path: path.to_path_buf(),
@@ -73,6 +74,7 @@ impl LogDir {
         if !JournalRecovery::plan(&now, true)?.is_applied() {
             return Err(needs_recovery(self.root(), "its logs lack records that are in a store's journal"));
         }
+
         let changes = Overlay::new(Arc::clone(&storage));
         let LogCopy { log, recovery, .. } = now.open_log_over(&changes, partition)?;
         if recovery.sync_had_failed {

@@ -84,6 +84,7 @@ impl<'a> Cluster<'a> {
             return Ok(Replica { dir, partition, notices: Vec::new() });
         }
         check_identities(replicas)?;
+
         let states = replicas.iter().map(|&(dir, partition)| {
             // A running broker may rename a segment between the listing and the read.
             let read = || crate::log::retry_if_changed(|| ReplicaState::read(dir, partition));
@@ -93,17 +94,20 @@ impl<'a> Cluster<'a> {
         states.cold_sort_by_key(|state| {
             (Reverse((state.epoch(), state.known_end)), state.end.is_torn(), node_id(state.dir))
         });
+
         let newest = states.first().ok_or_else(|| Error::NoPartitions {
             topic: partition.topic.clone(),
             partitions: vec![partition.partition],
             paths: self.dirs.iter().map(|dir| dir.root().to_path_buf()).collect(),
         })?;
+        // A replica can take the newest one's place if it is undamaged, reaches as far, and has not diverged.
         let intact = states.iter().find(|state| {
             state.damage.is_none()
                 && state.end.offset >= newest.known_end
                 && state.divergence(newest).is_none()
         });
         let chosen = intact.filter(|_| newest.damage.is_some()).unwrap_or(newest);
+
         let others = states.iter().filter(|state| state.partition != chosen.partition);
         let notices = others.filter_map(|state| state.notice(chosen)).collect();
         Ok(Replica { dir: chosen.dir, partition: chosen.partition, notices })

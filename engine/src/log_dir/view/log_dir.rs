@@ -295,6 +295,7 @@ impl LogDir {
             };
             dir.notices.push(Notice { path, kind });
         }
+
         dir.partitions.cold_sort();
         dir.notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
         is_root
@@ -303,6 +304,7 @@ impl LogDir {
     /// Reads the top-level files by name, because the parent of a copied partition may not be listable.
     fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf) -> Result<Self, Error> {
         let is_held = is_held(&*storage, &root)?;
+
         let mut notices = Vec::new();
         let mut checkpoint = |name: &str| -> Result<StoredOffsets, Error> {
             let path = root.join(name);
@@ -326,6 +328,7 @@ impl LogDir {
                 }
             }
         };
+
         let recovery_points = checkpoint(RECOVERY_POINTS)?;
         let log_starts = checkpoint(LOG_STARTS)?;
         let clean_shutdown = find_file(&*storage, &root.join(CLEAN_SHUTDOWN))?.is_some();
@@ -343,6 +346,7 @@ impl LogDir {
             cleaner_offsets: StoredOffsets::Absent,
             meta_properties: None,
         };
+
         [dir.high_watermarks, dir.cleaner_offsets] = [HIGH_WATERMARKS, CLEANER_OFFSETS].map(|name| {
             let checkpoint = dir.read_optional(&dir.root.join(name), OffsetCheckpoint::parse);
             checkpoint.map_or(StoredOffsets::Absent, |file| {
@@ -494,6 +498,7 @@ impl LogDir {
             path: path.to_path_buf(),
             reason: kind.to_string(),
         };
+
         let is_log =
             |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
         let entries = match lengths {
@@ -504,6 +509,7 @@ impl LogDir {
         if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
             return Err(layout::too_high(&self.root));
         }
+
         let mut files = Vec::new();
         let mut notices = Vec::new();
         for entry in &entries {
@@ -531,6 +537,7 @@ impl LogDir {
             notices.push(Notice { path, kind });
         }
         notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
+
         let topic_partition = partition.topic_partition.clone();
         let recovery_point = match &self.recovery_points {
             StoredOffsets::Absent => RecoveryPoint::Absent,
@@ -540,6 +547,7 @@ impl LogDir {
                 RecoveryPoint::At(points.get(&topic_partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
             }
         };
+
         let listing = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
             .map_err(Error::io("list", &partition.path))?;
         let snapshot = LogListing {

@@ -50,6 +50,9 @@ impl LogDir {
         let mut attempts = 0;
         retry_if_changed(|| {
             let (mut snapshot, notices, mut listing) = self.list_segments(partition, lengths)?;
+
+            // After a crash or beside a running broker, the active segment may end in preallocated zeros, which are not part
+            // of the log.
             let recovery = snapshot.recovery;
             let mut is_settled = !listing.has_swaps();
             if let Some(active) = snapshot.segments.last_mut()
@@ -70,6 +73,7 @@ impl LogDir {
                     None => is_settled = false,
                 }
             }
+
             attempts += 1;
             if is_live && !is_settled && attempts <= PATIENT_ATTEMPTS {
                 return Err(Error::io("list", &partition.path)(FileChanged::error()));

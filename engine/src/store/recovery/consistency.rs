@@ -64,11 +64,14 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
     for log in &logs {
         found.extend(strays(log, &known)?);
     }
+
+    // The highest producer epoch and coordinator epoch of each stray producer, which its markers must reach.
     let mut latest = BTreeMap::<_, (i16, i32)>::new();
     for Stray { producer_id, epoch, coordinator_epoch } in found {
         let entry = latest.entry(producer_id).or_default();
         *entry = (entry.0.max(epoch), entry.1.max(coordinator_epoch));
     }
+
     let mut highest = known.keys().copied().max();
     let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
     for log in &logs {
@@ -85,6 +88,8 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
         log.append_markers(&markers.collect::<Vec<_>>(), leader_epoch(log), now_ms)?;
         log.sync()?;
     }
+
+    // A tombstone deletes the transactional id of each stray producer.
     for Known { transactional_id, partition, .. } in latest.keys().filter_map(|id| known.get(id)) {
         let mut key = Vec::new();
         if let Some(log) = root.log(partition)
@@ -94,6 +99,7 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
             log.append_as_coordinator([tombstone], leader_epoch(&log), now_ms)?;
         }
     }
+
     logs.iter().try_for_each(|log| log.sync())?;
     Ok(ProducerId(highest.map_or(0, |highest| highest.0.saturating_add(1))))
 }

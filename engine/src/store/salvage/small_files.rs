@@ -59,6 +59,7 @@ impl SmallFiles<'_> {
             }
             Err(error) => return Err(error.clone()),
         };
+
         if let Some(journal) = journal {
             let listed = journal.logs.values().map(|log| &log.entry.partition);
             let existing =
@@ -68,7 +69,8 @@ impl SmallFiles<'_> {
                 config.partitions = config.partitions.min(last.map_or(0, |last| last.saturating_add(1)));
             }
             file.topics.retain(|_, config| config.partitions > 0);
-            // A damaged policy could delete records, and a topic without one keeps them all.
+
+            // A damaged policy could delete records, whereas a topic without settings keeps them all.
             for log in journal.logs.values() {
                 let topic = &log.entry.partition.topic;
                 if log.facts.policy.is_some()
@@ -78,6 +80,7 @@ impl SmallFiles<'_> {
                 }
             }
         }
+
         if !stored.is_ok_and(|stored| stored == file) {
             self.set_aside(&path, Some(&file.encode()))?;
         }

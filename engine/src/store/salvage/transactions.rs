@@ -106,6 +106,7 @@ fn marker_of(batch: &BatchFrame<'_>) -> Option<TransactionMarker> {
     Some(TransactionMarker { producer_id: batch.producer_id(), producer_epoch: batch.producer_epoch(), end })
 }
 
+/// Finds the runs of transactional records whose marker a gap may have taken, or that have no marker.
 fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error> {
     let mut found = LogDoubts::default();
     // Each producer's records since its last marker, split at the gaps.
@@ -117,11 +118,13 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
         {
             found.gaps.push(edit.gap.clone());
         }
+
         let Some(batch) = transactional(&part) else { return Ok(()) };
         let producer_id = batch.producer_id();
         let epoch = batch.producer_epoch();
         let offsets = batch.base_offset().0..batch.last_offset().next().0;
         let gap_count = found.gaps.len();
+
         let runs = open.entry(producer_id).or_default();
         if let Some(last) = runs.last_mut() {
             if !batch.is_control() && last.gaps.start == gap_count {
@@ -131,6 +134,7 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
             last.gaps.end = gap_count;
             last.next_epoch = Some(epoch.saturating_sub(batch.is_control().into()));
         }
+
         if !batch.is_control() {
             let coordinator_epoch = coordinator_epochs.get(&producer_id).copied().unwrap_or(0);
             runs.push(Doubt {
@@ -152,6 +156,8 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
         }
         Ok(())
     })?;
+
+    // The runs that no marker follows.
     for mut run in open.into_values().flatten() {
         if run.next_epoch.is_none() {
             run.gaps.end = found.gaps.len();
@@ -186,6 +192,7 @@ fn read_markers(storage: &dyn Storage, log: &LogPlan, producers: &mut Producers)
     })
 }
 
+/// Collects what a partition of the transaction log says about the producers in doubt.
 fn read_decisions(
     storage: &dyn Storage,
     log: &LogPlan,
@@ -205,6 +212,7 @@ fn read_decisions(
             let Some(Ok(Value::Known(value))) = record.value.map(Value::parse) else { continue };
             let Some(evidence) = producers.get_mut(&value.producer_id) else { continue };
             let Some(state) = value.state() else { continue };
+
             let epoch = value.producer_epoch;
             evidence.current = (!has_lost_end && record.offset.0 >= whole_from).then_some((state, epoch));
             let is_commit = matches!(state, PrepareCommit | CompleteCommit);
@@ -253,6 +261,7 @@ impl Evidence {
     }
 }
 
+/// Plans a marker for each run in doubt that would not get its true outcome otherwise.
 fn add_markers(
     storage: &dyn Storage,
     log: &mut LogPlan,
@@ -265,9 +274,11 @@ fn add_markers(
         aborts.extend(indexed_aborts(storage, &log.partition.path, Offset(segment.offsets.start))?);
         aborts.retain(|abort| gaps.iter().any(|gap| gap.contains(&abort.last_offset.0)));
     }
+
     // A transaction with its own epoch has certainly lost its marker, so the gaps have an offset for it.
     doubts
         .cold_sort_by_key(|doubt| (!producers[&doubt.producer_id].is_own_epoch(doubt.epoch), doubt.gaps.end));
+
     let mut at_end = BTreeMap::new();
     for doubt in doubts {
         let producer_id = doubt.producer_id;
@@ -280,6 +291,8 @@ fn add_markers(
         if evidence.is_continued(&doubt) && !is_indexed_abort {
             continue;
         }
+
+        // The transaction commits only if its epoch identifies it, and the evidence for that epoch is a commit.
         let is_own_epoch = evidence.is_own_epoch(doubt.epoch);
         let producer_epoch = doubt.epoch.saturating_add(is_own_epoch.into());
         let outcome = evidence.outcomes.get(&producer_epoch).copied().filter(|_| is_own_epoch);
@@ -288,6 +301,8 @@ fn add_markers(
             coordinator_epoch: doubt.coordinator_epoch,
         };
         let mut marker = TransactionMarker { producer_id, producer_epoch, end };
+
+        // The marker goes to the end of the log if no later batch of the producer follows, and otherwise into a gap.
         let mut ended = doubt.offsets.clone();
         if doubt.next_epoch.is_none() {
             marker = *at_end.entry(producer_id).or_insert(marker);
@@ -303,11 +318,13 @@ fn add_markers(
             ended.end = log.end_offset();
             at_end.insert(producer_id, marker);
         }
+
         let is_known_abort = outcome == Some(false) && ended == doubt.offsets;
         if !marker.end.committed && !is_known_abort {
             log.report.aborted_offsets.push(ended);
         }
     }
+
     log.report.aborted_offsets.cold_sort_by_key(|offsets| offsets.start);
     if !at_end.is_empty() {
         let end = log.end_offset();

@@ -18,6 +18,7 @@ pub(super) fn check(log: &LogListing) -> Result<(), Error> {
     if log.recovery.clean_shutdown {
         return Ok(());
     }
+
     let recovery_point = log.recovery.recovery_point.as_broker();
     let first =
         log.segments.partition_point(|segment| segment.base_offset <= recovery_point).saturating_sub(1);
@@ -34,6 +35,7 @@ pub(super) fn check(log: &LogListing) -> Result<(), Error> {
                 Ok(if unknown.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
             })
         });
+
         if let Some((offset, code)) = unknown {
             let reason = format!(
                 "offset {offset} has a control record of the unknown type {code}, which may change the state of producers; \
