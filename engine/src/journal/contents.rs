@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::facts::Facts;
 use super::files::{JournalFiles, identity};
-use super::format::{Entry, Frame, HEADER_BYTES, Header, LogEnd, LogEntry, Origin, Salt};
+use super::format::{FileHeader, Frame, FrameEntry, HEADER_BYTES, LogEnd, LogEntry, Origin, Salt};
 use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::types::{Offset, ProducerId};
@@ -76,7 +76,7 @@ impl StoredJournal {
         let Some(&number) = files.numbers.last() else { return Ok(Self::Absent) };
         let newest = read(number)?;
         let path = files.path(number);
-        let header = match Header::parse(&newest) {
+        let header = match FileHeader::parse(&newest) {
             Ok(header) if header.number == number => header,
             Ok(header) => {
                 let reason = format!("it has the contents of file {}", header.number);
@@ -99,7 +99,7 @@ impl StoredJournal {
 
 impl Contents {
     pub(super) fn parse(older: Option<&[u8]>, newest: &[u8]) -> Result<Self, String> {
-        let header = Header::parse(newest)?;
+        let header = FileHeader::parse(newest)?;
         let mut contents = Self {
             is_closed: header.origin == Origin::Close,
             markers_may_bypass: !header.salt.is_checksummed,
@@ -108,7 +108,7 @@ impl Contents {
 
         // The previous file may have writes that no segment has yet. Only its intact frames count.
         if let Some(older) = older
-            && let Ok(Header { number, salt, .. }) = Header::parse(older)
+            && let Ok(FileHeader { number, salt, .. }) = FileHeader::parse(older)
             && number.checked_add(1) == Some(header.number)
         {
             let _ = frames(older, salt).try_for_each(|frame| contents.apply(&frame, usize::MAX));
@@ -131,14 +131,14 @@ impl Contents {
             (last.position as u64, newest[last.position..last.end().min(newest.len())].to_vec());
         // A last frame that starts with `Abandoned` says how many entries of the frame before it count.
         let mut last_entries = usize::MAX;
-        if let Some(Some(Entry::Abandoned(count))) = last.entries().next() {
+        if let Some(Some(FrameEntry::Abandoned(count))) = last.entries().next() {
             frames.pop();
             last_entries = count as usize;
         }
 
         // The first frame lists all logs, so the logs of the previous file that it does not list are gone.
         let listed = first.entries().filter_map(|entry| match entry? {
-            Entry::Log(slot, _) => contents.logs.remove_entry(&slot),
+            FrameEntry::Log(slot, _) => contents.logs.remove_entry(&slot),
             _ => None,
         });
         contents.logs = listed.collect();
@@ -183,7 +183,7 @@ impl Contents {
         let malformed = || format!("the frame at byte {} is malformed", frame.position);
         for entry in frame.entries().take(count) {
             match entry.ok_or_else(malformed)? {
-                Entry::Log(slot, entry) => match self.logs.get_mut(&slot) {
+                FrameEntry::Log(slot, entry) => match self.logs.get_mut(&slot) {
                     Some(log) => {
                         // The end moves without a write only after a sync of the segment.
                         if log.entry.end != entry.end {
@@ -197,20 +197,20 @@ impl Contents {
                             .insert(slot, Expected { confirmed: entry.end, entry, tail: Vec::new(), facts });
                     }
                 },
-                Entry::Write(slot, end_offset, batches) => {
+                FrameEntry::Write(slot, end_offset, batches) => {
                     let Expected { entry, tail, .. } = self.logs.get_mut(&slot).ok_or_else(malformed)?;
                     entry.end.position += batches.len() as u64;
                     entry.end.offset = end_offset;
                     entry.is_open_ended = false;
                     tail.extend_from_slice(batches);
                 }
-                Entry::Fact(slot, fact) => {
+                FrameEntry::Fact(slot, fact) => {
                     _ = self.logs.get_mut(&slot).ok_or_else(malformed)?.facts.set(fact)
                 }
-                Entry::Identity(identity) => self.identity = Some(identity),
-                Entry::Deleted(slot) => _ = self.logs.remove(&slot),
-                Entry::Abandoned(_) => return Err(malformed()),
-                Entry::Continued => self.damage = Some("the file that follows it is missing".to_owned()),
+                FrameEntry::Identity(identity) => self.identity = Some(identity),
+                FrameEntry::Deleted(slot) => _ = self.logs.remove(&slot),
+                FrameEntry::Abandoned(_) => return Err(malformed()),
+                FrameEntry::Continued => self.damage = Some("the file that follows it is missing".to_owned()),
             }
         }
         Ok(())

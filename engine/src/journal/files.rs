@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::format::{Entry, FrameBuilder, HEADER_BYTES, Header, Origin, Salt, Table};
+use super::format::{FileHeader, FrameBuilder, FrameEntry, HEADER_BYTES, LogTable, Origin, Salt};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, read_full_at, remove_if_there};
@@ -148,13 +148,13 @@ impl JournalFiles {
         &self,
         file: &mut JournalFile,
         (origin, number): (Origin, u64),
-        table: Table,
+        table: LogTable,
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
         // A closed journal gets no frame after its name, so none can be torn. As version 1, release 0.2.0 reads it too.
         let is_checksummed = origin != Origin::Close;
         let salt = Salt { value: RandomState::new().hash_one(number) | 1 << 63, is_checksummed };
-        let header = Header { origin, number, salt };
+        let header = FileHeader { origin, number, salt };
         file.salt = header.salt;
         file.position = HEADER_BYTES as u64;
         file.write(0, &header.encode())?;
@@ -164,7 +164,7 @@ impl JournalFiles {
             frame.clear();
             file.salt = salt.of_appendix();
         }
-        frame.push(&Entry::Identity(identity(file.file.id())));
+        frame.push(&FrameEntry::Identity(identity(file.file.id())));
         table.facts.iter().for_each(|fact| frame.push(fact));
         file.append(&mut frame, next_producer_id)?;
         file.sync()?;

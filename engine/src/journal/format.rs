@@ -11,7 +11,10 @@ pub(super) const HEADER_BYTES: usize = 40;
 pub(super) const FRAME_HEADER_BYTES: usize = 32;
 /// Frames start at multiples of this, which shortens the search for one.
 const ALIGN: usize = 8;
-const WRITE_HEADER_BYTES: usize = 17;
+/// Each entry starts with its tag and a number, which is a slot in most entries.
+const ENTRY_HEADER_BYTES: usize = 5;
+/// The header of a write also has the end offset and the length of its batches.
+const WRITE_HEADER_BYTES: usize = ENTRY_HEADER_BYTES + 8 + 4;
 
 const LOG: u8 = 1;
 const WRITE: u8 = 2;
@@ -33,7 +36,7 @@ pub(super) enum Origin {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct FileHeader {
     pub(super) origin: Origin,
     /// The number in the file's name.
     pub(super) number: u64,
@@ -63,7 +66,7 @@ impl Salt {
     }
 }
 
-impl Header {
+impl FileHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.put_u32(if self.salt.is_checksummed { 3 } else { 1 });
@@ -122,7 +125,7 @@ pub(crate) struct LogEntry {
 
 /// A log is named by a slot, which is unique until the store closes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Entry<'a> {
+pub(super) enum FrameEntry<'a> {
     Log(u32, LogEntry),
     /// Whole batches at the end of the log, and the log end offset after them.
     Write(u32, Offset, &'a [u8]),
@@ -136,7 +139,7 @@ pub(super) enum Entry<'a> {
     Identity([u64; 2]),
 }
 
-impl<'a> Entry<'a> {
+impl<'a> FrameEntry<'a> {
     /// Returns `None` for a malformed entry.
     fn parse(rest: &mut &'a [u8]) -> Option<Self> {
         let offset = |rest: &mut &[u8]| rest.try_get_i64().ok().filter(|offset| *offset >= 0).map(Offset);
@@ -174,9 +177,9 @@ impl<'a> Entry<'a> {
 
 /// The entries with which a file starts.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct LogTable {
     pub(super) logs: FrameBuilder,
-    pub(super) facts: Vec<Entry<'static>>,
+    pub(super) facts: Vec<FrameEntry<'static>>,
 }
 
 /// A frame that is being filled.
@@ -195,7 +198,7 @@ impl Default for FrameBuilder {
 }
 
 impl FrameBuilder {
-    pub(super) fn of(entry: &Entry<'_>) -> Self {
+    pub(super) fn of(entry: &FrameEntry<'_>) -> Self {
         let mut frame = Self::default();
         frame.push(entry);
         frame
@@ -216,15 +219,15 @@ impl FrameBuilder {
     }
 
     /// Adds an entry. Consecutive writes to one log become one entry.
-    pub(super) fn push(&mut self, entry: &Entry<'_>) {
+    pub(super) fn push(&mut self, entry: &FrameEntry<'_>) {
         let (tag, number) = match *entry {
-            Entry::Log(slot, _) => (LOG, slot),
-            Entry::Write(slot, ..) => (WRITE, slot),
-            Entry::Deleted(slot) => (DELETED, slot),
-            Entry::Abandoned(count) => (ABANDONED, count),
-            Entry::Continued => (CONTINUED, 0),
-            Entry::Fact(slot, _) => (FACT, slot),
-            Entry::Identity(_) => (IDENTITY, 0),
+            FrameEntry::Log(slot, _) => (LOG, slot),
+            FrameEntry::Write(slot, ..) => (WRITE, slot),
+            FrameEntry::Deleted(slot) => (DELETED, slot),
+            FrameEntry::Abandoned(count) => (ABANDONED, count),
+            FrameEntry::Continued => (CONTINUED, 0),
+            FrameEntry::Fact(slot, _) => (FACT, slot),
+            FrameEntry::Identity(_) => (IDENTITY, 0),
         };
 
         // The entry starts here, unless it extends the last write.
@@ -235,12 +238,12 @@ impl FrameBuilder {
                 self.entries += 1;
                 bytes.put_u8(tag);
                 bytes.put_u32(number);
-                bytes.len() - 5
+                bytes.len() - ENTRY_HEADER_BYTES
             }
         };
 
         match entry {
-            Entry::Log(_, LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended }) => {
+            FrameEntry::Log(_, LogEntry { partition, topic_id, first, sealed_bytes, end, is_open_ended }) => {
                 bytes.put_u8(u8::from(*is_open_ended));
                 bytes.put_i64(first.0);
                 bytes.put_u64(*sealed_bytes);
@@ -253,19 +256,19 @@ impl FrameBuilder {
                 bytes.put_u8(partition.topic.len() as u8);
                 bytes.put_slice(partition.topic.as_bytes());
             }
-            Entry::Write(_, end, batches) => {
+            FrameEntry::Write(_, end, batches) => {
                 let data = start + WRITE_HEADER_BYTES;
                 bytes.resize(bytes.len().max(data), 0);
                 bytes.extend_from_slice(batches);
                 let len = (bytes.len() - data) as u32;
-                let mut fields = &mut bytes[start + 5..data];
+                let mut fields = &mut bytes[start + ENTRY_HEADER_BYTES..data];
                 fields.put_i64(end.0);
                 fields.put_u32(len);
                 self.last_write = Some((number, start));
             }
-            Entry::Fact(_, fact) => fact.encode(bytes),
-            Entry::Identity(numbers) => numbers.iter().for_each(|number| bytes.put_u64(*number)),
-            Entry::Deleted(_) | Entry::Abandoned(_) | Entry::Continued => {}
+            FrameEntry::Fact(_, fact) => fact.encode(bytes),
+            FrameEntry::Identity(numbers) => numbers.iter().for_each(|number| bytes.put_u64(*number)),
+            FrameEntry::Deleted(_) | FrameEntry::Abandoned(_) | FrameEntry::Continued => {}
         }
     }
 
@@ -323,11 +326,11 @@ impl<'a> Frame<'a> {
     }
 
     /// Yields `None` for a malformed entry, which is then the last.
-    pub(super) fn entries(&self) -> impl Iterator<Item = Option<Entry<'a>>> + use<'a> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = Option<FrameEntry<'a>>> + use<'a> {
         let mut rest = self.payload;
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {
-                let entry = Entry::parse(&mut rest);
+                let entry = FrameEntry::parse(&mut rest);
                 rest = if entry.is_some() { rest } else { &[] };
                 entry
             })

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 
 use super::facts::{AbortDigest, Fact, Facts};
 use super::files::{JournalFile, JournalFiles};
-use super::format::{Entry, FrameBuilder, LogEnd, LogEntry, Origin, Table};
+use super::format::{FrameBuilder, FrameEntry, LogEnd, LogEntry, LogTable, Origin};
 use crate::error::Error;
 use crate::io::clone_error;
 use crate::machine::sync::{AtomicI64, AtomicU64, Mutex, OnceLock};
@@ -149,7 +149,7 @@ impl Journal {
         let mut queue = self.queue.lock();
         let slot = queue.next_slot;
         queue.next_slot = slot.wrapping_add(1);
-        queue.pending.frame.push(&Entry::Log(slot, entry.clone()));
+        queue.pending.frame.push(&FrameEntry::Log(slot, entry.clone()));
         queue.pending.needs_sync = true;
         queue.logs.insert(slot, Slot { entry, facts: Facts::default(), log, is_dirty: false });
         JournaledLog { journal: Arc::clone(self), slot, unsynced: Mutex::default() }
@@ -306,7 +306,7 @@ impl Journal {
             std::mem::swap(writer.file.as_mut().ok_or_else(closed)?, spare);
             // Either way, the old file cannot pass for the newest if the new one is lost.
             if origin == Origin::Rotation {
-                spare.append_last(&mut FrameBuilder::of(&Entry::Continued), self.next_producer_id())?;
+                spare.append_last(&mut FrameBuilder::of(&FrameEntry::Continued), self.next_producer_id())?;
                 if self.is_synced {
                     spare.sync()?;
                 }
@@ -328,7 +328,7 @@ impl Journal {
         writer: &mut Writer,
         file: &mut JournalFile,
         origin: Origin,
-        table: Table,
+        table: LogTable,
     ) -> Result<(), Error> {
         writer.files.start(file, (origin, writer.next_number), table, self.next_producer_id())?;
         writer.next_number += 1;
@@ -360,7 +360,7 @@ impl Journal {
             for Write { segment, entry, bytes } in writes {
                 segment.write(&frame.bytes()[bytes]).inspect_err(|_| {
                     // Otherwise recovery would repeat the write, and could not open the store on a full disk.
-                    let mut abandoned = FrameBuilder::of(&Entry::Abandoned(entry));
+                    let mut abandoned = FrameBuilder::of(&FrameEntry::Abandoned(entry));
                     let _ =
                         file.append_last(&mut abandoned, self.next_producer_id()).and_then(|()| file.sync());
                 })?;
@@ -388,11 +388,11 @@ impl Journal {
 
 impl Queue {
     /// Lists every log, and takes those that are dirty.
-    fn table(&mut self) -> (Table, Vec<Weak<dyn SyncedLog>>) {
-        let mut table = Table::default();
+    fn table(&mut self) -> (LogTable, Vec<Weak<dyn SyncedLog>>) {
+        let mut table = LogTable::default();
         for (number, slot) in &self.logs {
-            table.logs.push(&Entry::Log(*number, slot.entry.clone()));
-            table.facts.extend(slot.facts.list().into_iter().map(|fact| Entry::Fact(*number, fact)));
+            table.logs.push(&FrameEntry::Log(*number, slot.entry.clone()));
+            table.facts.extend(slot.facts.list().into_iter().map(|fact| FrameEntry::Fact(*number, fact)));
         }
         (table, self.take_dirty())
     }
@@ -447,7 +447,7 @@ impl JournaledLog {
             *is_dirty = true;
         }
         let Pending { frame, writes, .. } = &mut queue.pending;
-        frame.push(&Entry::Write(self.slot, end_offset, batches));
+        frame.push(&FrameEntry::Write(self.slot, end_offset, batches));
         let entry = frame.entries() - 1;
         let end = frame.bytes().len();
         match writes.last_mut().filter(|last| last.entry == entry) {
@@ -473,7 +473,7 @@ impl JournaledLog {
         let queue = &mut *self.journal.queue.lock();
         let is_new = queue.logs.get_mut(&self.slot).is_some_and(|slot| slot.facts.set(fact.clone()));
         if is_new {
-            queue.pending.frame.push(&Entry::Fact(self.slot, fact));
+            queue.pending.frame.push(&FrameEntry::Fact(self.slot, fact));
         }
         is_new
     }
@@ -512,7 +512,7 @@ impl JournaledLog {
     pub(crate) fn delete(&self) {
         let mut queue = self.journal.queue.lock();
         queue.logs.remove(&self.slot);
-        queue.pending.frame.push(&Entry::Deleted(self.slot));
+        queue.pending.frame.push(&FrameEntry::Deleted(self.slot));
         queue.pending.needs_sync = true;
         drop(queue);
         if self.journal.flush().is_err() {
@@ -556,7 +556,7 @@ impl JournaledLog {
         change(entry);
         if *entry != before {
             *is_dirty = true;
-            queue.pending.frame.push(&Entry::Log(self.slot, entry.clone()));
+            queue.pending.frame.push(&FrameEntry::Log(self.slot, entry.clone()));
         }
     }
 }

@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::format::{Entry, FrameBuilder, Header, LogEnd, LogEntry, Origin, Salt};
+use super::format::{FileHeader, FrameBuilder, FrameEntry, LogEnd, LogEntry, Origin, Salt};
 use super::{Contents, Journal, JournalFiles, JournaledLog, SegmentSink, SyncedLog};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::memory::MemoryStorage;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-fn log() -> Entry<'static> {
+fn log() -> FrameEntry<'static> {
     let end = LogEnd { segment: Offset(0), position: 10, offset: Offset(1) };
     let partition = TopicPartition::new("orders", 0);
-    Entry::Log(
+    FrameEntry::Log(
         7,
         LogEntry {
             partition,
@@ -29,9 +29,9 @@ fn log() -> Entry<'static> {
 }
 
 /// Returns the file, and the position of its last frame.
-fn file(number: u64, frames: &[&[Entry<'_>]]) -> (Vec<u8>, usize) {
+fn file(number: u64, frames: &[&[FrameEntry<'_>]]) -> (Vec<u8>, usize) {
     let salt = Salt { value: number | 1 << 63, is_checksummed: true };
-    let mut bytes = Header { origin: Origin::Rotation, number, salt }.encode();
+    let mut bytes = FileHeader { origin: Origin::Rotation, number, salt }.encode();
     let mut last = 0;
     for entries in frames {
         let mut frame = FrameBuilder::default();
@@ -50,8 +50,10 @@ fn tail(older: Option<&[u8]>, newest: &[u8]) -> Result<Vec<u8>, String> {
 
 #[test]
 fn a_flipped_bit_is_refused_or_harmless_except_in_the_last_frame() {
-    let (bytes, last) =
-        file(1, &[&[log()], &[Entry::Write(7, Offset(2), b"ab")], &[Entry::Write(7, Offset(3), b"c")]]);
+    let (bytes, last) = file(
+        1,
+        &[&[log()], &[FrameEntry::Write(7, Offset(2), b"ab")], &[FrameEntry::Write(7, Offset(3), b"c")]],
+    );
     let step = if cfg!(miri) { 101 } else { 1 };
     for bit in (0..bytes.len() * 8).step_by(step) {
         let mut damaged = bytes.clone();
@@ -65,19 +67,23 @@ fn a_flipped_bit_is_refused_or_harmless_except_in_the_last_frame() {
 
 #[test]
 fn an_abandoned_frame_counts_up_to_its_failed_entry() {
-    let writes = [Entry::Write(7, Offset(2), b"a"), Entry::Deleted(8), Entry::Write(7, Offset(3), b"b")];
-    assert_eq!(tail(None, &file(1, &[&[log()], &writes, &[Entry::Abandoned(2)]]).0), Ok(b"a".to_vec()));
+    let writes = [
+        FrameEntry::Write(7, Offset(2), b"a"),
+        FrameEntry::Deleted(8),
+        FrameEntry::Write(7, Offset(3), b"b"),
+    ];
+    assert_eq!(tail(None, &file(1, &[&[log()], &writes, &[FrameEntry::Abandoned(2)]]).0), Ok(b"a".to_vec()));
     assert_eq!(tail(None, &file(1, &[&[log()], &writes]).0), Ok(b"ab".to_vec()));
 }
 
 #[test]
 fn the_older_file_counts_only_if_it_leads_to_the_newer_one() {
-    let Entry::Log(_, mut later) = log() else { unreachable!() };
+    let FrameEntry::Log(_, mut later) = log() else { unreachable!() };
     later.end.position = 11;
     later.end.offset = Offset(2);
-    let newest = file(2, &[&[Entry::Log(7, later)], &[Entry::Write(7, Offset(3), b"b")]]).0;
+    let newest = file(2, &[&[FrameEntry::Log(7, later)], &[FrameEntry::Write(7, Offset(3), b"b")]]).0;
     let older = |number, bytes| {
-        file(number, &[&[log()], &[Entry::Write(7, Offset(2), bytes)], &[Entry::Continued]]).0
+        file(number, &[&[log()], &[FrameEntry::Write(7, Offset(2), bytes)], &[FrameEntry::Continued]]).0
     };
     assert_eq!(tail(Some(&older(1, b"a")), &newest), Ok(b"ab".to_vec()));
     assert_eq!(tail(Some(&older(0, b"a")), &newest), Ok(b"b".to_vec()));
@@ -87,8 +93,8 @@ fn the_older_file_counts_only_if_it_leads_to_the_newer_one() {
 
 #[test]
 fn a_write_that_is_torn_at_any_byte_does_not_revive_the_old_frame_under_it() {
-    let (old, last) = file(1, &[&[log()], &[Entry::Write(7, Offset(2), b"old")]]);
-    let (new, _) = file(3, &[&[log()], &[Entry::Write(7, Offset(2), b"new")]]);
+    let (old, last) = file(1, &[&[log()], &[FrameEntry::Write(7, Offset(2), b"old")]]);
+    let (new, _) = file(3, &[&[log()], &[FrameEntry::Write(7, Offset(2), b"new")]]);
     for written in last..last + 64 {
         let torn = [&new[..written], &old[written..]].concat();
         let tail = tail(None, &torn).expect("a torn last frame is tolerated");
@@ -126,7 +132,7 @@ fn with_queued_append(counts: &Arc<CountingLog>) -> Result<JournaledLog, Error> 
     let storage: Arc<dyn Storage> = Arc::new(memory);
     let files = JournalFiles::list(&storage, Path::new("/store"))?;
     let journal = Arc::new(Journal::new(files, true, 4 << 20, ProducerId(0)));
-    let Entry::Log(_, entry) = log() else { unreachable!() };
+    let FrameEntry::Log(_, entry) = log() else { unreachable!() };
     let journaled = journal.attach(entry, Arc::<CountingLog>::downgrade(counts));
     journal.start()?;
     journaled.push(Arc::<CountingLog>::clone(counts), &[7; 100], Offset(2));

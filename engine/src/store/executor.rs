@@ -13,9 +13,9 @@ use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, SegQueue};
 use crate::scheduler::{Due, Scheduler};
 
 /// Polls its tasks in [`Job::Commit`], one at a time and in the order in which they were spawned or woken.
-pub(crate) struct Executor(Arc<Shared>);
+pub(crate) struct Executor(Arc<ExecutorState>);
 
-struct Shared {
+struct ExecutorState {
     scheduler: Scheduler<Job>,
     woken: SegQueue<Arc<Task>>,
     /// Whether the job will look at `woken` again, so that a wake-up need not schedule it.
@@ -31,11 +31,11 @@ struct Shared {
 
 struct Task {
     future: Mutex<Option<(BoxFuture<()>, Unfinished)>>,
-    shared: Arc<Shared>,
+    shared: Arc<ExecutorState>,
 }
 
 /// Counts a task until its future is dropped.
-struct Unfinished(Arc<Shared>);
+struct Unfinished(Arc<ExecutorState>);
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
@@ -61,7 +61,7 @@ impl Wake for Task {
 
 impl Executor {
     pub(crate) fn new(scheduler: Scheduler<Job>) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(ExecutorState {
             scheduler,
             woken: SegQueue::new(),
             is_scheduled: AtomicBool::new(false),

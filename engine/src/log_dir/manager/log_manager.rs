@@ -214,7 +214,7 @@ impl LogManager {
         let recovery_points = read(RECOVERY_POINTS)?;
         let log_starts = read(LOG_STARTS)?;
         let high_watermarks = read(HIGH_WATERMARKS)?;
-        let mut cleaner_offsets = read(CLEANER_OFFSETS)?;
+        let cleaner_offsets = read(CLEANER_OFFSETS)?;
         // `prepare` may have removed partitions or the clean shutdown marker.
         let found = list()?;
 
@@ -286,23 +286,8 @@ impl LogManager {
             "opened log directory"
         );
 
-        // As in a broker, the deletion delay of each `-delete` directory starts again.
-        let mut deleted = BTreeMap::new();
-        for entry in list_names(&*storage, &path).map_err(Error::io("list", &path))? {
-            let name = entry.name.to_str().and_then(DirectoryName::parse);
-            if let Some(name) = name.filter(|name| name.state == DirectoryState::Delete) {
-                let delay_ms = (options.config)(&name.topic_partition).file_delete_delay_ms;
-                deleted.insert(entry.name, (options.now_ms.saturating_add(delay_ms), delay_ms));
-            }
-        }
-
-        // A cleaner offset after the log end would mark new records as compacted.
-        let known = cleaner_offsets.len();
-        cleaner_offsets.retain(|partition, offset| {
-            logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
-        });
-        let is_outdated = cleaner_offsets.len() < known;
-        let cleaner_offsets = CheckpointFile { entries: cleaner_offsets, is_outdated };
+        let deleted = find_deleted(&*storage, &path, options)?;
+        let cleaner_offsets = without_offsets_after_end(cleaner_offsets, &logs);
         let points = OffsetCheckpoints::new(Arc::clone(&storage), path.clone(), cleaner_offsets, lock);
         points.update(CLEANER_OFFSETS, &mut points.cleaner_offsets.lock())?;
 
@@ -697,6 +682,34 @@ pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> 
 fn take_over(dir: &LogDir) -> Result<AcknowledgedEnds, Error> {
     JournalRecovery::take_over(dir, false)?;
     Ok(AcknowledgedEnds::new())
+}
+
+/// The due time and delay of each `-delete` directory in `root`. As in a broker, each delay starts again at an open.
+fn find_deleted(
+    storage: &dyn Storage,
+    root: &Path,
+    options: &OpenOptions<'_>,
+) -> Result<BTreeMap<OsString, (i64, i64)>, Error> {
+    let mut deleted = BTreeMap::new();
+    for entry in list_names(storage, root).map_err(Error::io("list", root))? {
+        let name = entry.name.to_str().and_then(DirectoryName::parse);
+        if let Some(name) = name.filter(|name| name.state == DirectoryState::Delete) {
+            let delay_ms = (options.config)(&name.topic_partition).file_delete_delay_ms;
+            deleted.insert(entry.name, (options.now_ms.saturating_add(delay_ms), delay_ms));
+        }
+    }
+    Ok(deleted)
+}
+
+/// Drops each cleaner offset that is after the end of its log, because it would mark new records as compacted.
+fn without_offsets_after_end(
+    mut entries: Entries,
+    logs: &BTreeMap<TopicPartition, Arc<Log>>,
+) -> CheckpointFile {
+    let known = entries.len();
+    entries.retain(|partition, offset| logs.get(partition).is_none_or(|log| *offset <= log.log_end_offset()));
+    let is_outdated = entries.len() < known;
+    CheckpointFile { entries, is_outdated }
 }
 
 /// Recovers the inactive logs among `notices` in parallel, and puts the results there. A store removes its deleted logs soon,

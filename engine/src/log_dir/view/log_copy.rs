@@ -77,23 +77,23 @@ impl LogDir {
         &self,
         changes: &Overlay,
         partition: &PartitionDir,
-        snapshot: &LogListing,
+        listing: &LogListing,
         high_watermark: Option<Offset>,
     ) -> Result<LogCopy, Error> {
-        let last = snapshot.segments.last().map_or(Offset(0), |segment| segment.base_offset);
+        let last = listing.segments.last().map_or(Offset(0), |segment| segment.base_offset);
         let state = LogState {
-            clean_shutdown: snapshot.recovery.clean_shutdown,
-            recovery_point: match snapshot.recovery.recovery_point {
+            clean_shutdown: listing.recovery.clean_shutdown,
+            recovery_point: match listing.recovery.recovery_point {
                 RecoveryPoint::Absent => last,
                 point => point.as_broker(),
             },
-            log_start_offset: snapshot.log_start_checkpoint,
+            log_start_offset: listing.log_start_checkpoint,
             high_watermark,
             may_reset: false,
             // Expires no producer: the directory may be old.
             now_ms: 0,
         };
-        let storage = self.within_file_limit(changes, snapshot.segments.len());
+        let storage = self.within_file_limit(changes, listing.segments.len());
         let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..LogConfig::default() };
         let topic_partition = partition.topic_partition.clone();
         let (log, recovery) = Log::open(storage, &partition.path, topic_partition, config, &state)?;

@@ -548,16 +548,16 @@ impl LogDir {
             }
         };
 
-        let listing = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
+        let listed_files = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
             .map_err(Error::io("list", &partition.path))?;
-        let snapshot = LogListing {
-            segments: segments(&listing, &files)?,
+        let listing = LogListing {
+            segments: segments(&listed_files, &files)?,
             directory: partition.path.clone(),
             log_start_checkpoint: self.log_starts.get(&topic_partition).filter(|start| start.0 >= 0),
             recovery: RecoveryState { clean_shutdown: self.clean_shutdown, recovery_point },
             topic_partition,
         };
-        Ok((snapshot, notices, listing))
+        Ok((listing, notices, listed_files))
     }
 }
 

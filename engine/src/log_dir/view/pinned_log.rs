@@ -49,25 +49,25 @@ impl LogDir {
     ) -> Result<PinnedLog, Error> {
         let mut attempts = 0;
         retry_if_changed(|| {
-            let (mut snapshot, notices, mut listing) = self.list_segments(partition, lengths)?;
+            let (mut listing, notices, mut files) = self.list_segments(partition, lengths)?;
 
             // After a crash or beside a running broker, the active segment may end in preallocated zeros, which are not part
             // of the log.
-            let recovery = snapshot.recovery;
-            let mut is_settled = !listing.has_swaps();
-            if let Some(active) = snapshot.segments.last_mut()
+            let recovery = listing.recovery;
+            let mut is_settled = !files.has_swaps();
+            if let Some(active) = listing.segments.last_mut()
                 && !recovery.clean_shutdown
                 && active.len <= i32::MAX as u64
                 && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN)
             {
-                match written_end(&listing, active, is_live) {
+                match written_end(&files, active, is_live) {
                     // Zeros below the recovery point are lost data.
                     Some((len, end))
                         if recovery.recovery_point != RecoveryPoint::Unreadable
                             && end >= recovery.recovery_point.as_broker() =>
                     {
                         active.len = len;
-                        listing.set_active_len(len);
+                        files.set_active_len(len);
                     }
                     Some(_) => {}
                     None => is_settled = false,
@@ -78,7 +78,7 @@ impl LogDir {
             if is_live && !is_settled && attempts <= PATIENT_ATTEMPTS {
                 return Err(Error::io("list", &partition.path)(FileChanged::error()));
             }
-            Ok(PinnedLog { snapshot, notices, storage: Arc::new(listing) })
+            Ok(PinnedLog { snapshot: listing, notices, storage: Arc::new(files) })
         })
     }
 }

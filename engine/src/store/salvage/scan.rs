@@ -41,7 +41,7 @@ pub(super) struct Surroundings<'a> {
 
 /// The unchecked header of a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Header {
+struct UncheckedHeader {
     base_offset: i64,
     /// The position after the batch.
     end: usize,
@@ -52,7 +52,7 @@ struct Header {
     max_timestamp: i64,
 }
 
-impl Header {
+impl UncheckedHeader {
     fn at(bytes: &[u8], position: usize) -> Option<Self> {
         let mut fields = bytes.get(position..)?.get(..HEADER_LEN)?;
         let base_offset = fields.get_i64();
@@ -139,11 +139,11 @@ impl Scan<'_> {
             self.kept_end += legacy.size() as usize;
             return self.kept_end;
         }
-        let Some(header) = Header::at(self.bytes, position) else { return self.bytes.len() };
+        let Some(header) = UncheckedHeader::at(self.bytes, position) else { return self.bytes.len() };
         // One search serves all damaged batches before its result, which keeps the scan linear.
         if self.run_start <= position {
             self.run_start = self.next_run(position + 1);
-            let resized = Header { end: self.run_start, ..header };
+            let resized = UncheckedHeader { end: self.run_start, ..header };
             if self.passes_crc(position, &resized) {
                 return self.keep(position, resized);
             }
@@ -161,26 +161,26 @@ impl Scan<'_> {
         self.run_start
     }
 
-    fn is_plausible(&self, position: usize, header: &Header) -> bool {
+    fn is_plausible(&self, position: usize, header: &UncheckedHeader) -> bool {
         header.magic == MAGIC
             && self.free_offsets().contains(&header.base_offset)
             && header.end >= position + HEADER_LEN
     }
 
-    fn passes_crc(&self, position: usize, header: &Header) -> bool {
+    fn passes_crc(&self, position: usize, header: &UncheckedHeader) -> bool {
         (position + HEADER_LEN..=self.bytes.len()).contains(&header.end)
             && header.offset_count > 0
             && crc32c(&self.bytes[position + CRC_START..header.end]) == header.crc
     }
 
-    fn intact_at(&self, position: usize) -> Option<Header> {
-        Header::at(self.bytes, position).filter(|header| self.passes_crc(position, header))
+    fn intact_at(&self, position: usize) -> Option<UncheckedHeader> {
+        UncheckedHeader::at(self.bytes, position).filter(|header| self.passes_crc(position, header))
     }
 
     /// The position of the next run of intact batches that belongs to the log, or the end of the file.
     fn next_run(&self, mut position: usize) -> usize {
         while position < self.surroundings.data_end
-            && let Some(header) = Header::at(self.bytes, position)
+            && let Some(header) = UncheckedHeader::at(self.bytes, position)
         {
             if !self.is_plausible(position, &header) || !self.passes_crc(position, &header) {
                 position += 1;
@@ -202,24 +202,26 @@ impl Scan<'_> {
 
     /// A record's value can hold whole batches, but the rest of that record follows them. After a run of the log itself comes
     /// the end of the file, a damaged batch, or zeros.
-    fn ends_like_a_log(&self, last: &Header) -> bool {
+    fn ends_like_a_log(&self, last: &UncheckedHeader) -> bool {
         let rest = &self.bytes[last.end..];
         let is_zeroed =
             rest.get(size_of::<i64>()..HEADER_LEN).is_some_and(|header| header.iter().all(|byte| *byte == 0));
         rest.is_empty()
             || is_zeroed
             || rest.starts_with(&last.end_offset().to_be_bytes())
-            || Header::at(self.bytes, last.end).is_some_and(|next| self.is_plausible(last.end, &next))
+            || UncheckedHeader::at(self.bytes, last.end)
+                .is_some_and(|next| self.is_plausible(last.end, &next))
     }
 
     /// Keeps a batch that passes its CRC, unless its offsets are unknown. Returns its end.
-    fn keep(&mut self, position: usize, found: Header) -> usize {
+    fn keep(&mut self, position: usize, found: UncheckedHeader) -> usize {
         let Some(base_offset) = self.base_offset(position, &found) else { return found.end };
         if position > self.kept_end || self.surroundings.is_dense && base_offset > self.next_offset() {
             self.drop_up_to(position, base_offset);
         }
-        let right = Header { base_offset, leader_epoch: self.leader_epoch(&found), magic: MAGIC, ..found };
-        if Header::at(self.bytes, position) != Some(right) {
+        let right =
+            UncheckedHeader { base_offset, leader_epoch: self.leader_epoch(&found), magic: MAGIC, ..found };
+        if UncheckedHeader::at(self.bytes, position) != Some(right) {
             let mut batches = self.bytes[position..right.end].to_vec();
             right.repair(&mut batches);
             self.segment.edits.push(Edit {
@@ -239,7 +241,7 @@ impl Scan<'_> {
     fn drop_up_to(&mut self, position: usize, offset: i64) {
         let removed = self.kept_end..position;
         let is_one_batch =
-            Header::at(self.bytes, removed.start).is_some_and(|header| header.end == removed.end);
+            UncheckedHeader::at(self.bytes, removed.start).is_some_and(|header| header.end == removed.end);
         // At the end of the file, later batches or segments may be missing as well.
         let is_one_data_batch = is_one_batch && removed.len() != MARKER_LEN && position < self.bytes.len();
         let gap = self.next_offset()..offset;
@@ -254,7 +256,7 @@ impl Scan<'_> {
     }
 
     /// The offset at which the log continues after a batch, if the next batch or the end of the data shows that.
-    fn offset_after(&self, batch: &Header) -> Option<i64> {
+    fn offset_after(&self, batch: &UncheckedHeader) -> Option<i64> {
         if batch.end >= self.surroundings.data_end {
             return Some(self.surroundings.next_base.unwrap_or(self.surroundings.log_end));
         }
@@ -262,7 +264,7 @@ impl Scan<'_> {
     }
 
     /// The base offset that agrees with the batch's neighbours.
-    fn base_offset(&self, position: usize, batch: &Header) -> Option<i64> {
+    fn base_offset(&self, position: usize, batch: &UncheckedHeader) -> Option<i64> {
         let lowest = self.next_offset();
         let lowest_end = lowest.checked_add(batch.offset_count).filter(|end| *end <= self.offset_limit)?;
         if batch.base_offset == lowest {
@@ -289,7 +291,7 @@ impl Scan<'_> {
     }
 
     /// Leader epochs never fall, so an epoch outside those of the neighbours is wrong.
-    fn leader_epoch(&self, batch: &Header) -> i32 {
+    fn leader_epoch(&self, batch: &UncheckedHeader) -> i32 {
         let previous = self.segment.stamp.leader_epoch;
         if batch.leader_epoch == previous {
             return previous;
