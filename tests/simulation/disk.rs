@@ -248,10 +248,12 @@ impl Mount {
         (call, path).hash(&mut state.fingerprint);
         let fault = state.fault_for(call);
         drop(state);
+
         let result = match fault {
             Some(fault) => self.fail(fault, call, run),
             None => run(&self.disk.storage),
         };
+
         if result.is_ok() && call.is_change() && !path.ends_with(".lock") {
             let mut state = lock(&self.disk.state);
             state.note_change(call, path);
@@ -259,6 +261,7 @@ impl Mount {
                 *state.events.entry(event).or_default() += 1;
             }
         }
+
         if call.is_change() || fault.is_some() {
             trace(|| {
                 let thread = std::thread::current();

@@ -316,6 +316,7 @@ impl History {
             steps[0].open_faults.clear();
             steps[0].fault = None;
         }
+
         // Steps that restart or copy the store cost more.
         let spread = if matches!(settings.focus, Focus::Recovery | Focus::Administration | Focus::ShortLives)
         {
@@ -324,6 +325,7 @@ impl History {
             33
         };
         let count = 11 + generator.random.below(spread) as usize;
+
         while steps.len() < count {
             let step = generator.step();
             let has = |wanted| step.operations.iter().any(|(operation, _)| *operation == wanted);
@@ -333,6 +335,7 @@ impl History {
                 step.operations.iter().any(|(operation, _)| operation.is_administrative());
             let may_expire_ids = has(Operation::StepClock) && settings.focus == Focus::Everything;
             steps.push(step);
+
             // A copy or a restart must keep the change, before a roll or a checkpoint records it a second time.
             if is_administrative && generator.random.once_in(4) {
                 let copy =
@@ -402,6 +405,7 @@ impl Settings {
         ];
         let mut properties: Vec<_> =
             choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
+
         let focus = match random.below(24) {
             0 => Focus::Backups,
             1 | 2 => Focus::Truncations,
@@ -415,6 +419,7 @@ impl Settings {
             13 => Focus::ShortLives,
             _ => Focus::Everything,
         };
+
         properties.retain(|(_, value)| *value != UNSET);
         if focus == Focus::Offsets {
             // A later value replaces an earlier one.
@@ -424,6 +429,7 @@ impl Settings {
             // The cleaner's first look then comes a second after the start.
             properties.push(("log.cleaner.backoff.ms", "15000"));
         }
+
         let mode = match focus {
             Focus::Everything | Focus::Clients => {
                 *random.pick(&[Mode::Default, Mode::Default, Mode::KeepsOpenTransactions, Mode::Replicated])
@@ -454,6 +460,7 @@ impl Settings {
             Focus::Backups => 8,
             Focus::Truncations => *random.pick(&[1, 8]),
         };
+
         Self {
             focus,
             mode,
@@ -676,7 +683,8 @@ impl Generator {
         if meets_compaction && self.random.once_in(2) {
             operations.push(Operation::Compact);
         }
-        // So is a table's load.
+
+        // A table's load is brief too.
         let replaces_segments = operations.iter().any(|operation| {
             matches!(
                 operation,
@@ -686,10 +694,12 @@ impl Generator {
         if replaces_segments && self.operations.contains(&Operation::ReadTable) && self.random.once_in(3) {
             operations.push(*self.random.pick(&[Operation::KeepTable, Operation::ReadTable]));
         }
+
         // Alone, a crash finds a store at rest.
         if operations == [Operation::Crash] && self.random.once_in(2) {
             operations.push(*self.random.pick(&self.operations));
         }
+
         if let Some(alone) = operations.iter().find(|operation| operation.runs_alone()) {
             operations = vec![*alone];
         }

@@ -143,12 +143,14 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "updates of recovery checkpoints",
         "verified directories",
     ];
+
     let usual = EVENTS.iter().map(|event| (*event, histories / 50));
     let rare = COUNTED.iter().map(|(_, event)| *event).chain(jobs::kinds()).chain(damage::usual_files());
     for (event, floor) in usual.chain(rare.map(|event| (event, histories / 200))) {
         let count = coverage.events.get(event).copied().unwrap_or(0);
         assert!(count >= floor, "only {count} {event}");
     }
+
     for operation in Operation::all() {
         let count = coverage.succeeded.get(&operation).copied().unwrap_or(0);
         assert!(count >= histories / 100, "{operation:?} has succeeded only {count} times");
@@ -178,6 +180,7 @@ fn no_history_violates_an_invariant() {
     if ran_in_child() {
         return;
     }
+
     let first = variable("REDRIVE_FIRST_SEED").unwrap_or(0);
     let count = variable("REDRIVE_SEEDS").unwrap_or(SHORT_RUN);
     let mut coverage = Coverage::default();
@@ -193,6 +196,7 @@ fn no_history_violates_an_invariant() {
             }
         }
     }
+
     print_coverage(&coverage);
     if let Some((seed, invariant)) = failures.first() {
         assert!(variable("REDRIVE_SHRINK") != Some(0), "{} histories have failed", failures.len());

@@ -71,6 +71,7 @@ impl Observer<'_> {
             may_be_truncated: self.may_be_truncated || self.may_fail,
             ..Observation::default()
         };
+
         for name in TOPICS {
             let topic = self.store.get_topic(name);
             seen.topics.insert(name, topic.as_ref().map(version));
@@ -89,6 +90,7 @@ impl Observer<'_> {
                 }
             }
         }
+
         if !self.is_read_only {
             for id in PRODUCER_IDS.into_iter().chain(CLIENT_IDS) {
                 if let Some(identity) = self.tolerate("describe_transaction", self.identity(id))? {
@@ -155,8 +157,9 @@ impl Observer<'_> {
     /// Compares the group coordinator with a load of its log. No transaction may be open.
     pub(crate) fn check_followed_offsets(&self) -> Checked {
         let broker = self.store.broker();
-        // It catches up on this thread. Its answer depends on the other threads.
+        // This call catches up on the calling thread. Its answer depends on the other threads, and so is not checked.
         broker.are_offsets_loaded();
+
         let partitions = self.tolerate("group_partitions", block_on(broker.group_partitions()))?;
         for partition in partitions.unwrap_or_default() {
             let mut followed = BTreeMap::new();
@@ -175,6 +178,7 @@ impl Observer<'_> {
                     followed.insert((group.clone(), name), fetched);
                 }
             }
+
             let end = partition.partition().offsets().high_watermark;
             let end = if self.world.has_bug(Bug::LoadStopsEarly) { Offset(end.0 / 2) } else { end };
             let map = load_offsets(partition.partition().log(), Some(end));
@@ -186,6 +190,7 @@ impl Observer<'_> {
                     loaded.insert((group.id.clone(), name), FetchedOffset::Committed(offset.commit));
                 }
             }
+
             Invariant::Following
                 .require(followed == loaded, || format!("followed {followed:?}, loaded {loaded:?}"))?;
         }
@@ -241,6 +246,7 @@ pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
             found.last_update_timestamp_ms(),
         ))
     };
+
     let ids = Vec::from_iter(PRODUCER_IDS.into_iter().chain(CLIENT_IDS));
     let followed = Vec::from_iter(ids.iter().map(|id| describe(id)));
     let listing = store.broker().list_transactions(&TransactionFilter::default());
@@ -254,6 +260,7 @@ pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
             format!("{id} is {followed:?}, but the listing is {listing:?}")
         })?;
     }
+
     // The cleaner may replace a segment during the replay, and an id may expire.
     let loaded = Replay::open(world.disk.mount(), [DIRECTORY]).and_then(|replay| replay.run());
     let Some(loaded) = loaded.ok().filter(|loaded| loaded.is_complete()) else { return Ok(()) };

@@ -145,6 +145,7 @@ pub(crate) fn check_backup(
             let store = world.options().open(directory).ok().filter(|_| has_segments);
             return store.map_or(Ok(()), |store| check_opened(world, &store, &mut model, false));
         }
+
         verify(world, directory)?;
         world.count_event("checked backups", 1);
         match random.below(5) {
@@ -156,6 +157,7 @@ pub(crate) fn check_backup(
             },
         }
     };
+
     check().map_err(|violation| {
         Invariant::Backup.violated(format!("{:?}: {}", violation.invariant, violation.detail))
     })

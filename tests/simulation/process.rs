@@ -42,6 +42,7 @@ impl Process {
         let number = world.disk.process();
         world.model().opens += 1;
         let replicator = world.is_replicated().then(Arc::<Replicator>::default);
+
         let mut options = match world.settings.mode {
             Mode::Default => world.options(),
             Mode::KeepsOpenTransactions => world.options().keep_open_transactions(),
@@ -52,6 +53,7 @@ impl Process {
         } else if world.has_bug(Bug::CallbackPanics) {
             options = options.on_append(|partition| assert!(partition.partition == 0, "a planted panic"));
         }
+
         let process = Self {
             store: options.open(DIRECTORY)?,
             number,

@@ -53,12 +53,15 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
         events::take_counts();
         jobs::take_runs();
         let world = World::new(scheduler, &history, bug);
+
         let mut runner = Runner { world: &world, process: None, backups: Vec::new(), images: Vec::new() };
         let result = runner.run(&history);
+
         // After a violation, this only stops the threads.
         world.disk.crash(FaultKind::Kill, 0);
         drop(runner);
         vary_thresholds(0);
+
         events::take_counts().into_iter().for_each(|(event, count)| world.count_event(event, count));
         world.count_event("rotated ids", world.model().rotated_ids);
         world.count_event("expired ids", world.model().expired_ids);
@@ -66,6 +69,7 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
         let coverage = lock(&world.coverage).clone();
         Outcome { result, coverage, fingerprint: world.disk.fingerprint() }
     });
+
     let violation = match result {
         Ok(outcome) => return Outcome { fingerprint: outcome.fingerprint ^ schedule, ..outcome },
         Err(Failure::Hang(threads)) => {
@@ -253,6 +257,7 @@ impl Runner<'_> {
                 Action { world: self.world, process, operation, concurrent, random, backup: None };
             action.run().map(|()| action.backup)
         };
+
         let results: Vec<_> = match step.operations.len() {
             1 => vec![run(0)],
             count => thread::scope(|scope| {
@@ -346,6 +351,7 @@ impl Runner<'_> {
         let closed = process.end()?;
         trace(|| format!("  close: {:?}", closed.as_ref().map_err(ToString::to_string)));
         world.model().may_have_open = true;
+
         if is_healthy {
             closed.map_err(|error| Invariant::Availability.violated(format!("close failed: {error}")))?;
             if world.has_bug(Bug::CloseCorruptsSegment) {
@@ -360,10 +366,12 @@ impl Runner<'_> {
                 check_replayed_ids(world)?;
             }
         }
+
         // The next process may run on the same boot or after a reboot.
         if random.once_in(2) {
             world.crash(random.draw());
         }
+
         // A replica has no journal, and is replaced if it is damaged.
         if !world.is_replicated() {
             self.images.push(Image::take(world));

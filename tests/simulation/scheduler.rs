@@ -134,6 +134,7 @@ pub(crate) fn simulate<T: Send + 'static>(
         interpose::keep_freed_memory();
         grow_wait_queues();
     });
+
     let scheduler = Arc::new(Scheduler::new(seed, *monotonic));
     let first = scheduler.add_thread();
     let result = Arc::new(Mutex::new(None));
@@ -148,10 +149,12 @@ pub(crate) fn simulate<T: Send + 'static>(
         // This thread exits on the real kernel.
         drop(scheduler.wait_for_end());
     });
+
     let has_main_ended = scheduler.wait_for_end().threads.iter().all(|slot| slot.number != 0);
     if has_main_ended {
         main_thread.join().expect("its panics are caught");
     }
+
     let state = lock(&scheduler.state);
     reset_engine();
     *monotonic = state.now + Duration::from_secs(1);
@@ -368,6 +371,7 @@ impl State {
                     (_, Some(deadline)) => first_deadline = first_deadline.min(deadline),
                 }
             }
+
             if runnable.is_empty() {
                 runnable.extend(held.map(|(_, number)| number));
             }

@@ -104,6 +104,7 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     let logs = read_logs(topic)?;
     let step = world.model().step;
     let table = topic.table_with(options(world))?;
+
     let mut expected = Shown::default();
     let mut shown = Shown::default();
     for variant in variants(&logs) {
@@ -117,6 +118,7 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
             break;
         }
     }
+
     // The cleaner, retention or a marker may have changed the logs.
     if shown != expected && read_logs(topic)? != logs {
         return Ok(Ok(()));
@@ -127,6 +129,7 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     {
         return Ok(Err(violation));
     }
+
     let partition_records: usize = expected.partitions.iter().map(|(_, records)| records.len()).sum();
     let is_resumed = expected.len > 0 && table.stats()?.scanned_bytes == 0;
     world.count_event("compared tables", (expected.len > 0).into());
@@ -191,6 +194,7 @@ fn rest_of_transactions(
     let mut hidden = Vec::new();
     let mut ended = BTreeSet::new();
     let mut decompressor = Decompressor::new();
+
     while view.offsets().high_watermark.0 > end {
         let bytes = view.read(next, 1, ReadUpTo::HighWatermark, true)?.bytes;
         let Ok((frame, _)) = BatchFrame::parse(&bytes) else { break };
@@ -219,6 +223,7 @@ fn rest_of_transactions(
             }
         }
     }
+
     rest.sort_by_key(|record| record.offset);
     Ok((rest, optional, hidden))
 }
@@ -272,6 +277,7 @@ fn expect(logs: &[Log], step: usize) -> Shown {
             latest.entry(&record.key).or_default().insert(partition, record);
         }
     }
+
     let mut shown = Shown::default();
     let mut deciding = BTreeSet::new();
     let stride = latest.len().div_ceil(LOOKUPS_MAX);
@@ -292,6 +298,7 @@ fn expect(logs: &[Log], step: usize) -> Shown {
         }
     }
     shown.lookups.insert("absent".to_owned(), (None, None));
+
     for (partition, log) in (0..).zip(logs) {
         let mut live = log.records.clone();
         live.retain(|record| record.value.is_some() && latest[&*record.key][&partition] == record);
@@ -322,6 +329,7 @@ fn show<'k>(
     let mut reads = [Read::Lookups, Read::IsEmpty, Read::Len, Read::Records, Read::Snapshots];
     let first = world.model().step % reads.len();
     reads.rotate_left(first);
+
     for read in reads {
         match read {
             Read::Lookups => {

@@ -247,6 +247,7 @@ impl<'a> Action<'a> {
         let end = topic.partition(place.partition).ok().filter(|_| !self.world.is_replicated());
         let offset_min = end.map_or(0, |partition| partition.offsets().log_end_offset.0);
         let time_ms = self.world.scheduler.now_ms();
+
         let mut model = self.world.model();
         let step = model.step;
         let write = Write {
@@ -261,6 +262,7 @@ impl<'a> Action<'a> {
             offset_min,
             offset: None,
         };
+
         let serial = model.writes.len();
         trace(|| {
             format!(

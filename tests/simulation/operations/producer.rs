@@ -279,10 +279,11 @@ impl Action<'_> {
     fn add_record(&mut self, prepared: &mut Prepared, len: usize) -> Checked<bool> {
         let Some((chosen, mut key)) = self.choose_target() else { return Ok(false) };
         let Chosen { topic, place } = &chosen;
-        // There, the key has chosen the partition, and the store sets the timestamps.
+        // With the focus on tables, the key has chosen the partition, and the store sets the timestamps.
         let is_plain = self.world.settings.focus == Focus::Tables;
         let len = (len == LARGE_BYTES || !self.random.once_in(6)).then_some(len);
         let serial = self.register(prepared.number, &chosen, Target::Record { key: key.clone() }, len);
+
         let digits = serial.to_string();
         let transaction = &mut prepared.transaction;
         let sent = match len {
@@ -307,6 +308,7 @@ impl Action<'_> {
                 transaction.send_record(topic, place.partition, &record)
             }
         };
+
         self.added(prepared, serial, chosen, sent)
     }
 

@@ -128,16 +128,19 @@ impl Action<'_> {
         store.metrics();
         self.answer("check", store.check(), self.may_fail())?;
         self.answer("list_transactions", broker.list_transactions(&TransactionFilter::default()), true)?;
+
         let reader = *self.random.pick(&READERS);
         if !self.world.model().may_have_open && self.concurrent.is_empty() {
             let stable = block_on(broker.wait_for_stable_offsets(reader));
             self.answer("wait_for_stable_offsets", stable, self.may_fail())?;
         }
+
         if let Some(Chosen { topic, place }) = self.choose_partition() {
             let found = store.topic_by_id(topic_id(place.topic));
             Invariant::Topics.require(found.is_some() || self.may_be_interrupted(), || {
                 format!("topic {} is not found by its id", topic.name())
             })?;
+
             // Another broker's coordinator aborts a transaction that wrote nothing here.
             let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
             let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 0, end };
@@ -150,6 +153,7 @@ impl Action<'_> {
             let written = if codes == [[0]] { Ok(()) } else { Err(format!("error codes {codes:?}")) };
             self.answer("write_markers", written, self.may_be_interrupted())?;
         }
+
         self.finish("properties", store.properties()).map(drop)
     }
 }

@@ -190,6 +190,7 @@ impl Action<'_> {
         let is_unclean = self.may_expose(&topic) && !self.random.once_in(3);
         let batches =
             if is_unclean { self.unrelated_batches(&topic) } else { self.repeated_batches(partition)? };
+
         let offsets = partition.offsets();
         let replicator = self.process.replicator.as_ref().expect("a replicated store");
         *lock(&replicator.diverged) = Some(name.clone());
@@ -201,12 +202,14 @@ impl Action<'_> {
             batches: Vec::new(),
             diverged_at: Some(offsets.log_end_offset),
         });
+
         *epoch += 1;
         for mut batch in batches {
             let mut header = MutableBatch::parse(&mut batch).expect("a whole batch");
             header.set_base_offset(partition.offsets().log_end_offset).set_partition_leader_epoch(*epoch);
             partition.append_as_follower(&batch)?;
         }
+
         if is_unclean {
             self.expose(&topic, partition)?;
         } else {

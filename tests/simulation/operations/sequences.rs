@@ -79,6 +79,7 @@ impl Action<'_> {
                 sequencer.next_sequence = 0;
             }
         }
+
         let ProducerIdAndEpoch { producer_id, producer_epoch } = sequencer.producer;
         let mut batches = Vec::new();
         for _ in 0..*self.random.pick(&[1, 1, 2, BATCHES_RETAINED + 1]) {
@@ -93,10 +94,14 @@ impl Action<'_> {
                 return Ok(());
             }
         }
+
+        // The oldest batch that the log still remembers is sent again.
         let oldest = &batches[batches.len().saturating_sub(BATCHES_RETAINED)];
         if !self.must_know(chosen, oldest) || !self.deliver(chosen, oldest)? {
             return Ok(());
         }
+
+        // A batch that skips a sequence number, or starts an epoch with another number than 0, must be rejected.
         let next = sequencer.next_sequence;
         let (epoch, sequence) = *self.random.pick(&[(producer_epoch, next + 1), (producer_epoch + 1, next)]);
         let gap = self.unwanted(BatchBuilder::new(Offset(0)).producer(producer_id, epoch, sequence));
@@ -157,10 +162,12 @@ impl Action<'_> {
         let mut corrupt = self.unwanted(&mut BatchBuilder::new(Offset(0)));
         *corrupt.last_mut().expect("a record") ^= 1;
         self.require_rejected(&chosen, corrupt, CORRUPT_MESSAGE)?;
+
         // No coordinator knows of this transaction, so it would never end.
         let unverified =
             self.unwanted(BatchBuilder::new(Offset(0)).producer(ProducerId(8), 0, 0).transactional());
         self.require_rejected(&chosen, unverified, INVALID_TXN_STATE)?;
+
         // The other rules depend on the topic's settings and the clock.
         if self.may_be_interrupted() {
             return Ok(());

@@ -58,12 +58,14 @@ impl Client<'_> {
         let topic = one?.xor(other?);
         let topic = topic
             .ok_or_else(|| Invariant::Topics.violated("not exactly one creation has succeeded".to_owned()))?;
+
         let table = topic.table()?;
         let mut transaction = store.producer(name)?.begin()?;
         transaction.set_position(name, &topic, 0, 1)?;
         if self.random.once_in(2) {
             transaction.send(&topic, 0, "key", "value")?;
         }
+
         let commit_and_wait = || transaction.commit().and_then(|()| topic.wait(0, 100, Duration::MAX));
         let (waited, deleted) = concurrently(commit_and_wait, || {
             self.linger();
@@ -74,12 +76,14 @@ impl Client<'_> {
             }
             deleted.unwrap_or_else(|panic| resume_unwind(panic))
         });
+
         deleted?;
         refused("a wait", waited)?;
         refused("a read", topic.read_committed(0, ..))?;
         refused("a table", table.get("key"))?;
         refused("an append", topic.append(0, "key", "value"))?;
         refused("compaction", topic.compact())?;
+
         // A store that has stopped leaves the positions to the next open.
         store.check()?;
         let left = block_on(store.broker().fetch_offsets(name, None, false))?;

@@ -144,12 +144,14 @@ pub(super) struct Round {
 pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
     let mut random = Rng::new(seed);
     let settings = Settings::generate(&mut random);
+
     // Each race lacks many operations, so that the others meet often.
     let mut operations = Vec::new();
     for (operation, weight) in WEIGHTS {
         let factor = if operation == Operation::Commit { 1 } else { *random.pick(&[0, 0, 1, 3]) };
         operations.extend((0..weight * factor).map(|_| operation));
     }
+
     let needs_timeouts = matches!(settings.durability, Durability::Group(group) if !group.interval.is_zero());
     let mut rounds = Vec::new();
     for _ in 0..ROUNDS {
@@ -180,6 +182,7 @@ pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
             clients,
         });
     }
+
     // The last round leads to a restart, with a snapshot from a table that was just loaded.
     let end = *random.pick(&[Operation::Close, Operation::Crash]);
     let clients = vec![
@@ -188,6 +191,7 @@ pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
         vec![*random.pick(&operations)],
     ];
     rounds.push(Round { seed: random.draw(), has_timeouts: needs_timeouts, window: None, clients });
+
     // After a fault, the coordinator retries with a backoff.
     for round in &mut rounds {
         let mut operations = round.clients.iter().flatten();
@@ -212,6 +216,7 @@ impl Settings {
             ("redrive.journal.file.bytes", &["4096", "65536"]),
             ("redrive.max.open.files", &["4", "1000", "1000"]),
         ];
+
         let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(2) };
         let durability = match random.below(8) {
             0 => Durability::PageCache,

@@ -106,6 +106,7 @@ impl Race<'_> {
         if let Some(window) = round.window {
             preemption::overtake(window, &mut Rng::new(!round.seed));
         }
+
         let mut new_client = || Client { race: self, session, random: Rng::new(random.draw()) };
         let results = thread::scope(|scope| {
             let mut threads = Vec::new();
@@ -124,6 +125,7 @@ impl Race<'_> {
                 threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))),
             )
         });
+
         let mut succeeded = results.into_iter().collect::<Checked<Vec<_>>>()?.concat();
         if session.has_faulted.load(Relaxed) {
             // A store that still acknowledges a commit must also show it.

@@ -76,6 +76,7 @@ impl Session {
         for (property, value) in &settings.properties {
             options = options.set(property, value);
         }
+
         let calls_until_panic = Arc::new(AtomicU64::new(0));
         let appends = AtomicU64::new(0);
         let calls = Arc::clone(&calls_until_panic);
@@ -89,6 +90,7 @@ impl Session {
             }
         });
         let store = options.open(directory)?;
+
         let mut topics = Vec::new();
         for name in TOPICS {
             let mut config =
@@ -99,6 +101,7 @@ impl Session {
             }
             topics.push(store.get_topic(name).map_or_else(|| store.create_topic(name, config), Ok)?);
         }
+
         Ok(Self {
             store,
             process,

@@ -173,12 +173,14 @@ impl Round<'_> {
             Operation::DeleteRecords => self.delete_records(&mut steps),
             Operation::Client => self.commit_as_client(&mut steps, random),
         };
+
         let fate = match &result {
             Ok(fate) => *fate,
             Err(StoreError::Conflict { key, .. }) => Fate::Conflict(key[0].into()),
             Err(StoreError::OffsetConflict { .. }) => Fate::Conflict(STREAM),
             Err(_) => Fate::Unknown,
         };
+
         let returned = self.next();
         if operation == Operation::DeleteRecords && fate == Fate::Unknown {
             // An interrupted deletion may have removed only some segments.
@@ -429,6 +431,7 @@ impl Round<'_> {
                 agrees &= snapshot.record(key)?.map(|found| found.offset()) == Some(record.offset());
             }
         }
+
         let value =
             |key: &[u8]| decode(records.iter().find(|one| one.key() == Some(key)).and_then(Record::value));
         for pair in PAIRS {
@@ -437,6 +440,7 @@ impl Round<'_> {
         if !agrees {
             lock(&self.torn_snapshots).push(format!("{records:?}"));
         }
+
         if self.has_only_producers && self.omission.is_none() {
             steps.extend((0..COMPACTED_KEYS).map(|key| Step::Read { key, value: value(&name(key)) }));
         }

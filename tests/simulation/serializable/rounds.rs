@@ -206,6 +206,7 @@ fn run_threads(
     if let Some(window) = window {
         preemption::overtake(window, &mut random);
     }
+
     thread::scope(|scope| {
         let mut threads = Vec::new();
         for (number, operations) in plan.iter().enumerate() {
