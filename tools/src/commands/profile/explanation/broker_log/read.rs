@@ -36,6 +36,9 @@ pub(crate) struct BrokerLog {
     pub(crate) unparsed_lines: u64,
     /// The file and line number of the first.
     pub(crate) first_unparsed_line: Option<String>,
+    /// The time of each broker's last line, in the log's own time zone.
+    #[serde(skip)]
+    pub(crate) last_line_ms: BTreeMap<Option<i32>, i64>,
     /// The code of the group coordinator's last load.
     #[serde(skip)]
     pub(crate) loader: Option<Loader>,
@@ -127,7 +130,13 @@ fn read_file(path: &Path, readers: &mut [Reader], cleaner: &mut CleanerLog) -> i
 
 impl Reader {
     fn end_file(&mut self, order: Order, time: Option<Time>) -> io::Result<()> {
-        self.before_start = None;
+        // The file ends during the startup of a new process, so the old one is no longer loading.
+        if let Some(at) = self.before_start.take() {
+            self.brokers
+                .clone()
+                .into_iter()
+                .try_for_each(|broker| self.add(broker, order, (at, Event::Restarted)))?;
+        }
         if self.brokers.is_empty() {
             self.quiet_end = self.quiet_end.max(time);
         }
@@ -152,6 +161,7 @@ impl Reader {
                 _ => None,
             });
             log.loader = loader.or(log.loader);
+            log.last_line_ms.extend(events.iter().rev().find_map(|(time, _)| Some((broker, (*time)?.ms))));
             log.early_answers.extend(early_answers::find(broker, &events));
             let loads = self.coordinator.choose::<fn(&[Timed]) -> _>(loads, group_loads::loads)(&events);
             log.windows.extend(windows(self.coordinator, broker, loads));
