@@ -15,8 +15,10 @@ use serde::Serialize;
 
 use super::discovery::Discovery;
 use super::gate::{Gate, Goal};
+use super::loading::{Progress, RESTART_WARNING};
 use super::names::Names;
-use super::poller::{LinkId, Poller, Settings};
+use super::poller::{LinkId, Poller, Settings, State};
+use super::question::DEFAULT_ID_PREFIX;
 use super::restart::{self, Restart};
 use super::windows::{REPEATED_ELECTION, Report, Window};
 use super::{formats, http};
@@ -36,6 +38,8 @@ const TICK: Duration = Duration::from_millis(20);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a closed gate may say why.
 const GATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often it repeats the same reason with a new estimate of a load's time left.
+const TIME_LEFT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
@@ -96,7 +100,7 @@ pub(crate) struct ProbeArgs {
     out: Option<PathBuf>,
 
     /// Prefix of the transactional ids and groups to ask about, to match an ACL
-    #[arg(long, value_name = "PREFIX", default_value = "redrive-probe-")]
+    #[arg(long, value_name = "PREFIX", default_value = DEFAULT_ID_PREFIX)]
     id_prefix: String,
 
     /// Output format
@@ -125,6 +129,31 @@ struct Probe<'a> {
     printed: usize,
     /// Whether every partition has been probed, apart from those of a coordinator that appeared later.
     has_covered: bool,
+}
+
+/// What one pass of the main thread takes from the poller's state, to print it without the lock.
+struct Update {
+    warnings: Vec<String>,
+    /// The windows that have ended since the last pass.
+    windows: Vec<Window>,
+    /// The number of partitions or ids, once each has been probed.
+    coverage: Option<String>,
+    has_answers: bool,
+    /// Whether some partition has never been probed for want of a login. It is then neither available nor in a window.
+    is_locked_out: bool,
+    /// The description of the cluster, if the gate's state is reached.
+    outcome: Option<String>,
+    slowest_load: Option<Progress>,
+    /// The report, if the files in `--out` are due.
+    report_to_save: Option<Report>,
+}
+
+/// Says why a gate is closed, without flooding the terminal.
+struct WaitingMessages {
+    said_at: Instant,
+    /// The obstacle in the last message.
+    obstacle: String,
+    has_warned_about_restart: bool,
 }
 
 /// A line of `--format ndjson`.
@@ -158,7 +187,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
         names: names.as_ref(),
         id_prefix: &args.id_prefix,
         interval: args.interval,
-        watches_replicas: args.wait_for.is_some(),
+        is_gate: args.wait_for.is_some(),
         is_exporter,
     };
     let gate = args.wait_for.map(|goal| Gate::new(goal, args.stable_for));
@@ -231,74 +260,90 @@ impl Probe<'_> {
         spawn: impl Fn(LinkId) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let Self { args, client, .. } = *self;
-        let (started, mut saved, mut running, mut is_probing) =
-            (Instant::now(), Instant::now(), BTreeSet::new(), false);
-        let (cluster_id, mut said) =
-            (poller.state.lock().report.cluster_id.clone(), (started, String::new()));
+        let cluster_id = poller.state.lock().report.cluster_id.clone();
+        let started = Instant::now();
+        let mut saved_at = started;
+        let mut running = BTreeSet::new();
+        let mut was_covered = false;
+        let mut messages =
+            WaitingMessages { said_at: started, obstacle: String::new(), has_warned_about_restart: false };
+
         while !client.cancel.is_cancelled() {
             let mut state = poller.state.lock();
             state.fatal.take().map_or(Ok(()), Err)?;
             let links = |&id: &i32| state.topology.topics.iter().map(move |topic| (id, topic.coordinator));
             let mut new = state.topology.brokers.keys().flat_map(links).filter(|&link| running.insert(link));
             new.try_for_each(&spawn)?;
-            state.observe_silent_brokers();
-            let outcome = self.gate.as_mut().and_then(|gate| gate.update(&state));
-            let (warnings, report) = (mem::take(&mut state.warnings), &state.report);
-            let windows = report.unseen(&mut self.printed);
-            let all = counted(report.partitions.len() as u64, report.noun());
-            let was_probing = mem::replace(&mut is_probing, report.covers_all());
-            let limit = if report.has_answers() { args.duration } else { Some(client.timeout()) };
-            self.has_covered |= is_probing;
-            // Without a login, a partition is neither available nor in a window.
-            let is_locked_out = !self.has_covered && state.links.values().any(|link| link.lacks_credentials);
-            let due = args.out.as_ref().filter(|_| saved.elapsed() >= SAVE_INTERVAL);
-            let due = due.map(|dir| (dir, state.snapshot()));
+            let update = self.update(&mut state, args.out.is_some() && saved_at.elapsed() >= SAVE_INTERVAL);
             drop(state);
 
-            warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
-            if is_probing && !was_probing {
+            update.warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
+            if let Some(all) = update.coverage.as_ref().filter(|_| !was_covered) {
                 let interval = duration(args.interval);
                 console.say(Style::Dim, format!("probing {all} every {interval}; Ctrl-C stops"));
             }
+            was_covered = update.coverage.is_some();
             let wrap = console.wrap();
-            if let Err(error) = print(&mut *console.out, args.format, wrap, &cluster_id, &windows) {
+            if let Err(error) = print(&mut *console.out, args.format, wrap, &cluster_id, &update.windows) {
                 console.finish(Err(error), Status::Fine)?;
                 // The reader has left. A gate's result is its exit status, so it continues.
                 if self.gate.is_none() {
                     return Ok(());
                 }
             }
-            if let Some((dir, report)) = due {
-                save(dir, &report)?;
-                saved = Instant::now();
+            if let (Some(dir), Some(report)) = (&args.out, &update.report_to_save) {
+                save(dir, report)?;
+                saved_at = Instant::now();
             }
-            if let Some(outcome) = outcome
-                && self.decide_gate(poller, &outcome, console)?
+
+            if let Some(outcome) = &update.outcome
+                && self.decide_gate(poller, outcome, console)?
             {
                 return Ok(());
             }
+            let load = update.slowest_load.as_ref();
+            let limit = if update.has_answers { args.duration } else { Some(client.timeout()) };
             match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
                 Some(obstacle) if self.started.elapsed() >= client.timeout() => {
                     let limit = duration(client.timeout());
-                    console.say(Style::Bad, format!("not ready after {limit} (--timeout): {obstacle}"));
+                    let reason = with_time_left(obstacle, load);
+                    console.say(Style::Bad, format!("not ready after {limit} (--timeout): {reason}"));
                     return Ok(());
                 }
-                Some(obstacle) if said.0.elapsed() >= GATE_INTERVAL && said.1 != *obstacle => {
-                    console.say(Style::Dim, format!("waiting: {obstacle}"));
-                    said = (Instant::now(), obstacle.clone());
-                }
-                None if is_locked_out && started.elapsed() >= client.timeout() => {
+                Some(obstacle) => messages.say(obstacle, load, console),
+                None if update.is_locked_out && started.elapsed() >= client.timeout() => {
                     return Err(Failure::Input(client.timed_out("cannot log in to every coordinator")));
                 }
                 None if self.has_covered && limit.is_some_and(|limit| started.elapsed() >= limit) => {
                     return Ok(());
                 }
-                _ => {}
+                None => {}
             }
             client.sleep(TICK);
         }
+
         // An interrupted gate must not look open.
         self.gate.as_ref().map_or(Ok(()), |_| Err(Failure::Interrupted))
+    }
+
+    /// Updates the gate, and takes what is new from the state.
+    fn update(&mut self, state: &mut State, is_save_due: bool) -> Update {
+        state.observe_silent_brokers();
+        let outcome = self.gate.as_mut().and_then(|gate| gate.update(state));
+
+        let report = &state.report;
+        let coverage = report.covers_all().then(|| counted(report.partitions.len() as u64, report.noun()));
+        self.has_covered |= coverage.is_some();
+        Update {
+            windows: report.unseen(&mut self.printed),
+            coverage,
+            has_answers: report.has_answers(),
+            is_locked_out: !self.has_covered && state.links.values().any(|link| link.lacks_credentials),
+            outcome,
+            slowest_load: state.slowest_load(),
+            warnings: mem::take(&mut state.warnings),
+            report_to_save: is_save_due.then(|| state.snapshot()),
+        }
     }
 
     /// Prints the verdict of a gate whose state is reached, and returns whether there is one. Waiting longer would not make
@@ -330,6 +375,29 @@ impl Probe<'_> {
         }
         Ok(true)
     }
+}
+
+impl WaitingMessages {
+    fn say(&mut self, obstacle: &str, load: Option<&Progress>, console: &mut Console) {
+        let silence = self.said_at.elapsed();
+        let has_new_obstacle = obstacle != self.obstacle && silence >= GATE_INTERVAL;
+        let has_new_estimate = load.is_some() && silence >= TIME_LEFT_INTERVAL;
+        if !has_new_obstacle && !has_new_estimate {
+            return;
+        }
+
+        if let Some(load) = load.filter(|_| !self.has_warned_about_restart) {
+            console.say(Style::Warning, format!("{}. {RESTART_WARNING}", load.headline()));
+            self.has_warned_about_restart = true;
+        }
+        console.say(Style::Dim, format!("waiting: {}", with_time_left(obstacle, load)));
+        self.said_at = Instant::now();
+        obstacle.clone_into(&mut self.obstacle);
+    }
+}
+
+fn with_time_left(obstacle: &str, load: Option<&Progress>) -> String {
+    load.map_or_else(|| obstacle.to_owned(), |load| format!("{obstacle}; {}", load.time_left()))
 }
 
 fn spawn<'scope>(

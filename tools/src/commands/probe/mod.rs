@@ -1,4 +1,8 @@
 //! `redrive probe`: records when the coordinators of a live cluster are unavailable.
+//!
+//! `command` starts a `poller`, whose threads send each coordinator a `question`, and record the answers as `windows`.
+//! `discovery` and `names` find the coordinators, and `elections` decides whether an answer can be trusted. `gate` and
+//! `restart` implement `--wait-for`, and `loading` estimates the time left. `formats` and `http` present the result.
 
 mod command;
 mod discovery;
@@ -6,6 +10,7 @@ mod elections;
 mod formats;
 mod gate;
 mod http;
+pub(super) mod loading;
 mod names;
 mod poller;
 mod question;

@@ -17,6 +17,7 @@ use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
 use super::elections::Elections;
+use super::loading::{LoadWatch, Progress};
 use super::names::Names;
 use super::question::{Answer, ask, previous_epochs, probe_ids};
 use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject, USUAL_MIN_ISR};
@@ -41,8 +42,8 @@ pub(super) struct Settings<'a> {
     pub(super) names: Option<&'a Names>,
     pub(super) id_prefix: &'a str,
     pub(super) interval: Duration,
-    /// Whether every poll also fetches the metadata.
-    pub(super) watches_replicas: bool,
+    /// Whether the probe is a gate. Every poll then also fetches the metadata, and loads are timed.
+    pub(super) is_gate: bool,
     /// Whether a broker that refuses the connection from the start is an outage, and not the end of the probe.
     pub(super) is_exporter: bool,
 }
@@ -86,6 +87,8 @@ pub(super) struct Link {
     min_isr_read: Option<Instant>,
     /// Whether the broker applies it even to a partition with fewer replicas, as Kafka did before 3.7.
     is_min_isr_strict: bool,
+    /// The coordinator's load, which only a gate follows.
+    load: LoadWatch,
 }
 
 impl<'a> Poller<'a> {
@@ -171,7 +174,7 @@ impl<'a> Poller<'a> {
                 broker = self.client.broker(&state.topology.brokers[&id]);
                 state.links.entry(link).or_default().wait = broker.wait();
             }
-            let refreshes = self.settings.watches_replicas
+            let refreshes = self.settings.is_gate
                 || refreshed.is_none_or(|at| at.elapsed() >= METADATA_INTERVAL)
                 || state.suspects_an_election();
             drop(state);
@@ -240,6 +243,7 @@ impl<'a> Poller<'a> {
         let reads_min_isr = state.needs_min_isr(link, &asked);
         drop(state);
         if asked.is_empty() {
+            self.follow_load(link, broker, &[]);
             return Ok(refreshes);
         }
         if reads_min_isr {
@@ -254,10 +258,14 @@ impl<'a> Poller<'a> {
             ));
         }
         let unexplained = state.loads_without_history(&asked, &response);
+        let mut answers = Vec::new();
         for (partition, asked) in asked.into_iter().zip(&ids) {
             match response.cause(asked) {
                 _ if state.topology.leaders[partition].id != id => {}
                 Ok(cause) => {
+                    if let Subject::Partition(number) = state.report.partitions[partition].subject {
+                        answers.push((number as i32, cause));
+                    }
                     state.follow_elections(partition, cause, now_ms);
                     let cause = cause.or(state.check_isr(partition));
                     state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err));
@@ -270,8 +278,37 @@ impl<'a> Poller<'a> {
             }
         }
         drop(state);
+        self.follow_load(link, broker, &answers);
         self.read_missed_elections(link, broker, &unexplained);
         Ok(true)
+    }
+
+    /// Times a coordinator's load for a gate. `answers` has the number of each partition, and why it is not served.
+    fn follow_load(
+        &self,
+        link @ (_, coordinator): LinkId,
+        broker: &mut Broker<'_>,
+        answers: &[(i32, Option<Cause>)],
+    ) {
+        if !self.settings.is_gate {
+            return;
+        }
+        let mut state = self.state.lock();
+        let now_ms = state.now_ms();
+        let needs_sizes = state.links.entry(link).or_default().load.observe(now_ms, answers);
+        drop(state);
+        if !needs_sizes {
+            return;
+        }
+
+        // Without the sizes, which need DESCRIBE on the cluster, the estimate counts partitions.
+        let numbers: Vec<_> = answers.iter().map(|(number, _)| *number).collect();
+        let bytes = broker.partition_sizes(coordinator.topic(), &numbers).unwrap_or_default();
+        if broker.is_connected() {
+            let mut state = self.state.lock();
+            state.answer(link);
+            state.links.entry(link).or_default().load.bytes = bytes;
+        }
     }
 
     /// Counts the elections since each partition's last write, for loads that the probe found running. `loads` has the numbers
@@ -336,6 +373,14 @@ impl State {
 
     pub(super) fn snapshot(&mut self) -> Report {
         self.report.snapshot(self.now_ms())
+    }
+
+    /// The load that is expected to end last, if a coordinator that answers is loading.
+    pub(super) fn slowest_load(&self) -> Option<Progress> {
+        let now_ms = self.now_ms();
+        let answering = self.links.iter().filter(|(_, link)| link.answered_ms.is_some());
+        let loads = answering.filter_map(|(&(broker, of), link)| link.load.open_load(broker, of, now_ms));
+        loads.map(|load| load.progress()).max_by(|a, b| a.seconds_left().total_cmp(&b.seconds_left()))
     }
 
     /// Records the brokers that leave a request unanswered.

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use kafka_protocol::messages::{
-    DescribeTransactionsRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
+    DescribeTransactionsRequest, ListOffsetsRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use redrive::internals::ColdCollect;
@@ -18,6 +19,13 @@ use redrive::transaction_log::partition_for;
 use super::windows::Cause;
 use crate::cluster::{Broker, ClusterError, topic_name};
 use crate::input::coordinator::Coordinator;
+
+/// The start of the ids that are asked about, unless `--id-prefix` names another.
+pub(super) const DEFAULT_ID_PREFIX: &str = "redrive-probe-";
+/// The replica id with which a client asks.
+const CONSUMER: i32 = -1;
+/// Makes ListOffsets return the record with the largest timestamp (KIP-734).
+const MAX_TIMESTAMP: i64 = -3;
 
 /// A coordinator's response.
 pub(super) struct Answer {
@@ -75,11 +83,32 @@ pub(super) fn previous_epochs(
         .with_topic(topic_name(Coordinator::Group.topic()))
         .with_partitions(partitions.collect());
     let request =
-        OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+        OffsetForLeaderEpochRequest::default().with_replica_id(CONSUMER.into()).with_topics(vec![topic]);
     let response = broker.call(&request, 3..=4)?;
     broker.throttle(response.throttle_time_ms);
     let found = response.topics.iter().flat_map(|topic| &topic.partitions).filter(|one| one.error_code == 0);
     Ok(found.map(|one| (one.partition, one.leader_epoch)).cold_collect())
+}
+
+/// The Unix time in ms of the newest record in these partitions, if they have one.
+pub(super) fn last_write_ms(
+    broker: &mut Broker<'_>,
+    of: Coordinator,
+    partitions: &[i32],
+) -> Result<Option<u64>, ClusterError> {
+    let newest = |number: &i32| {
+        ListOffsetsPartition::default().with_partition_index(*number).with_timestamp(MAX_TIMESTAMP)
+    };
+    let topic = ListOffsetsTopic::default()
+        .with_name(topic_name(of.topic()))
+        .with_partitions(partitions.iter().map(newest).collect());
+    let request = ListOffsetsRequest::default().with_replica_id(CONSUMER.into()).with_topics(vec![topic]);
+    let response = broker.call(&request, 7..=7)?;
+    broker.throttle(response.throttle_time_ms);
+
+    // The timestamp is -1 for an empty partition, and after an error.
+    let found = response.topics.iter().flat_map(|topic| &topic.partitions);
+    Ok(found.filter_map(|partition| u64::try_from(partition.timestamp).ok()).max())
 }
 
 /// Returns the error code for one id with this prefix.

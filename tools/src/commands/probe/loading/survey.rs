@@ -1,0 +1,239 @@
+//! Asks every coordinator whether it is loading, for a command that has other work to do with the same client.
+//!
+//! The probe's poller keeps a connection for each coordinator, and runs until the client is cancelled. A survey sends the
+//! same requests over the client's shared connections, and sends them only once unless it finds a load.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::progress::OpenLoad;
+use super::watch::LoadWatch;
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topic, Topology};
+use crate::commands::probe::question::{DEFAULT_ID_PREFIX, ask, last_write_ms, probe_ids};
+use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
+use crate::output::console::Console;
+use crate::output::text::now_ms;
+
+/// The time between the requests to a broker during a load.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// How often the waiting thread looks at the answers.
+const TICK: Duration = Duration::from_millis(5);
+/// How long a load is timed before its first report.
+const TIMING_PERIOD: Duration = Duration::from_millis(1400);
+/// How long to wait for a silent broker if no other one is loading.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// A node id, and one of that broker's coordinators.
+type CoordinatorId = (i32, Coordinator);
+
+/// The answers of a cluster's coordinators, which a thread for each broker keeps up to date.
+pub(crate) struct Survey<'a> {
+    client: &'a Client,
+    /// The brokers and leaders at the start.
+    topology: Topology,
+    started: Instant,
+    /// `started` as Unix time in ms.
+    started_ms: u64,
+    answers: Mutex<Answers>,
+}
+
+#[derive(Default)]
+struct Answers {
+    watches: BTreeMap<CoordinatorId, LoadWatch>,
+    /// The error of each coordinator whose last request failed.
+    errors: BTreeMap<CoordinatorId, ClusterError>,
+    /// The brokers whose first requests have not ended.
+    awaited: BTreeSet<i32>,
+    has_seen_load: bool,
+}
+
+/// What a survey knows at one moment.
+pub(crate) struct SurveyResult {
+    pub(crate) loads: Vec<OpenLoad>,
+    /// Whether any answer so far has reported a load.
+    pub(crate) has_seen_load: bool,
+    /// Why some coordinator's state is unknown.
+    pub(crate) obstacle: Option<String>,
+}
+
+impl<'a> Survey<'a> {
+    /// Finds the leaders of the `chosen` coordinators, or else of each that the cluster has. It retries like any live command.
+    pub(crate) fn connect(
+        client: &'a Client,
+        chosen: Option<&[Coordinator]>,
+        console: &mut Console,
+    ) -> Result<Self, Failure> {
+        let started = Instant::now();
+        let started_ms = now_ms().unsigned_abs();
+        let mut bootstrap = Bootstrap::new(client, chosen.unwrap_or(&Coordinator::ALL));
+        let topology = client.retry_and_warn(console, || match chosen {
+            Some(_) => bootstrap.topology(),
+            // A denial shows in the answers, so no request tests the ACLs.
+            None => bootstrap.discover(&|_, _| Ok(0)).map(|(topology, _)| topology),
+        })?;
+
+        let answers = Answers { awaited: topology.brokers.keys().copied().collect(), ..Answers::default() };
+        Ok(Self { client, topology, started, started_ms, answers: Mutex::new(answers) })
+    }
+
+    /// Runs `work` once the coordinators have answered and any load has been timed briefly, and follows the loads until it
+    /// returns. Returns its result and the last answers. The client is cancelled afterwards.
+    pub(crate) fn during<T>(
+        &self,
+        work: impl FnOnce(SurveyResult) -> Result<T, Failure>,
+    ) -> Result<(T, SurveyResult), Failure> {
+        thread::scope(|scope| {
+            // The scope waits for its threads, also after an error or a panic.
+            let _stop = CancelOnDrop(self.client);
+            for (&id, address) in &self.topology.brokers {
+                thread::Builder::new()
+                    .spawn_scoped(scope, move || self.follow(id, address))
+                    .map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))?;
+            }
+
+            while !self.has_first_result() {
+                self.client.sleep(TICK);
+            }
+            if self.client.cancel.is_cancelled() {
+                return Err(Failure::Interrupted);
+            }
+            let done = work(self.result())?;
+            Ok((done, self.result()))
+        })
+    }
+
+    fn has_first_result(&self) -> bool {
+        let answers = self.answers.lock();
+        let elapsed = self.started.elapsed();
+        if self.client.cancel.is_cancelled() {
+            true
+        } else if answers.has_seen_load {
+            elapsed >= TIMING_PERIOD
+        } else {
+            answers.awaited.is_empty() || elapsed >= SILENCE_MAX
+        }
+    }
+
+    fn result(&self) -> SurveyResult {
+        let answers = self.answers.lock();
+        let now_ms = self.now_ms();
+        let answering = answers.watches.iter().filter(|(id, _)| !answers.errors.contains_key(id));
+        let loads = answering.filter_map(|(&(broker, of), watch)| watch.open_load(broker, of, now_ms));
+
+        let error = answers.errors.values().next().map(ToString::to_string);
+        let silence = answers.awaited.first().map(|id| format!("broker {id} has not answered"));
+        SurveyResult {
+            loads: loads.collect(),
+            has_seen_load: answers.has_seen_load,
+            obstacle: error.or(silence),
+        }
+    }
+
+    /// Unix time in ms that never jumps.
+    fn now_ms(&self) -> u64 {
+        self.started_ms + self.started.elapsed().as_millis() as u64
+    }
+
+    /// Asks one broker once, and then repeatedly if any broker has been loading.
+    fn follow(&self, id: i32, address: &str) {
+        self.ask_broker(id, &mut self.client.broker(address), Some(&self.topology));
+        self.answers.lock().awaited.remove(&id);
+
+        let mut broker = None;
+        loop {
+            self.client.sleep(INTERVAL);
+            if self.client.cancel.is_cancelled() {
+                return;
+            }
+            let has_seen_load = self.answers.lock().has_seen_load;
+            if has_seen_load {
+                self.ask_broker(id, broker.get_or_insert_with(|| self.client.broker(address)), None);
+            }
+        }
+    }
+
+    /// Without a `topology`, the broker is asked for it, because an election can move a load.
+    fn ask_broker(&self, id: i32, broker: &mut Broker<'_>, topology: Option<&Topology>) {
+        for topic in &self.topology.topics {
+            let key = (id, topic.coordinator);
+            // Brokers log each denied request.
+            if matches!(self.answers.lock().errors.get(&key), Some(ClusterError::Fatal(_))) {
+                continue;
+            }
+            let result = match topology {
+                Some(known) => self.ask_coordinator(id, broker, topic, known),
+                None => Topology::fetch(broker, &[topic.coordinator])
+                    .and_then(|current| self.ask_coordinator(id, broker, topic, &current)),
+            };
+            let errors = &mut self.answers.lock().errors;
+            match result {
+                Ok(()) => errors.remove(&key),
+                Err(error) => errors.insert(key, error),
+            };
+        }
+    }
+
+    fn ask_coordinator(
+        &self,
+        id: i32,
+        broker: &mut Broker<'_>,
+        topic: &Topic,
+        topology: &Topology,
+    ) -> Result<(), ClusterError> {
+        let of = topic.coordinator;
+        let ids = probe_ids(DEFAULT_ID_PREFIX, topic.partitions);
+        let mut led = Vec::new();
+        for ((coordinator, number), leader) in topology.partitions().zip(&topology.leaders) {
+            if coordinator == of && leader.id == id {
+                led.extend(ids.get(number).map(|name| (number as i32, name)));
+            }
+        }
+
+        let mut causes = Vec::new();
+        if !led.is_empty() {
+            let answer = ask(broker, of, led.iter().map(|&(_, name)| name.clone()))?;
+            for &(number, name) in &led {
+                // The usual remedy for a denial names an option that only the probe has.
+                let denied = |_| {
+                    ClusterError::Fatal(format!(
+                        "broker {id} did not describe the {} {DEFAULT_ID_PREFIX}*, which needs a DESCRIBE ACL",
+                        of.id_noun()
+                    ))
+                };
+                causes.push((number, answer.cause(name).map_err(denied)?));
+            }
+        }
+
+        let mut answers = self.answers.lock();
+        let watch = answers.watches.entry((id, of)).or_default();
+        if !watch.observe(self.now_ms(), &causes) {
+            return Ok(());
+        }
+        let pending = watch.pending();
+        answers.has_seen_load = true;
+        drop(answers);
+
+        // A load is reported without these facts if the user may not read them.
+        let numbers: Vec<_> = led.iter().map(|(number, _)| *number).collect();
+        let bytes = broker.partition_sizes(of.topic(), &numbers).unwrap_or_default();
+        let last_write_ms = last_write_ms(broker, of, &pending).ok().flatten();
+        let mut answers = self.answers.lock();
+        let watch = answers.watches.entry((id, of)).or_default();
+        watch.bytes = bytes;
+        watch.last_write_ms = last_write_ms;
+        Ok(())
+    }
+}
+
+/// Ends the requests and sleeps of a client.
+struct CancelOnDrop<'a>(&'a Client);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.cancel.cancel();
+    }
+}
