@@ -42,6 +42,7 @@ mod profile;
 mod profile_causes;
 mod profile_groups;
 mod profile_kafka;
+mod profile_progress;
 mod read;
 mod read_latest;
 mod recover;

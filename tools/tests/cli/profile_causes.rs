@@ -212,7 +212,7 @@ fn the_default_output_fits_one_screen_and_has_the_first_cause_and_its_command() 
         let text = run.text();
         let rows: usize = text.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
         assert!(rows <= 24, "{text}");
-        for part in ["load window", cause, "First check:", first_command, "--details"] {
+        for part in ["load window", cause, "takes effect", first_command, "--details"] {
             assert!(text.contains(part), "no {part} in {text}");
         }
     }

@@ -98,6 +98,21 @@ fn both_logs_are_gated_unless_one_is_selected() {
 }
 
 #[test]
+fn the_headline_of_both_logs_has_the_range_of_each() {
+    let dir = tempfile::tempdir().unwrap();
+    write_both(dir.path());
+    let headline = |args: &str| {
+        let found = profile(dir.path(), &format!("data --format=json {args}")).expect(0).json();
+        found["verdict"]["headline"].as_str().unwrap().to_owned()
+    };
+    let both = headline("--coordinator=both");
+    for alone in ["--coordinator=transaction", "--coordinator=group"].map(headline) {
+        let (_, estimate) = alone.split_once(" is ").unwrap();
+        assert!(estimate.contains(" to ") && both.contains(estimate), "no {estimate} in {both}");
+    }
+}
+
+#[test]
 fn a_refused_offsets_log_fails_the_profile_unless_it_is_left_out() {
     let dir = tempfile::tempdir().unwrap();
     write_both(dir.path()).append([(key("app", 0), Some(vec![0, 99]))]).write(&dir.path().join("data"), 0);

@@ -82,7 +82,7 @@ pub(crate) struct ProfileFlags {
     /// Exit with 1 if Kafka's window is longer, such as 30s
     ///
     /// Applies to the slowest broker's estimate, or with only --broker-log to the longest observed window. A load
-    /// in the broker log that never finished, or a line about one that cannot be parsed, also gives 1.
+    /// in progress, one in the broker log that never finished, or a line about one that cannot be parsed, also gives 1.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) max_window: Option<Duration>,
 

@@ -1,22 +1,46 @@
 //! Runs `redrive profile`.
 
 use std::cell::{Cell, OnceCell};
-use std::slice;
+use std::path::PathBuf;
 
 use super::args::{ProfileArgs, ProfileFlags};
 use super::explanation::broker_log::{self, BrokerLog};
+use super::explanation::logged_load::LoggedLoad;
+use super::measure::{self, Input};
 use super::presentation::out::Out;
+use super::presentation::report::Report;
+use super::presentation::situation::{Evidence, Situation};
 use super::presentation::summary::Profile;
-use super::presentation::verdict::{Section, unparsed};
+use super::presentation::verdict::{OpenLoads, Section, unparsed};
 use super::presentation::{metrics, screen, text};
-use super::statistics::measure::Input;
-use crate::commands::mirror::Scope;
-use crate::commands::temporary_mirror::TemporaryMirror;
+use crate::cluster::Client;
+use crate::commands::mirror::{self, Scope};
+use crate::commands::probe::loading::{Survey, SurveyResult};
+use crate::commands::temporary_mirror::MirrorPlace;
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::Format;
 use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
+use crate::output::text::now_ms;
+
+/// A value for each of [`Coordinator::ALL`].
+type ByCoordinator<T> = [T; 2];
+
+/// One run of the command, once its options are checked and its broker logs are read.
+struct Profiler<'a> {
+    args: &'a ProfileArgs,
+    flags: &'a ProfileFlags,
+    /// The coordinators that the user has named.
+    selected: Option<&'static [Coordinator]>,
+    logs: ByCoordinator<BrokerLog>,
+    /// The time at which `logs` were read, or `--now`.
+    read_ms: i64,
+    /// The loads in progress that `logs` end in.
+    logged_loads: ByCoordinator<Vec<LoggedLoad>>,
+    /// The node ids of the running brokers that hold the directories.
+    running_brokers: Vec<Option<i32>>,
+}
 
 /// Runs the command.
 ///
@@ -34,15 +58,8 @@ pub(crate) fn run_with(
     let selected = selection(args, flags)?;
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let logs = broker_log::read(&flags.broker_log)?;
-    let scope = Scope {
-        topics: &[],
-        coordinators: selected.unwrap_or_default(),
-        takes_all_readable: selected.is_none(),
-        groups: &[],
-    };
-    let mirror = TemporaryMirror::of(&flags.cluster, scope, console)?;
-    let directories = mirror.as_ref().map_or(&args.directories[..], |mirror| slice::from_ref(&mirror.path));
-    let has_input = !directories.is_empty() || flags.broker_log.is_empty();
+    let is_live = flags.cluster.bootstrap_server.is_some();
+    let has_input = is_live || !args.directories.is_empty() || flags.broker_log.is_empty();
     if flags.metrics_file.is_some() && !has_input {
         return Err(Failure::Usage("--metrics-file needs a log directory or --bootstrap-server".to_owned()));
     }
@@ -51,48 +68,175 @@ pub(crate) fn run_with(
     // One screen has no load times, so the loads that only measure them are skipped.
     let shows_runs = shows_details || args.format != Format::Text || out.is_some();
     let args = &ProfileArgs { runs: if shows_runs { args.runs } else { 0 }, ..args.clone() };
-    let client = mirror.as_ref().map(|mirror| &mirror.client);
-    let input = Input {
-        directories,
-        client,
+    let mut profiler = Profiler {
         args,
         flags,
-        has_warned_about_broker: Cell::new(false),
-        owners: OnceCell::new(),
+        selected,
+        logs,
+        read_ms: flags.now.unwrap_or_else(now_ms),
+        logged_loads: Default::default(),
+        running_brokers: measure::running_brokers(&args.directories),
     };
+
     let mut reports = [None, None];
-    if has_input {
-        for of in selected.map_or_else(|| or_transaction(input.coordinators()), <[_]>::to_vec) {
-            reports[of as usize] = Some(input.measure(of, &logs[of as usize], console)?);
+    let mut survey = None;
+    if is_live {
+        let (measured, answers) = profiler.measure_cluster(console)?;
+        reports = measured;
+        survey = Some(answers);
+    } else {
+        profiler.find_logged_loads(&profiler.running_brokers.clone());
+        if has_input {
+            reports = profiler.measure(&args.directories, None, console)?;
         }
     }
 
-    let is_found = |of: &Coordinator| {
-        let log = &logs[*of as usize];
-        reports[*of as usize].is_some() || !log.windows.is_empty() || log.unparsed_lines > 0
-    };
-    let found = Coordinator::ALL.into_iter().filter(is_found).collect();
-    let covered = selected.map_or_else(|| or_transaction(found), <[_]>::to_vec);
-    let has_loads = covered.iter().any(|of| !logs[*of as usize].windows.is_empty());
-    for &of in
-        covered.iter().filter(|of| logs[**of as usize].is_given && logs[**of as usize].windows.is_empty())
-    {
-        let message = no_loads(of, &logs[of as usize]);
-        if !has_input && (flags.max_window.is_some() || !has_loads) {
-            return Err(Failure::Input(message));
-        }
-        console.say(Style::Warning, message);
-    }
-    let all = Coordinator::ALL.into_iter().zip(reports).zip(logs);
-    let sections = all.filter(|((of, _), _)| covered.contains(of));
-    let sections = sections.map(|((of, report), log)| Section::new(of, report, log, flags.max_window));
-    // A gate that passes must say that it has seen only one of the logs.
-    let names_other_log = selected.is_none() && flags.max_window.is_some();
-    let profile = Profile::new(sections.collect(), names_other_log);
+    let profile = profiler.conclude(reports, survey.as_ref(), console)?;
     if let Some(path) = &flags.metrics_file {
         metrics::save(path, &profile, flags.max_window)?;
     }
     print(&profile, out, args.format, shows_details, console)
+}
+
+impl Profiler<'_> {
+    /// Finds the loads in progress in the broker logs, given the node ids of the brokers that are known to run.
+    fn find_logged_loads(&mut self, running: &[Option<i32>]) {
+        let is_running = |broker: Option<i32>| {
+            running.iter().any(|id| id.zip(broker).is_none_or(|(id, broker)| id == broker))
+        };
+        for &of in self.selected.unwrap_or(&Coordinator::ALL) {
+            self.logged_loads[of as usize] =
+                LoggedLoad::find(&self.logs[of as usize], self.read_ms, is_running);
+        }
+    }
+
+    /// The indexes of a coordinator's windows that were open when the broker logs were read.
+    fn open_windows(&self, of: Coordinator) -> Vec<usize> {
+        self.logged_loads[of as usize].iter().map(|logged| logged.window).collect()
+    }
+
+    /// Reports any load in progress at once, and then profiles a copy of the logs while it follows that load.
+    fn measure_cluster(
+        &mut self,
+        console: &mut Console,
+    ) -> Result<(ByCoordinator<Option<Report>>, SurveyResult), Failure> {
+        let place = MirrorPlace::create()?;
+        let client = self.flags.cluster.client(console)?;
+        let scope = Scope {
+            topics: &[],
+            coordinators: self.selected.unwrap_or_default(),
+            takes_all_readable: self.selected.is_none(),
+            groups: &[],
+        };
+
+        Survey::connect(&client, self.selected, console)?.during(|first| {
+            self.find_logged_loads(&Vec::from_iter(first.loads.iter().map(|load| load.broker)));
+            if !first.loads.is_empty() {
+                self.announce(&self.situation(Some(&first), &[None, None]), console)?;
+            }
+            mirror::copy(&client, &place.path(), scope, console)?;
+            self.measure(&[place.path()], Some(&client), console)
+        })
+    }
+
+    /// Prints the loads in progress before the copy, which can take minutes.
+    fn announce(&self, situation: &Situation, console: &mut Console) -> Result<(), Failure> {
+        if self.args.format == Format::Text {
+            let wrap = console.wrap().at_most(screen::COLUMNS);
+            let written = situation.write(&mut *console.out, console.paint_out, wrap);
+            console.finish(written, Status::Fine)?;
+        } else {
+            situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
+        }
+        console.say(
+            Style::Warning,
+            "copying the logs to find the causes, which adds to the work of the loading broker; Ctrl-C stops",
+        );
+        Ok(())
+    }
+
+    /// Profiles each selected log in the directories. With a `client`, they are the copy of its cluster.
+    fn measure(
+        &self,
+        directories: &[PathBuf],
+        client: Option<&Client>,
+        console: &mut Console,
+    ) -> Result<ByCoordinator<Option<Report>>, Failure> {
+        let input = Input {
+            directories,
+            client,
+            args: self.args,
+            flags: self.flags,
+            has_warned_about_broker: Cell::new(false),
+            owners: OnceCell::new(),
+        };
+        let mut reports = [None, None];
+        for of in self.selected.map_or_else(|| or_transaction(input.coordinators()), <[_]>::to_vec) {
+            let log = &self.logs[of as usize];
+            reports[of as usize] = Some(input.measure(of, log, &self.open_windows(of), console)?);
+        }
+        Ok(reports)
+    }
+
+    fn situation(&self, survey: Option<&SurveyResult>, reports: &ByCoordinator<Option<Report>>) -> Situation {
+        let (connection, _) = measure::arguments(self.args, &self.flags.cluster);
+        let token = self.flags.cluster.token_placeholder();
+        Situation::new(&Evidence {
+            survey,
+            has_broker_log: !self.flags.broker_log.is_empty(),
+            logged: self.logged_loads.iter().flatten().collect(),
+            read_ms: self.read_ms,
+            now_ms: self.flags.now.unwrap_or_else(now_ms),
+            has_running_broker: !self.running_brokers.is_empty(),
+            reports: reports.iter().flatten().collect(),
+            probe_command: &format!("redrive probe {connection}{token} --wait-for serving"),
+        })
+    }
+
+    /// Gives a verdict on each coordinator that is selected, or else on each that the input has.
+    fn conclude(
+        self,
+        reports: ByCoordinator<Option<Report>>,
+        survey: Option<&SurveyResult>,
+        console: &mut Console,
+    ) -> Result<Profile, Failure> {
+        let max_window = self.flags.max_window;
+        let is_found = |of: &Coordinator| {
+            let log = &self.logs[*of as usize];
+            reports[*of as usize].is_some() || !log.windows.is_empty() || log.unparsed_lines > 0
+        };
+        let found = Coordinator::ALL.into_iter().filter(is_found).collect();
+        let covered = self.selected.map_or_else(|| or_transaction(found), <[_]>::to_vec);
+
+        // A broker log without loads is an error if the verdict or the limit has nothing else to rest on.
+        let has_report = reports.iter().any(Option::is_some);
+        let has_loads = covered.iter().any(|of| !self.logs[*of as usize].windows.is_empty());
+        for &of in &covered {
+            let log = &self.logs[of as usize];
+            if !log.is_given || !log.windows.is_empty() {
+                continue;
+            }
+            let message = no_loads(of, log);
+            if !has_report && (max_window.is_some() || !has_loads) {
+                return Err(Failure::Input(message));
+            }
+            console.say(Style::Warning, message);
+        }
+
+        let situation = self.situation(survey, &reports);
+        let open_windows = Coordinator::ALL.map(|of| self.open_windows(of));
+        let mut sections = Vec::new();
+        for ((of, report), log) in Coordinator::ALL.into_iter().zip(reports).zip(self.logs) {
+            if covered.contains(&of) {
+                let current = situation.loads().iter().find(|load| load.coordinator == of);
+                let open = OpenLoads { windows: &open_windows[of as usize], current };
+                sections.push(Section::new(of, report, log, &open, max_window));
+            }
+        }
+        // A gate that passes must say that it has seen only one of the logs.
+        let names_other_log = self.selected.is_none() && max_window.is_some();
+        Ok(Profile::new(situation, sections, names_other_log))
+    }
 }
 
 /// Without either log, the attempt to read the transaction log explains what is missing.
@@ -146,14 +290,21 @@ fn print(
     };
     let status =
         console.finish(written, if profile.verdict.is_bad() { Status::FoundWrong } else { Status::Fine })?;
-    for Section { verdict, .. } in &profile.sections {
+
+    if format == Format::Ndjson {
+        profile.situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
+    }
+    for Section { coordinator, verdict, .. } in &profile.sections {
         if format == Format::Ndjson {
             verdict.log_warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
         }
         if verdict.max_window_exceeded {
             console.say(Style::Bad, format!("--max-window is exceeded: {}", verdict.headline));
         } else if verdict.is_undecided {
-            let reason = "the broker log has failed or unfinished loads, or unparsed lines";
+            let reason = match profile.situation.loads().iter().any(|load| load.coordinator == *coordinator) {
+                true => "a load is in progress",
+                false => "the broker log has failed or unfinished loads, or unparsed lines",
+            };
             console.say(Style::Bad, format!("--max-window cannot be confirmed: {reason}"));
         }
     }

@@ -232,6 +232,8 @@ impl Partition {
         match (broker == self.leader, epoch == self.epoch) {
             (false, _) => 6,
             (_, false) => 74,
+            // The log can be read while its coordinator loads.
+            _ if self.error == 14 => 0,
             _ => self.error,
         }
     }
@@ -479,12 +481,9 @@ impl State {
     fn epoch_ends(&self, id: i32, request: &OffsetForLeaderEpochRequest) -> OffsetForLeaderEpochResponse {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
             let partition = &self.topic(&request.topics[0].topic)[asked.partition as usize];
-            // The log can be read while its coordinator loads.
-            let error =
-                Some(partition.error_for(id, asked.current_leader_epoch)).filter(|error| *error != 14);
             EpochEndOffset::default()
                 .with_partition(asked.partition)
-                .with_error_code(error.unwrap_or(0))
+                .with_error_code(partition.error_for(id, asked.current_leader_epoch))
                 .with_leader_epoch(partition.written_epoch.unwrap_or(asked.leader_epoch))
                 .with_end_offset(partition.epoch_end(asked.leader_epoch))
         });

@@ -10,6 +10,7 @@ mod hidden;
 mod issuer;
 mod kafka;
 mod live;
+mod loading;
 mod login;
 mod mirror;
 mod mirror_topics;

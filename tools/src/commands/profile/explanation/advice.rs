@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-
+use super::action::{Action, Delay, Step};
 use crate::commands::facts::{CLEANER_RATE, LostStart, SEGMENT_BYTES, Settings};
 use crate::commands::find_hanging::{self, Connection};
 use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, OpenCommit};
@@ -28,53 +27,30 @@ const DELETE_RETENTION_MS: u64 = 3_600_000;
 
 /// Depending on the release, the cleaner's death is in either file. Its cause is on the next line.
 const CLEANER_ERRORS: &str = "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)|cleaner.enable = false' server.log* log-cleaner.log*";
-const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
-const REPLICAS_KEEP_UP: &str = "No replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state.";
-const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
+
+// The conditions that several steps have.
+const CLEANER_RUNS: &str = "the log cleaner is running on every broker";
+const REPLICAS_KEEP_UP: &str = "no replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state";
+const COMMITS_IN_TIME: &str = "the commit interval stays well below the producers' transaction.timeout.ms";
+
 const AFTER_ROLL: &str =
     "once each partition has had a write, which rolls its segment, and a compaction pass";
 const TOMBSTONES_STAY: &str =
     "Tombstones stay until the first compaction pass after delete.retention.ms, which needs a further write.";
 
-#[derive(Debug, Serialize)]
-pub(crate) struct Step {
-    pub(crate) text: String,
-    pub(crate) command: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Action {
-    /// The text of all steps.
-    action: String,
-    pub(crate) steps: Vec<Step>,
-    pub(crate) preconditions: String,
-    pub(crate) takes_effect: String,
-}
-
-fn step(text: impl Into<String>, command: impl ToString) -> Step {
-    Step { text: text.into(), command: Some(command.to_string()) }
-}
-
-fn note(text: impl Into<String>) -> Step {
-    Step { text: text.into(), command: None }
-}
-
-/// Turns a step of a remedy, which is a clause, into a sentence.
+/// Turns a step of another command's remedy, which is a clause, into a sentence.
 fn sentence(step: &find_hanging::Step) -> Step {
     let mut text = format!("{}.", step.action());
     text[..1].make_ascii_uppercase();
-    Step { text, command: step.command().map(str::to_owned) }
+    Step { command: step.command().map(str::to_owned), ..Step::note(text) }
 }
 
-fn action(
-    steps: impl IntoIterator<Item = Step>,
-    preconditions: &[&str],
-    takes_effect: impl Into<String>,
-) -> Action {
-    let steps: Vec<_> = steps.into_iter().collect();
-    let action = steps.iter().map(|step| &*step.text).collect::<Vec<_>>().join(" ");
-    Action { action, steps, preconditions: preconditions.join(" "), takes_effect: takes_effect.into() }
+/// Puts a sentence that holds for all steps beside the first one.
+fn with_caution(mut steps: Vec<Step>, caution: &str) -> Vec<Step> {
+    if let Some(first) = steps.first_mut() {
+        first.preconditions.push(caution.to_owned());
+    }
+    steps
 }
 
 /// How far the topic's settings should let compaction go.
@@ -112,8 +88,14 @@ impl Advisor<'_> {
         format!("kafka-configs.sh {} --alter --topic {topic} --add-config {settings}", self.connection)
     }
 
-    /// Sets the topic's compaction settings, except those that are known to be strict enough.
+    /// Sets the topic's compaction settings, for a cleaner that must be running already.
     fn compact(&self, reach: Reach) -> Step {
+        let step = self.tighten_settings(reach).only_if(CLEANER_RUNS);
+        if reach == Reach::Tombstones { step.only_if(REPLICAS_KEEP_UP) } else { step }
+    }
+
+    /// Sets the topic's compaction settings, except those that are known to be strict enough.
+    fn tighten_settings(&self, reach: Reach) -> Step {
         let limits = [
             (Reach::ClosedSegments, "min.cleanable.dirty.ratio", DIRTY_RATIO),
             (Reach::ActiveSegment, "segment.ms", self.segment_ms as f64),
@@ -137,43 +119,46 @@ impl Advisor<'_> {
         {
             changes.push("cleanup.policy=compact".to_owned());
         }
+
         if changes.is_empty() {
             let text = "The topic's compaction settings are already right. If the log does not shrink, look for the \
                         cleaner's errors in each broker's application logs.";
-            return step(text, CLEANER_ERRORS);
+            return Step::run(text, CLEANER_ERRORS);
         }
         let text = match reach {
             Reach::ClosedSegments => "Have the cleaner compact the topic sooner.",
             Reach::ActiveSegment => "Have the topic roll and compact its segments sooner.",
             Reach::Tombstones => "Have the topic roll, compact and drop tombstones sooner.",
         };
-        step(text, self.alter_topic(&changes.join(",")))
+        Step::run(text, self.alter_topic(&changes.join(",")))
     }
 
-    /// A mirror does not show where the closed segments end, so only a roll makes the result predictable.
+    /// Has the closed segments compacted. A mirror does not show where they end, so there only a roll makes the result
+    /// predictable.
     fn compact_closed(&self) -> Step {
-        self.compact(if self.has_directories { Reach::ClosedSegments } else { Reach::ActiveSegment })
+        self.tighten_settings(if self.has_directories { Reach::ClosedSegments } else { Reach::ActiveSegment })
     }
 
     /// Adds lines to a broker's configuration file, in which the last value of a setting counts.
     fn configure_brokers(lines: &str) -> Step {
         let text = "Change each broker's configuration, and do a rolling restart. The restart causes the loads that \
                     this report estimates.";
-        step(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
+        Step::run(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
     }
 
     pub(crate) fn save_state(&self, lost: &LostStart) -> Action {
-        action(
-            lost.steps(self.tools).iter().map(sentence),
-            &["Restart no broker, and move no leader, until the last step passes."],
+        let caution = "Restart no broker, and move no leader, until the last step passes.";
+        Action::new(
+            with_caution(lost.steps(self.tools).iter().map(sentence).collect(), caution),
+            Delay::None,
             "At once. The log start offset stays above 0, so from now on only a live cluster passes this check.",
         )
     }
 
     pub(crate) fn stop_retention(&self) -> Action {
-        action(
-            [sentence(&self.tools.stop_retention(self.topic))],
-            &[CLEANER_RUNS],
+        Action::new(
+            [sentence(&self.tools.stop_retention(self.topic)).only_if(CLEANER_RUNS)],
+            Delay::None,
             "At once, without a restart. Profile again before any restart, in case retention has just run.",
         )
     }
@@ -186,25 +171,29 @@ impl Advisor<'_> {
             let wait = "Wait for a compaction pass, which takes minutes or, for hundreds of GB, hours. Then profile again, \
                         and go on only if the replica has not shrunk.";
             let verify = CommandLine::new("verify LOG_DIR").option("--topic", self.topic);
-            steps.push(step(wait, self.redrive("profile")));
-            steps.push(step(
+            steps.push(Step::run(wait, self.redrive("profile")));
+            steps.push(Step::run(
                 format!("Look in the application logs of {broker} for its cleaner's error."),
                 CLEANER_ERRORS,
             ));
-            steps.push(step("Check its log directories for corruption, and apply the remedy.", verify));
+            steps.push(Step::run("Check its log directories for corruption, and apply the remedy.", verify));
             restart = format!(
                 "If the cleaner of {broker} is off or has failed, enable it and restart only that broker."
             );
         }
-        steps.push(Step { text: restart, ..self.enable_cleaner() });
-        action(
-            steps,
-            &[
-                "Stop no other broker, and elect no leader, until this replica has shrunk: it would be loaded.",
-                "With auto.leader.rebalance.enable, which is the default, this broker takes back its preferred partitions \
-                 within minutes, and loads whatever has not shrunk by then.",
-                "If other brokers have oversized replicas too, the restart can make one of them the leader.",
-            ],
+        let restart = Step { text: restart, ..self.enable_cleaner() }
+            .only_if("no other broker has an oversized replica too, or the restart can make that one the leader")
+            .only_if(
+                "auto.leader.rebalance.enable is off. Otherwise this broker takes back its preferred partitions within \
+                 minutes, and loads whatever has not shrunk by then",
+            );
+        steps.push(restart);
+
+        let caution =
+            "Stop no other broker, and elect no leader, until this replica has shrunk: it would be loaded.";
+        Action::new(
+            with_caution(steps, caution),
+            Delay::MinutesToHours,
             "Once that cleaner has made a pass over the whole replica.",
         )
     }
@@ -218,18 +207,18 @@ impl Advisor<'_> {
 
     pub(crate) fn stalled_cleaner(&self) -> Action {
         if !self.settings.brokers_without_cleaner().is_empty() {
-            return action(
-                [self.enable_cleaner(), self.compact_closed()],
-                &["The cleaner will also compact every other compacted topic."],
+            let enable = self.enable_cleaner().only_if("every other compacted topic may be compacted too");
+            return Action::new(
+                [enable, self.compact_closed()],
+                Delay::Restart,
                 "With the first compaction pass after each restart.",
             );
         }
         let search = "Look in the broker's application logs for the cleaner's error, or for the setting that turns it off.";
-        Self::revive_cleaner([
-            step(search, CLEANER_ERRORS),
-            self.check_for_corruption(),
-            self.compact_closed(),
-        ])
+        Self::revive_cleaner(
+            [Step::run(search, CLEANER_ERRORS), self.check_for_corruption(), self.compact_closed()],
+            Delay::Restart,
+        )
     }
 
     /// For overdue compaction when the topic's settings are unknown. Overriding them comes first, because that needs no
@@ -237,34 +226,35 @@ impl Advisor<'_> {
     pub(crate) fn idle_cleaner(&self) -> Action {
         let search = "If the log has not shrunk after a few minutes, look in the broker's application logs for the \
                       cleaner's error, or for the setting that turns it off.";
-        Self::revive_cleaner([
-            self.compact_closed(),
-            step(search, CLEANER_ERRORS),
-            self.check_for_corruption(),
-        ])
+        Self::revive_cleaner(
+            [self.compact_closed(), Step::run(search, CLEANER_ERRORS), self.check_for_corruption()],
+            Delay::MinutesOrRestart,
+        )
     }
 
     fn check_for_corruption(&self) -> Step {
         let verify =
             if self.has_directories { self.redrive("verify") } else { CommandLine::new("verify LOG_DIR") };
-        step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic))
+        Step::run("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic))
     }
 
     /// Ends some steps with a restart.
-    fn revive_cleaner(first_steps: [Step; 3]) -> Action {
+    fn revive_cleaner(first_steps: [Step; 3], delay: Delay) -> Action {
         let restart = Step {
             text: "If the cleaner is off or has given up, enable it and restart the broker.".to_owned(),
             ..Self::configure_brokers("log.cleaner.enable=true")
         };
-        action(
+        let restart =
+            restart.only_if("the topic has cleanup.policy=compact, and that the other replicas are in sync");
+        Action::new(
             first_steps.into_iter().chain([restart]),
-            &["The topic has cleanup.policy=compact, and the other replicas are in sync before a restart."],
+            delay,
             "With the cleaner's next pass, which starts within 15 s if it is running.",
         )
     }
 
     pub(crate) fn throttled_cleaner(&self) -> Action {
-        let raise = step(
+        let raise = Step::run(
             "Raise the cleaner's limit on every broker.",
             format!(
                 "kafka-configs.sh {} --alter --entity-type brokers --entity-default --add-config \
@@ -272,13 +262,13 @@ impl Advisor<'_> {
                 self.connection
             ),
         );
-        action(
+        let raise = raise.only_if("the disks have that much bandwidth to spare").only_if(
+            "no broker has its own dynamic value, which would take precedence. A broker applies no metadata changes \
+             until its cleaner ends the current pause, which can take minutes at such a low limit",
+        );
+        Action::new(
             [raise, self.compact_closed()],
-            &[
-                "The disks have that much bandwidth to spare, and no broker has its own dynamic value, which would take \
-               precedence. A broker applies no metadata changes until its cleaner ends the current pause, which can take \
-               minutes at such a low limit.",
-            ],
+            Delay::Minutes,
             "Without a restart, once the cleaner has ended its current pause and made a pass.",
         )
     }
@@ -286,13 +276,13 @@ impl Advisor<'_> {
     pub(crate) fn lagging_cleaner(&self) -> Action {
         let effect = "With the cleaner's next pass, which starts within 15 s if it is idle. If it is always busy, raise \
                       log.cleaner.threads or log.cleaner.io.max.bytes.per.second.";
-        action([self.compact_closed()], &[CLEANER_RUNS], effect)
+        Action::new([self.compact_closed().only_if(CLEANER_RUNS)], Delay::Minutes, effect)
     }
 
     pub(crate) fn active_segment(&self) -> Action {
-        action(
+        Action::new(
             [self.compact(Reach::ActiveSegment)],
-            &[CLEANER_RUNS],
+            Delay::Minutes,
             format!("Without a restart, {AFTER_ROLL}."),
         )
     }
@@ -302,64 +292,56 @@ impl Advisor<'_> {
             "Not at once. A tombstone's delete.retention.ms starts {AFTER_ROLL}; one that has had that pass keeps its \
              earlier deadline. {TOMBSTONES_STAY}"
         );
-        action([self.compact(Reach::Tombstones)], &[CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+        Action::new([self.compact(Reach::Tombstones)], Delay::Hours, effect)
     }
 
     pub(crate) fn expired_ids(&self, expiration: Duration) -> Action {
         // A broker does not start with a value outside this range.
         let ms = expiration.as_millis().clamp(1, i32::MAX as u128);
-        let (setting, expiration) =
-            (format!("transactional.id.expiration.ms={ms}"), Duration::from_millis(ms as u64));
-        let configure = Self::configure_brokers(&setting);
-        let check = step(
+        let expiration = Duration::from_millis(ms as u64);
+        let configure = Self::configure_brokers(&format!("transactional.id.expiration.ms={ms}")).only_if(&format!(
+            "no producer is idle or down for {}: its id would expire, and a Flink job that restores later can lose data",
+            duration(expiration)
+        ));
+        let check = Step::run(
             "Look for failed tombstone writes in each broker's application logs, and check that \
              transaction.remove.expired.transaction.cleanup.interval.ms is at most an hour.",
             "grep 'Failed to remove expired transactionalId' server.log",
         );
-        let idle = format!(
-            "No producer is idle or down for {}: its id would expire, and a Flink job that restores later can lose data.",
-            duration(expiration)
-        );
-        let (steps, restart) = match self.settings.id_expiration() {
-            Some(current) if current <= expiration => (vec![check], ""),
-            Some(_) => (vec![configure], "the rolling restart, then "),
-            None => (
-                vec![
-                    Step {
-                        text: format!("If the brokers' value is higher: {}", configure.text),
-                        ..configure
-                    },
-                    check,
-                ],
-                "any rolling restart, then ",
-            ),
+
+        let (steps, delay, restart) = match self.settings.id_expiration() {
+            Some(current) if current <= expiration => (vec![check], Delay::Hours, ""),
+            Some(_) => (vec![configure], Delay::HoursAfterRestart, "the rolling restart, then "),
+            None => {
+                let text = format!("If the brokers' value is higher: {}", configure.text);
+                (
+                    vec![Step { text, ..configure }, check],
+                    Delay::HoursAfterRestart,
+                    "any rolling restart, then ",
+                )
+            }
         };
         let effect = format!(
             "Not at once. It takes {restart}the hourly expiry check, a segment roll and a compaction pass. Until then the \
              tombstones make the log longer. {TOMBSTONES_STAY}"
         );
-        let preconditions = [&*idle, CLEANER_RUNS, REPLICAS_KEEP_UP];
-        action(
-            steps.into_iter().chain([self.compact(Reach::Tombstones)]),
-            &preconditions[usize::from(restart.is_empty())..],
-            effect,
-        )
+        Action::new(steps.into_iter().chain([self.compact(Reach::Tombstones)]), delay, effect)
     }
 
     pub(crate) fn id_explosion(&self, group: &Group, expiration: Duration) -> Action {
-        let flink = "In Flink, the checkpoint interval plus the longest restart stays well below transaction.timeout.ms, \
+        let flink = "in Flink, the checkpoint interval plus the longest restart stays well below transaction.timeout.ms, \
                      which transaction.max.timeout.ms limits. Otherwise Kafka aborts the pending transactions, and their \
-                     data is lost.";
+                     data is lost";
         let find = match group.example_has_topics {
             true => "Find the application from the topics that it writes.",
             false => "Find the application from its ids' names and times; no remaining record lists a topic.",
         };
         let steps = [
-            step(find, self.history(&group.example)),
-            note(
+            Step::run(find, self.history(&group.example)),
+            Step::note(
                 "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
-                 strategy, or checkpoint less often within the limit above.",
-            ),
+                 strategy, or checkpoint less often.",
+            ).only_if(flink),
             self.compact(Reach::Tombstones),
         ];
         let effect = format!(
@@ -368,7 +350,7 @@ impl Advisor<'_> {
              --id-expiration changes the estimate only for ids that are already an hour past that age.",
             duration(expiration)
         );
-        action(steps, &[flink, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+        Action::new(steps, Delay::After(expiration), effect)
     }
 
     fn history(&self, id: &str) -> CommandLine {
@@ -377,55 +359,58 @@ impl Advisor<'_> {
 
     pub(crate) fn partition_skew(&self, busiest: &str) -> Action {
         let steps = [
-            step("Find the busiest producer from the topics that it writes.", self.history(busiest)),
-            note(
+            Step::run("Find the busiest producer from the topics that it writes.", self.history(busiest)),
+            Step::note(
                 "Have the busiest producers commit less often (commit.interval.ms in Kafka Streams) or use fewer ids. Never \
                  change the topic's partition count.",
-            ),
+            ).only_if(COMMITS_IN_TIME),
             self.compact(Reach::Tombstones),
         ];
         let effect =
             format!("Superseded records are removed {AFTER_ROLL}. Unused ids remain until they expire.");
-        action(steps, &[COMMITS_IN_TIME, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+        Action::new(steps, Delay::ApplicationChange, effect)
     }
 
     pub(crate) fn wide_transactions(&self, widest: &str, narrow: u64) -> Action {
         let steps = [
-            step("Find the producer from the topics that it writes.", self.history(widest)),
-            note(format!(
+            Step::run("Find the producer from the topics that it writes.", self.history(widest)),
+            Step::note(format!(
                 "Kafka rewrites the whole list whenever a partition is added. Route the data so that each producer writes to \
                  fewer partitions (the saving assumes {narrow}), or commit less often."
-            )),
+            )).only_if(COMMITS_IN_TIME),
             self.compact(Reach::ActiveSegment),
         ];
-        action(
+        Action::new(
             steps,
-            &[COMMITS_IN_TIME, CLEANER_RUNS],
+            Delay::ApplicationChange,
             format!("After the producers have changed, {AFTER_ROLL}."),
         )
     }
 
     pub(crate) fn blocked_cleaner(&self, blocking: &[OpenCommit], owners: &Owners) -> Action {
-        let (connection, topic) = (self.connection, self.topic);
-        let check = step(
+        let Self { connection, topic, .. } = *self;
+        let check = Step::run(
             "Check that no coordinator will complete the transaction.",
             format!("redrive find-hanging {connection} --topic {topic}"),
         );
+        let discards =
+            "its group can process some records again, because an abort discards the transaction's offsets";
         let aborts = blocking.iter().flat_map(|&OpenCommit { partition, producer_id, first_offset, overdue, .. }| {
             // A marker that the coordinator did not write would split a transaction that it goes on to commit.
             if let Some(owner) = owners.get(&producer_id).filter(|_| !overdue) {
-                return self.tools.end_running(&owner.id).iter().map(sentence).collect();
+                let mut steps: Vec<_> = self.tools.end_running(&owner.id).iter().map(sentence).collect();
+                let abort = steps.pop().map(|step| step.only_if(discards));
+                steps.extend(abort);
+                return steps;
             }
-            vec![step(
+            vec![Step::run(
                 format!("If it reports producer {producer_id} as hanging in partition {partition}, abort its transaction."),
                 format!("kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"),
-            )]
+            ).only_if(discards)]
         });
-        let discards =
-            "The abort discards the transaction's offsets, so its group may process those records again.";
-        action(
+        Action::new(
             [check].into_iter().chain(aborts).chain([self.compact(Reach::ActiveSegment)]),
-            &[discards, CLEANER_RUNS],
+            Delay::Minutes,
             format!("Without a restart, after the abort, and {AFTER_ROLL}."),
         )
     }
@@ -433,36 +418,46 @@ impl Advisor<'_> {
     pub(crate) fn frequent_commits(&self, busiest: &str) -> Action {
         let group = shell_word(busiest.as_ref());
         let steps = [
-            step(
+            Step::run(
                 "Find the application from its topics and hosts.",
                 format!("kafka-consumer-groups.sh {} --describe --group={group}", self.connection),
             ),
-            note(
+            Step::note(
                 "Have it commit every 5 s instead of after each record or poll: auto.commit.interval.ms for a consumer, \
                  commit.interval.ms in Kafka Streams.",
+            )
+            .only_if("the application can process one interval's records again after a failure")
+            .only_if(
+                "the output of any transactions may become visible that much later, and that the interval stays well \
+                 below transaction.timeout.ms",
             ),
             self.compact(Reach::ActiveSegment),
         ];
-        let repeats = "After a failure, the application can process one interval's records again. If it uses \
-                       transactions, their output is visible that much later, and the interval stays well below \
-                       transaction.timeout.ms.";
-        action(steps, &[repeats, CLEANER_RUNS], format!("After the application has changed, {AFTER_ROLL}."))
+        Action::new(
+            steps,
+            Delay::ApplicationChange,
+            format!("After the application has changed, {AFTER_ROLL}."),
+        )
     }
 
     pub(crate) fn frequent_rebalances(&self, largest: &str) -> Action {
         let group = shell_word(largest.as_ref());
         let steps = [
-            step(
+            Step::run(
                 "Find the application from its members' hosts and client ids.",
                 format!("kafka-consumer-groups.sh {} --describe --members --group={group}", self.connection),
             ),
-            note(
+            Step::note(
                 "Keep its members in the group: look in their logs for crashes, and for polls that take longer than \
                  max.poll.interval.ms. With a group.instance.id, a member restarts without a rebalance.",
             ),
             self.compact(Reach::ActiveSegment),
         ];
-        action(steps, &[CLEANER_RUNS], format!("After the group has become stable, {AFTER_ROLL}."))
+        Action::new(
+            steps,
+            Delay::ApplicationChange,
+            format!("After the group has become stable, {AFTER_ROLL}."),
+        )
     }
 
     /// Copies the log again, because a group may have returned since the profiled log was copied.
@@ -471,45 +466,51 @@ impl Advisor<'_> {
         let batch_bytes =
             self.settings.topic_min("max.message.bytes").map_or(1 << 20, |bytes| bytes as usize);
         let groups_max = (batch_bytes / 2 / group_bytes).clamp(1, 1000);
-        let (connection, hours) = (self.connection, ABANDONED_AFTER.as_secs() / 3600);
+        let connection = self.connection;
+        let hours = ABANDONED_AFTER.as_secs() / 3600;
         let idle = format!("redrive offsets groups --idle {hours}h");
         let steps = [
-            step(
+            Step::run(
                 "Make a fresh copy of the log.",
                 format!("redrive mirror {connection} --coordinator group --out groups"),
             ),
-            step(
+            Step::run(
                 "List the groups, and remove from the file those that will return.",
                 format!("{idle} --list-groups > abandoned.txt"),
             ),
-            step(
+            Step::run(
                 "Save their offsets, for kafka-consumer-groups.sh --reset-offsets --from-file.",
                 format!("{idle} --format csv > abandoned.csv"),
             ),
-            step(
+            Step::run(
                 "Delete the groups in the list; the tool prints failures, but can still exit with 0. Give their applications a stable group.id or turn off their commits.",
                 format!(
                     r"test -s abandoned.csv && sed 's/^/--group=/' abandoned.txt | tr '\n' '\0' | xargs -0 -r -n {groups_max} kafka-consumer-groups.sh {connection} --delete"
                 ),
+            )
+            .only_if(
+                "the groups will not return, as a weekly job does, and that no consumer uses them with assign(), which \
+                 makes it no member. A deleted group starts at auto.offset.reset, so it skips or repeats records",
             ),
             self.compact(Reach::Tombstones),
         ];
-        let returns = "The groups will not return, as a weekly job does, and no consumer uses them with assign(), which makes \
-                       it no member. A deleted group starts at auto.offset.reset, so it \
-                       skips or repeats records.";
         let effect = format!(
             "Not at once. The tombstones first make the log longer, and the offsets go {AFTER_ROLL}. {TOMBSTONES_STAY}"
         );
-        action(steps, &[returns, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+        Action::new(steps, Delay::Hours, effect)
     }
 
     /// Deletes no group before it is abandoned, because one with a similar id may only be restarting.
     pub(crate) fn group_explosion(&self, example: &str, group_bytes: usize) -> Action {
-        let stop = note(format!(
+        let stop = Step::note(format!(
             "Give the application that created {example} a stable group.id, or turn off its commits. Take the following steps a day later."
         ));
-        let Action { steps, preconditions, takes_effect, .. } = self.abandoned_groups(group_bytes);
-        action([stop].into_iter().chain(steps), &[&preconditions], takes_effect)
+        let Action { steps, takes_effect, .. } = self.abandoned_groups(group_bytes);
+        Action::new(
+            [stop].into_iter().chain(steps),
+            Delay::After(ABANDONED_AFTER),
+            format!("A day after the application has changed, at the earliest. {takes_effect}"),
+        )
     }
 
     pub(crate) fn heap(&self, gibibytes: u64) -> Action {
@@ -517,24 +518,25 @@ impl Advisor<'_> {
             "Raise the heap in each broker's environment, and do a rolling restart. Or reduce the number of {}.",
             self.coordinator.choose("ids", "groups")
         );
-        action(
-            [step(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))],
-            &["The machine or container has that much memory, and more for the page cache."],
+        Action::new(
+            [Step::run(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))
+                .only_if("the machine or container has that much memory, and more for the page cache")],
+            Delay::Restart,
             "At each broker's restart.",
         )
     }
 
     pub(crate) fn small_segments(&self, append_bytes: u64) -> Action {
         let bytes = SEGMENT_BYTES.max(append_bytes.saturating_mul(2)).min(i32::MAX as u64);
-        action(
+        Action::new(
             [
-                step(
+                Step::run(
                     "Let a segment hold the largest append.",
                     self.alter_topic(&format!("segment.bytes={bytes}")),
                 ),
                 self.compact(Reach::Tombstones),
             ],
-            &[CLEANER_RUNS, REPLICAS_KEEP_UP],
+            Delay::Hours,
             format!(
                 "Ids expire again at the next hourly check. {TOMBSTONES_STAY} A follower that has failed on an append needs a restart."
             ),

@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::advice::Advisor;
-use super::broker_log::{CleanerFaults, Window};
-use super::calibration::Calibration;
-use super::diagnosis::{Diagnosis, Finding};
+use super::broker_log::CleanerFaults;
+use super::calibration::{Calibration, ObservedWindows};
+use super::diagnosis::{Diagnosis, Finding, SAVING_MIN};
 use super::estimate::{Brokers, Estimate};
 use crate::commands::facts::{Facts, LostStart, Unchecked, broker_names};
 use crate::commands::profile::statistics::groups::merge;
@@ -24,7 +24,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) facts: &'a Facts,
     pub(crate) lost_start: Option<&'a LostStart>,
     pub(crate) owners: &'a Owners,
-    pub(crate) observed: &'a [Window],
+    pub(crate) observed: ObservedWindows<'a>,
     pub(crate) cleaner: &'a CleanerFaults,
     pub(crate) heap: Option<u64>,
     pub(crate) id_expiration: Duration,
@@ -62,11 +62,14 @@ impl Analysis {
     pub(crate) fn new(scans: &[Scan], loader: Loader, cluster: &Cluster<'_>) -> Self {
         let &Cluster { observed, heap, id_expiration, clock, .. } = cluster;
         let mut model = Model { loader, factor: 1.0, heap };
-        let calibration =
-            (!observed.is_empty()).then(|| Calibration::new(model, scans, observed, clock.now_ms));
+        let calibration = (!observed.all.is_empty()).then(|| {
+            let window_seconds = Brokers::new(model, scans, cluster.facts).window(|scan| scan.work);
+            Calibration::new(model, scans, window_seconds, observed, clock.now_ms)
+        });
         model.factor = calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
         let brokers = Brokers::new(model, scans, cluster.facts);
         let kafka = brokers.estimate(calibration);
+
         let id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
         let is_long = is_long(kafka.window.seconds, cluster.max_window);
         let diagnosis = Diagnosis {
@@ -84,6 +87,7 @@ impl Analysis {
             is_cleaner_repaired: false,
         };
         let findings = diagnosis.findings(is_long);
+
         let harmless_loss = cluster.lost_start.filter(|lost| !lost.is_at_risk()).map(LostStart::describe);
         let unchecked = cluster.facts.unchecked.clone();
         let mut replica_warnings = cluster.facts.settings.differences(cluster.advisor.coordinator);
@@ -101,6 +105,16 @@ impl Analysis {
             unchecked,
             replica_warnings,
         }
+    }
+
+    /// The index of the finding whose action shortens the window soonest, if that is sooner than the first one's.
+    pub(crate) fn quicker_fix(&self) -> Option<usize> {
+        // A shorter load is of no use while it cannot finish.
+        let first = self.findings.first().filter(|_| !self.kafka.is_heap_exceeded())?;
+        let helps = |finding: &Finding| finding.saving_seconds >= SAVING_MIN * self.kafka.window.seconds;
+        let helpful = self.findings.iter().enumerate().filter(|(_, finding)| helps(finding));
+        let (index, quickest) = helpful.min_by_key(|(_, finding)| finding.action.delay)?;
+        (quickest.action.delay < first.action.delay).then_some(index)
     }
 
     /// Whether the coordinator's next load may lose state. The first finding is then about that.

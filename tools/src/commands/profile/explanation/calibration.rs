@@ -3,16 +3,32 @@
 //! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records. Loads are
 //! therefore used only where the partition appears to be much the same now. The same ids can have far more or far fewer
 //! records, so a load without a record count is also checked against the log's timestamps and signs of compaction.
+//!
+//! The loads say how long their own partitions take. For the rest of the window they are only a sample, and an early one
+//! is from a JVM that is still slow, so that part gets the range of [`pace`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
+use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::broker_log::{ObservedLoad, Outcome, Size, Window};
+use super::logged_load::ZONE_MS_MAX;
+use crate::commands::probe::loading::{Sample, TimeRange, pace};
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::Model;
 use crate::output::text::counted;
+
+/// The range is the estimate divided and multiplied by this.
+const RANGE: f64 = 2.0;
+/// The same for the partitions that were loaded recently.
+const CALIBRATED_RANGE: f64 = 1.5;
+/// The real time for each modelled second, without a calibration.
+pub(super) const UNCALIBRATED: TimeRange =
+    TimeRange { seconds: 1.0, low_seconds: 1.0 / RANGE, high_seconds: RANGE };
+/// The note mentions a share of the window that the loads cover if it is below this.
+const WHOLE_SHARE: f64 = 0.9;
 
 /// Loads within this time of the log's end are recent. It covers the unknown time zone of the broker log.
 const RECENT_MS: u64 = 86_400_000;
@@ -21,22 +37,32 @@ const SECONDS_MIN: f64 = 0.5;
 
 /// A partition is similar if its size differs by at most this share.
 const CHANGE_MAX: f64 = 0.25;
-/// The largest offset of a time zone from UTC.
-const ZONE_MS_MAX: i64 = 14 * 3_600_000;
-/// The most that hardware explains: the model's error on a log that may have been compacted since, a disk or a busy
-/// machine on one that has only grown, and the same for a load that is not recent.
+/// The largest factor for a log that may have been compacted since the load. The model's own error explains that much.
 const COMPACTED_FACTOR_MAX: f64 = 5.0;
+/// The largest factor for a log that has only grown. A slow disk or a busy machine explains that much.
 const FACTOR_MAX: f64 = 50.0;
+/// The same for a load that is not recent.
 const OLD_FACTOR_MAX: f64 = 20.0;
 
 /// The result of comparing the model with observed loads.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Calibration {
-    /// Observed time over modelled time, or `None` if the loads are not comparable.
+    /// The factor on the modelled time, or `None` if the loads are not comparable.
     pub(crate) factor: Option<f64>,
     pub(crate) recent: bool,
     pub(crate) note: String,
+    /// The factor with its range, as the real time for each modelled second.
+    #[serde(skip)]
+    pub(crate) scale: TimeRange,
+}
+
+/// The loads in the broker logs.
+#[derive(Clone, Copy)]
+pub(crate) struct ObservedWindows<'a> {
+    pub(crate) all: &'a [Window],
+    /// The indexes of the windows that are still open.
+    pub(crate) open: &'a [usize],
 }
 
 /// One load, or the sum of a broker's loads.
@@ -68,6 +94,17 @@ impl Comparison {
             may_have_grown: !has_size
                 && earliest_ms.is_none_or(|ms| scan.history.share_after(ms) > CHANGE_MAX),
             may_have_shrunk: !has_size && scan.history.last_gap > 0,
+        }
+    }
+
+    /// For a load in a window that is still open, which has read the log as it is now.
+    fn of_open_window(load: &ObservedLoad, modelled_seconds: f64) -> Self {
+        Self {
+            observed_seconds: load.seconds,
+            modelled_seconds,
+            is_recent: true,
+            may_have_grown: false,
+            may_have_shrunk: false,
         }
     }
 
@@ -105,56 +142,99 @@ fn is_similar(load: &ObservedLoad, start_ms: Option<i64>, is_recent: bool, scan:
         Size::Ids(ids) => is_near(ids, scan.work.ids) && !has_grown(),
         Size::Records(None) => is_recent && !has_grown(),
     };
-    !load.failed
-        && load.outcome == Outcome::Finished
-        && has_same_size
-        && (is_recent || scan.stalled.is_none())
+    has_same_size && (is_recent || scan.stalled.is_none())
+}
+
+/// The last comparable load of each partition, oldest first, for each broker.
+fn comparable_loads(
+    model: Model,
+    scans: &[Scan],
+    observed: ObservedWindows<'_>,
+    now_ms: i64,
+) -> Vec<Vec<Comparison>> {
+    let scans: HashMap<_, _> = scans.iter().map(|scan| (scan.partition, scan)).collect();
+    // By broker and partition. Each load has its place in the order of loading.
+    let mut brokers: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for (index, Window { broker, start_ms, partitions, .. }) in observed.all.iter().enumerate() {
+        let is_open = observed.open.contains(&index);
+        let is_recent = start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
+        let finished = partitions.iter().filter(|load| !load.failed && load.outcome == Outcome::Finished);
+        let known = finished.filter_map(|load| Some((load, *scans.get(&load.partition)?)));
+        let similar: Vec<_> = known
+            .filter(|(load, scan)| is_similar(load, start_ms.filter(|_| !is_open), is_recent, scan))
+            .collect();
+
+        let modelled = model.loads(similar.iter().map(|(_, scan)| scan.work));
+        for (position, ((load, scan), seconds)) in similar.iter().zip(modelled).enumerate() {
+            let comparison = match is_open {
+                true => Comparison::of_open_window(load, seconds),
+                false => Comparison::new(load, *start_ms, is_recent, scan, seconds),
+            };
+            brokers.entry(*broker).or_default().insert(load.partition, ((index, position), comparison));
+        }
+    }
+
+    let in_order = |by_partition: BTreeMap<_, _>| {
+        let mut loads: Vec<((usize, usize), Comparison)> = by_partition.into_values().collect();
+        loads.cold_sort_by_key(|(place, _)| *place);
+        loads.into_iter().map(|(_, comparison)| comparison).collect()
+    };
+    brokers.into_values().map(in_order).collect()
 }
 
 impl Calibration {
-    /// Compares the last comparable load of each partition with an uncalibrated model, on the slowest broker.
-    pub(crate) fn new(model: Model, scans: &[Scan], windows: &[Window], now_ms: i64) -> Self {
-        let scans: HashMap<_, _> = scans.iter().map(|scan| (scan.partition, scan)).collect();
-        let mut brokers: BTreeMap<_, BTreeMap<i32, Comparison>> = BTreeMap::new();
-        for Window { broker, start_ms, partitions, .. } in windows {
-            let is_recent = start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
-            let known = partitions.iter().filter_map(|load| Some((load, *scans.get(&load.partition)?)));
-            let similar: Vec<_> =
-                known.filter(|(load, scan)| is_similar(load, *start_ms, is_recent, scan)).collect();
-            let modelled = model.loads(similar.iter().map(|(_, scan)| scan.work));
-            for ((load, scan), seconds) in similar.iter().zip(modelled) {
-                let comparison = Comparison::new(load, *start_ms, is_recent, scan, seconds);
-                brokers.entry(*broker).or_default().insert(load.partition, comparison);
-            }
-        }
-        let totals = brokers
-            .values()
-            .filter_map(|loads| Some((loads.values().copied().reduce(Comparison::add)?, loads.len())));
-        let slowness = |(total, _): &(Comparison, usize)| total.factor().unwrap_or(0.0);
-        let Some((total, count)) = totals.max_by(|a, b| slowness(a).total_cmp(&slowness(b))) else {
+    /// Compares the loads of the slowest broker with an uncalibrated model, which gives the window `window_seconds`.
+    pub(crate) fn new(
+        model: Model,
+        scans: &[Scan],
+        window_seconds: f64,
+        observed: ObservedWindows<'_>,
+        now_ms: i64,
+    ) -> Self {
+        let brokers = comparable_loads(model, scans, observed, now_ms);
+        let totals =
+            brokers.iter().filter_map(|loads| Some((loads.iter().copied().reduce(Comparison::add)?, loads)));
+        let slowness = |total: &Comparison| total.factor().unwrap_or(0.0);
+        let Some((total, loads)) = totals.max_by(|a, b| slowness(&a.0).total_cmp(&slowness(&b.0))) else {
             return Self::refused("no load in the broker log is of a partition similar to today's");
         };
         let Some(factor) = total.factor() else {
             return Self::refused("the loads in the broker log are too short to compare");
         };
-        let loads = counted(count as u64, "partition load");
-        let comparison = format!("{loads} in the broker log took {factor:.2} times the modelled time");
+        let count = counted(loads.len() as u64, "partition load");
+        let comparison = format!("{count} in the broker log took {factor:.2} times the modelled time");
         if !total.plausible_factors().contains(&factor) {
             return Self::refused(&format!("{comparison}, so the log may have had a different size then"));
         }
-        let caveat = match total.is_recent {
-            true => "",
-            false => " They are undated, over a day old or of unknown size, so the log may have changed.",
-        };
-        Self {
-            factor: Some(factor),
-            recent: total.is_recent,
-            note: format!("Calibrated: {comparison}.{caveat}"),
+
+        // The partitions that were not observed never get a narrower range than those that were.
+        let range = if total.is_recent { CALIBRATED_RANGE } else { RANGE };
+        let sample =
+            |load: &Comparison| Sample { size: load.modelled_seconds, seconds: load.observed_seconds };
+        let samples: Vec<_> = loads.iter().map(sample).collect();
+        let unobserved_seconds = (window_seconds - total.modelled_seconds).max(0.0);
+        let rest = pace(&samples, unobserved_seconds, Some(UNCALIBRATED)).unwrap_or(UNCALIBRATED);
+        let rest = rest.including(TimeRange::around(rest.seconds, range));
+        let share = (total.modelled_seconds / window_seconds).min(1.0);
+        let scale =
+            TimeRange::around(factor, range).zip(rest, |own, rest| share * own + (1.0 - share) * rest);
+
+        let mut note = format!("Calibrated: {comparison}.");
+        if share < WHOLE_SHARE {
+            note += &format!(
+                " That is {:.0} % of the window, and the first loads of a JVM are slow, so the factor is {:.2}.",
+                100.0 * share,
+                scale.seconds
+            );
         }
+        if !total.is_recent {
+            note += " They are undated, over a day old or of unknown size, so the log may have changed.";
+        }
+        Self { factor: Some(scale.seconds), recent: total.is_recent, note, scale }
     }
 
     fn refused(reason: &str) -> Self {
-        Self { factor: None, recent: false, note: format!("Not calibrated: {reason}.") }
+        Self { factor: None, recent: false, note: format!("Not calibrated: {reason}."), scale: UNCALIBRATED }
     }
 }
 
@@ -163,6 +243,12 @@ mod tests {
     use super::*;
     use crate::input::coordinator::Coordinator;
     use crate::load_model::{Loader, Work};
+
+    /// Calibrates to closed windows of a log with one partition.
+    fn calibrate(model: Model, scan: Scan, windows: &[Window], now_ms: i64) -> Calibration {
+        let window_seconds = model.loads([scan.work].into_iter()).sum();
+        Calibration::new(model, &[scan], window_seconds, ObservedWindows { all: windows, open: &[] }, now_ms)
+    }
 
     #[test]
     fn a_faster_broker_does_not_hide_a_slower_one() {
@@ -189,10 +275,7 @@ mod tests {
                 partitions: vec![load],
             }
         });
-        assert_eq!(
-            Calibration::new(model, &[Scan { work, ..Scan::default() }], &windows, 0).factor,
-            Some(4.0)
-        );
+        assert_eq!(calibrate(model, Scan { work, ..Scan::default() }, &windows, 0).factor, Some(4.0));
     }
 
     #[test]
@@ -252,7 +335,7 @@ mod tests {
                 size: Size::Ids(ids),
                 partitions,
             };
-            let found = Calibration::new(model, &[scan], &[window], days * 86_400_000);
+            let found = calibrate(model, scan, &[window], days * 86_400_000);
             assert_eq!(found.factor, expected, "{found:?}");
         }
     }

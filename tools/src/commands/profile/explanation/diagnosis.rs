@@ -9,7 +9,8 @@ use std::time::Duration;
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
-use super::advice::{Action, Advisor, SEGMENT_MS};
+use super::action::Action;
+use super::advice::{Advisor, SEGMENT_MS};
 use super::broker_log::CleanerFaults;
 use super::estimate::{Brokers, Estimate, Replica, broker_name};
 use crate::commands::facts::{CLEANER_RATE, DIRTY_RATIO, LostStart, broker_names};
@@ -28,7 +29,7 @@ use crate::output::text::{count, counted, cut, duration, percent, size};
 /// A cause is reported if it accounts for this share of the time that depends on the log's content.
 const SHARE_MIN: f64 = 0.1;
 /// Advice is left out if it saves less than this share of the window.
-const SAVING_MIN: f64 = 0.01;
+pub(super) const SAVING_MIN: f64 = 0.01;
 /// The number of idle ids from which a group counts as an id explosion.
 const EXPLOSION_IDS: u64 = 1000;
 /// A partition is skewed if it takes this many times as long as the median.

@@ -8,16 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
-use super::calibration::Calibration;
+use super::calibration::{Calibration, UNCALIBRATED};
 use crate::commands::facts::{Facts, PartitionFacts};
+use crate::commands::probe::loading::TimeRange;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::{FULL_OCCUPANCY, Model, Work};
 use crate::output::text::size;
 
-/// The range is the estimate divided and multiplied by this.
-const RANGE: f64 = 2.0;
-/// The same after calibration with recent loads.
-const CALIBRATED_RANGE: f64 = 1.5;
 /// The size of a record in a batch of its own, assumed where the scanned replica is empty.
 const USUAL_RECORD_BYTES: u64 = 130;
 
@@ -165,39 +162,15 @@ impl<'a> Brokers<'a> {
     }
 
     pub(crate) fn estimate(&self, calibration: Option<Calibration>) -> Estimate {
-        let range =
-            if calibration.as_ref().is_some_and(|found| found.recent) { CALIBRATED_RANGE } else { RANGE };
-        let time = |seconds| Time { seconds, low_seconds: seconds / range, high_seconds: seconds * range };
-        let broker = |(&broker, replicas): (&Option<i32>, &Vec<Replica<'_>>)| {
-            let works = replicas.iter().map(Replica::work);
-            let mut end = 0.0;
-            let partitions =
-                replicas.iter().zip(self.model.loads(works.clone())).map(|(replica, seconds)| {
-                    let wait_seconds = end;
-                    end += seconds;
-                    PartitionEstimate {
-                        partition: replica.scan.partition,
-                        wait_seconds,
-                        load: time(seconds),
-                        work: replica.work(),
-                    }
-                });
-            let partitions = partitions.collect();
-            let total = works.sum::<Work>();
-            let heap_bytes = self.model.loader.heap_bytes(total);
-            let heap_exceeded = self.model.occupancy(total) >= FULL_OCCUPANCY;
-            BrokerEstimate {
-                broker,
-                window: time(end),
-                ids: total.ids,
-                heap_bytes,
-                heap_exceeded,
-                partitions,
-            }
-        };
-        let mut brokers: Vec<_> = self.led.iter().map(broker).collect();
+        // The model has the calibration's factor already, so only the range is applied here.
+        let scale = calibration.as_ref().map_or(UNCALIBRATED, |found| found.scale);
+        let time = |seconds: f64| scale.map(|factor| seconds * (factor / scale.seconds));
+
+        let mut brokers: Vec<_> =
+            self.led.iter().map(|(&broker, replicas)| self.broker_estimate(broker, replicas, time)).collect();
         brokers.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
         let takeovers = self.longest_takeovers(time);
+
         let led_seconds = brokers.first().map_or(0.0, |slowest| slowest.window.seconds);
         let takeover_seconds = takeovers.first().map_or(0.0, |slowest| slowest.window.seconds);
         Estimate {
@@ -210,8 +183,38 @@ impl<'a> Brokers<'a> {
         }
     }
 
+    fn broker_estimate(
+        &self,
+        broker: Option<i32>,
+        replicas: &[Replica<'_>],
+        time: impl Fn(f64) -> TimeRange,
+    ) -> BrokerEstimate {
+        let works = replicas.iter().map(Replica::work);
+        let mut partitions = Vec::new();
+        let mut elapsed = 0.0;
+        for (replica, seconds) in replicas.iter().zip(self.model.loads(works.clone())) {
+            partitions.push(PartitionEstimate {
+                partition: replica.scan.partition,
+                wait_seconds: elapsed,
+                load: time(seconds),
+                work: replica.work(),
+            });
+            elapsed += seconds;
+        }
+
+        let total = works.sum::<Work>();
+        BrokerEstimate {
+            broker,
+            window: time(elapsed),
+            ids: total.ids,
+            heap_bytes: self.model.loader.heap_bytes(total),
+            heap_exceeded: self.model.occupancy(total) >= FULL_OCCUPANCY,
+            partitions,
+        }
+    }
+
     /// The longest takeover of each broker, slowest first.
-    fn longest_takeovers(&self, time: impl Fn(f64) -> Time) -> Vec<Takeover> {
+    fn longest_takeovers(&self, time: impl Fn(f64) -> TimeRange) -> Vec<Takeover> {
         let takeover = |(&(broker, leader), replicas): (&(i32, i32), &Vec<Replica<'_>>)| Takeover {
             broker,
             leader,
@@ -227,21 +230,12 @@ impl<'a> Brokers<'a> {
     }
 }
 
-/// An estimated time with its range.
-#[derive(Clone, Copy, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Time {
-    pub(crate) seconds: f64,
-    pub(crate) low_seconds: f64,
-    pub(crate) high_seconds: f64,
-}
-
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Estimate {
     /// The longest window of any broker, whether it loads the partitions that it leads or takes over another's.
     #[serde(flatten)]
-    pub(crate) window: Time,
+    pub(crate) window: TimeRange,
     pub(crate) leaders_known: bool,
     pub(crate) broker_heap_bytes: Option<u64>,
     pub(crate) calibration: Option<Calibration>,
@@ -258,7 +252,7 @@ pub(crate) struct Takeover {
     pub(crate) broker: i32,
     pub(crate) leader: i32,
     #[serde(flatten)]
-    pub(crate) window: Time,
+    pub(crate) window: TimeRange,
     pub(crate) partitions: Vec<i32>,
     pub(crate) bytes: u64,
 }
@@ -286,7 +280,7 @@ impl Estimate {
 pub(crate) struct BrokerEstimate {
     pub(crate) broker: Option<i32>,
     #[serde(flatten)]
-    pub(crate) window: Time,
+    pub(crate) window: TimeRange,
     pub(crate) ids: u64,
     pub(crate) heap_bytes: u64,
     heap_exceeded: bool,
@@ -299,8 +293,8 @@ pub(crate) struct PartitionEstimate {
     pub(crate) partition: i32,
     pub(crate) wait_seconds: f64,
     #[serde(flatten)]
-    pub(crate) load: Time,
-    work: Work,
+    pub(crate) load: TimeRange,
+    pub(crate) work: Work,
 }
 
 pub(crate) fn broker_name(node_id: Option<i32>) -> String {

@@ -26,7 +26,7 @@ const LOADING: &str = "Kafka, loading";
 const REDRIVE: &str = "redrive";
 
 pub(crate) fn render(profile: &Profile) -> io::Result<String> {
-    let Profile { verdict, lead, sections } = profile;
+    let Profile { verdict, situation, sections, .. } = profile;
     let reports: Vec<_> = sections.iter().flat_map(|section| &section.report).collect();
     let subtitle = reports.first().map_or("From the broker log".to_owned(), |first| {
         let size =
@@ -40,11 +40,14 @@ pub(crate) fn render(profile: &Profile) -> io::Result<String> {
         }
         _ => "Coordinator load profile",
     };
+
     let mut page = Page::new(title, &subtitle);
-    page.verdict(verdict.level, &verdict.headline, lead);
+    situation.render(&mut page);
+    page.verdict(verdict.level, &verdict.headline, &profile.lead());
     if let Some(caveat) = verdict.caveat() {
         page.text(&caveat);
     }
+
     // The coordinator that needs attention comes first.
     let mut sections: Vec<_> = sections.iter().collect();
     sections.cold_sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
@@ -61,6 +64,7 @@ pub(crate) fn render(profile: &Profile) -> io::Result<String> {
 fn section(page: &mut Page, Section { report, log, .. }: &Section) {
     if let Some(report) = report {
         summary(page, report);
+        causes(page, &report.analysis);
         timelines(page, report);
     }
     observed(page, &log.windows);
@@ -76,7 +80,7 @@ fn section(page: &mut Page, Section { report, log, .. }: &Section) {
 }
 
 fn summary(page: &mut Page, report: &Report) {
-    let Analysis { kafka, findings, .. } = &report.analysis;
+    let kafka = &report.analysis.kafka;
     let superseded =
         report.superseded_bytes.map(|bytes| format!("{} superseded", percent(bytes, report.bytes)));
     let conditions = format!("{}, {} cache", counted(report.threads as u64, "thread"), report.cache);
@@ -95,17 +99,31 @@ fn summary(page: &mut Page, report: &Report) {
         let heading = if report.lacks_memory { "Data that did not fit in memory" } else { "Unreadable data" };
         page.heading(heading).table(&["`Error"], report.errors.iter().map(|error| [error.clone()]));
     }
+}
+
+fn causes(page: &mut Page, analysis: &Analysis) {
+    let findings = &analysis.findings;
     if !findings.is_empty() {
         page.heading("Causes");
     }
+    if let Some(index) = analysis.quicker_fix() {
+        let quickest = &findings[index];
+        page.text(&format!(
+            "Cause {} has the quickest fix, which {} and takes effect {}.",
+            index + 1,
+            saving(quickest),
+            quickest.action.delay
+        ));
+    }
+
     for (finding, rank) in findings.iter().zip(1..) {
-        let (action, effect) = (&finding.action, effect(finding));
-        let mut rows = vec![("Evidence", &*finding.evidence), ("Preconditions", &action.preconditions)];
-        for step in &action.steps {
+        let effect = effect(finding);
+        let mut rows = vec![("Evidence", &*finding.evidence), ("Takes effect", &effect)];
+        for step in &finding.action.steps {
             rows.push(("Action", &step.text));
+            rows.extend(step.preconditions.iter().map(|sentence| ("", &**sentence)));
             rows.extend(step.command.as_deref().map(|command| ("$", command)));
         }
-        rows.push(("Takes effect", &effect));
         page.card(&format!("{rank}. {}", finding.title), &saving(finding), &rows);
     }
     if findings.len() > 1 {

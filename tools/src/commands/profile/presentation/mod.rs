@@ -1,4 +1,7 @@
 //! Presents a profile as text, JSON, HTML and metrics.
+//!
+//! A `report` has the figures of one log, with its `content` and each `partition`. A `verdict` sums up each report, and
+//! `summary` joins the verdicts with the present `situation`. The other files write one output each.
 
 pub(super) mod content;
 pub(super) mod histograms;
@@ -8,6 +11,7 @@ pub(super) mod out;
 pub(super) mod partition;
 pub(super) mod report;
 pub(super) mod screen;
+pub(super) mod situation;
 pub(super) mod summary;
 pub(super) mod text;
 pub(super) mod verdict;

@@ -1,4 +1,5 @@
-//! The default output of `redrive profile`: the verdict, the first cause and its first command, on one screen.
+//! The default output of `redrive profile`, on one screen: any load in progress, the verdict, the first cause, and the
+//! cause with the quickest fix.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -12,7 +13,18 @@ use crate::output::text::counted;
 use crate::output::wrap::Wrap;
 
 const ROWS: usize = 24;
-const COLUMNS: usize = 80;
+pub(crate) const COLUMNS: usize = 80;
+/// The indentation of the text below a cause's title.
+const INDENT: &str = "     ";
+
+/// The lines about one cause.
+#[derive(Default)]
+struct CauseLines {
+    title: Vec<String>,
+    evidence: Vec<String>,
+    /// The steps, with their preconditions and commands.
+    steps: Vec<String>,
+}
 
 /// Writes at most [`ROWS`] rows, unless the commands or their preconditions alone need more.
 pub(crate) fn write(
@@ -28,48 +40,39 @@ pub(crate) fn write(
     // No advice that shortens a load helps while the load fails.
     let loadable = main.report.as_ref().filter(|_| !main.has_fault || main.is_state_at_risk);
     let findings = loadable.map_or(&[][..], |report| &report.analysis.findings);
+    let quicker_index = loadable.and_then(|report| report.analysis.quicker_fix());
 
+    let situation = profile.situation.lines(paint, wrap);
     let headline = paragraph(&paint.style(profile.verdict.style(), &profile.verdict.headline));
-    let mut detail = paragraph(&detail(profile, main));
-    let mut title = Vec::new();
-    let mut evidence = Vec::new();
-    let mut action = Vec::new();
-    if let Some(first) = findings.first() {
-        let name = paint.style(Style::Bold, first.title);
-        let text = match first.prevents_loss() {
-            true => name.to_string(),
-            false => {
-                format!("{name} (the fix {}, which leaves {})", saving(first), time(first.predicted_seconds))
-            }
-        };
-        title = [vec![String::new()], wrap.lines("  1. ", 5, &text)].concat();
-        evidence = wrap.lines("     ", 5, &first.evidence);
-        action = first_steps(first, wrap);
-        if first.is_state_at_risk() {
-            // The evidence names what is at risk, so it stays with the steps.
-            action.splice(..0, evidence.drain(..));
-        }
-    } else if main.has_fault {
-        let text = format!("A partition of {} is damaged or fails to load", main.coordinator.topic());
-        title = [vec![String::new()], wrap.lines("  1. ", 5, &paint.style(Style::Bold, text))].concat();
-        action = wrap.lines(
-            "     ",
-            5,
-            "Action: Find the record and its remedy in the log directories of its broker.",
-        );
-        let command = main.report.as_ref().map_or("redrive verify LOG_DIR", |report| &report.verify_command);
-        action.push(format!("       {command}"));
+    let detail = detail(profile, main, !findings.is_empty());
+    let mut detail = if detail.is_empty() { Vec::new() } else { paragraph(&detail) };
+    let mut first = match findings.first() {
+        Some(finding) => cause(finding, 1, "the fix", paint, wrap),
+        None if main.has_fault => fault(main, paint, wrap),
+        None => CauseLines::default(),
+    };
+    if !first.title.is_empty() {
+        first.title.insert(0, String::new());
     }
-    let caveat = profile.verdict.caveat().map(|text| paragraph(&text)).unwrap_or_default();
-    let footer =
-        [vec![String::new()], caveat, paragraph(&paint.style(Style::Dim, footer(profile, findings, files)))]
-            .concat();
+    let quicker =
+        quicker_index.map(|index| cause(&findings[index], index + 1, "the quickest fix", paint, wrap));
+    let causes_shown = findings.len().min(1) + usize::from(quicker.is_some());
+    let quicker = quicker.map(|lines| [lines.title, lines.steps].concat()).unwrap_or_default();
+    let mut footer = vec![String::new()];
+    footer.extend(profile.verdict.caveat().iter().flat_map(|text| paragraph(text)));
+    footer.extend(paragraph(&paint.style(Style::Dim, what_details_adds(profile, causes_shown, files))));
 
-    // A command is never shown without its preconditions, so the explanations give way.
+    // One next step is enough, and a command is never shown without its preconditions. So the step of a slower fix gives
+    // way first, and then the explanations.
     let rows = |lines: &[String]| lines.iter().map(|line| wrap.rows(line)).sum::<usize>();
-    let free = ROWS.saturating_sub(rows(&headline) + rows(&title) + rows(&action) + rows(&footer));
-    if rows(&detail) + rows(&evidence) > free {
-        evidence.clear();
+    let fixed = rows(&situation) + rows(&headline) + rows(&first.title) + rows(&quicker) + rows(&footer);
+    let explanations = rows(&detail) + rows(&first.evidence);
+    if !quicker.is_empty() && fixed + explanations + rows(&first.steps) > ROWS {
+        first.steps.clear();
+    }
+    let free = ROWS.saturating_sub(fixed + rows(&first.steps));
+    if explanations > free {
+        first.evidence.clear();
     }
     // Nothing else on the screen says which groups may have skipped records.
     let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
@@ -81,43 +84,83 @@ pub(crate) fn write(
             detail.push("  …".to_owned());
         }
     }
-    [headline, detail, title, evidence, action, footer]
+
+    [situation, headline, detail, first.title, first.evidence, first.steps, quicker, footer]
         .concat()
         .iter()
         .try_for_each(|line| writeln!(out, "{line}"))
 }
 
-/// The main section's verdict, and that of the other one if it is not good.
-fn detail(profile: &Profile, main: &Section) -> String {
-    let mut sentences = vec![profile.lead.clone()];
-    if profile.sections.len() > 1 {
-        let others = profile.sections.iter().filter(|section| section.coordinator != main.coordinator);
-        for section in [main].into_iter().chain(others) {
-            sentences.push(format!("{}: {}", section.coordinator.topic(), section.verdict.detail));
+/// The verdicts' details, from the main section on, without what other lines of the screen say.
+fn detail(profile: &Profile, main: &Section, shows_first_cause: bool) -> String {
+    let others = profile.sections.iter().filter(|section| section.coordinator != main.coordinator);
+    let mut sentences = Vec::from_iter(profile.comparison.clone());
+    for section in [main].into_iter().chain(others) {
+        let text = section.screen_detail(shows_first_cause && section.coordinator == main.coordinator);
+        if profile.sections.len() > 1 && !text.is_empty() {
+            sentences.push(format!("{}:", section.coordinator.topic()));
         }
+        sentences.push(text);
     }
-    sentences.join(" ").trim_start().to_owned()
+    sentences.extend(profile.uncovered.clone());
+    sentences.retain(|sentence| !sentence.is_empty());
+    sentences.join(" ")
 }
 
-/// The first step, or all of them if they must be taken before the next restart.
-fn first_steps(finding: &Finding, wrap: Wrap) -> Vec<String> {
-    let mut lines = wrap.lines("     ", 5, &format!("First check: {}", finding.action.preconditions));
+/// A cause with its first step, or with all of them if they must be taken before the next restart.
+fn cause(finding: &Finding, rank: usize, fix: &str, paint: Paint, wrap: Wrap) -> CauseLines {
+    let indented = |text: &str| wrap.lines(INDENT, INDENT.len(), text);
+    let name = paint.style(Style::Bold, finding.title);
+    let delay = finding.action.delay;
+    let title = match finding.prevents_loss() {
+        true => format!("{name} ({fix} takes effect {delay})"),
+        false => format!(
+            "{name} ({fix} {}, which leaves {}, and takes effect {delay})",
+            saving(finding),
+            time(finding.predicted_seconds)
+        ),
+    };
+    let mut lines = CauseLines {
+        title: wrap.lines(&format!("  {rank}. "), INDENT.len(), &title),
+        evidence: indented(&finding.evidence),
+        steps: Vec::new(),
+    };
+
     let steps = &finding.action.steps;
-    let shown = if finding.is_state_at_risk() { steps.len() } else { 1 };
+    let mut shown = 1;
+    if finding.is_state_at_risk() {
+        // The evidence names what is at risk, so it must not give way.
+        lines.steps.append(&mut lines.evidence);
+        shown = steps.len();
+    }
     for (step, number) in steps.iter().take(shown).zip(1..) {
         let label =
             if steps.len() > 1 { format!("Step {number} of {}", steps.len()) } else { "Action".to_owned() };
-        lines.extend(wrap.lines("     ", 5, &format!("{label}: {}", step.text)));
-        lines.extend(step.command.iter().map(|command| format!("       {command}")));
+        lines.steps.extend(indented(&format!("{label}: {}", step.guarded_text())));
+        lines.steps.extend(step.command.iter().map(|command| format!("{INDENT}  {command}")));
     }
     lines
 }
 
-fn footer(profile: &Profile, shown: &[Finding], files: &[PathBuf]) -> String {
+/// Takes the place of the first cause if a partition cannot be loaded.
+fn fault(section: &Section, paint: Paint, wrap: Wrap) -> CauseLines {
+    let title = format!("A partition of {} is damaged or fails to load", section.coordinator.topic());
+    let action = "Action: Find the record and its remedy in the log directories of its broker.";
+    let command = section.report.as_ref().map_or("redrive verify LOG_DIR", |report| &report.verify_command);
+    let mut steps = wrap.lines(INDENT, INDENT.len(), action);
+    steps.push(format!("{INDENT}  {command}"));
+    CauseLines {
+        title: wrap.lines("  1. ", INDENT.len(), &paint.style(Style::Bold, title)),
+        evidence: Vec::new(),
+        steps,
+    }
+}
+
+fn what_details_adds(profile: &Profile, causes_shown: usize, files: &[PathBuf]) -> String {
     let reports = profile.sections.iter().flat_map(|section| &section.report);
     let causes: usize = reports.map(|report| report.analysis.findings.len()).sum();
-    let more = match causes - shown.len().min(1) {
-        0 if shown.is_empty() => "the assumptions and measurements".to_owned(),
+    let more = match causes - causes_shown {
+        0 if causes_shown == 0 => "the assumptions and measurements".to_owned(),
         0 => "all steps and measurements".to_owned(),
         others => format!("all steps, {} and the measurements", counted(others as u64, "more cause")),
     };

@@ -3,7 +3,9 @@
 use serde::{Serialize, Serializer};
 
 use super::report::Report;
-use super::verdict::{Section, Verdict, length, time};
+use super::situation::Situation;
+use super::verdict::{Section, Verdict, about, length, time};
+use crate::commands::probe::loading::Progress;
 use crate::commands::profile::explanation::broker_log::{BrokerLog, longest};
 use crate::input::coordinator::Coordinator;
 use crate::output::html::Tone;
@@ -11,8 +13,11 @@ use crate::output::html::Tone;
 #[derive(Debug)]
 pub(crate) struct Profile {
     pub(crate) verdict: Verdict,
-    /// The part of the verdict's detail that is not in a section, for the outputs that show those too.
-    pub(crate) lead: String,
+    pub(crate) situation: Situation,
+    /// The sentence that compares the two windows, unless the headline does.
+    pub(crate) comparison: Option<String>,
+    /// The sentence about a coordinator whose log the input lacks.
+    pub(crate) uncovered: Option<String>,
     /// One or two, with the transaction coordinator first.
     pub(crate) sections: Vec<Section>,
 }
@@ -22,6 +27,7 @@ pub(crate) struct Profile {
 #[serde(rename_all = "camelCase")]
 struct Document<'a> {
     verdict: &'a Verdict,
+    loads_in_progress: Option<&'a [Progress]>,
     #[serde(flatten)]
     report: Option<&'a Report>,
     #[serde(flatten)]
@@ -34,33 +40,45 @@ impl Serialize for Profile {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let [transactions, consumer_offsets] =
             Coordinator::ALL.map(|of| self.sections.iter().find(|section| section.coordinator == of));
-        let (report, empty) =
-            (transactions.and_then(|section| section.report.as_ref()), BrokerLog::default());
+        let report = transactions.and_then(|section| section.report.as_ref());
+        let empty = BrokerLog::default();
         let log = transactions.map_or(&empty, |section| &section.log);
-        Document { verdict: &self.verdict, report, log, consumer_offsets }.serialize(serializer)
+        let loads_in_progress = self.situation.loads.as_deref();
+        Document { verdict: &self.verdict, loads_in_progress, report, log, consumer_offsets }
+            .serialize(serializer)
     }
 }
 
 impl Profile {
     /// `sections` must not be empty. With `names_other_log`, a single one says which log was not found.
-    pub(crate) fn new(sections: Vec<Section>, names_other_log: bool) -> Self {
+    pub(crate) fn new(situation: Situation, sections: Vec<Section>, names_other_log: bool) -> Self {
         if let [first, second] = &sections[..] {
-            let (verdict, lead) = combine([first, second]);
-            return Self { verdict, lead, sections };
+            let (verdict, comparison) = combine([first, second]);
+            return Self { verdict, situation, comparison, uncovered: None, sections };
         }
+
         let mut verdict = sections[0].verdict.clone();
-        if names_other_log {
-            let other = sections[0].coordinator.choose(Coordinator::Group, Coordinator::Transaction);
-            verdict.detail += &format!(
-                " The {} coordinator is not covered: the input has no {}.",
-                other.name(),
-                other.topic()
-            );
+        let other = sections[0].coordinator.choose(Coordinator::Group, Coordinator::Transaction);
+        let uncovered = names_other_log.then(|| {
+            format!("The {} coordinator is not covered: the input has no {}.", other.name(), other.topic())
+        });
+        if let Some(sentence) = &uncovered {
+            verdict.detail += &format!(" {sentence}");
         }
-        Self { lead: verdict.detail.clone(), verdict, sections }
+        Self { verdict, situation, comparison: None, uncovered, sections }
     }
 
-    /// The section whose first cause is shown: state that can be lost, then a failing load, then the worst verdict, then one that has a cause, then the longer window.
+    /// The text below the headline, for the outputs that give each of two sections its own verdict further down.
+    pub(crate) fn lead(&self) -> String {
+        let own = match &self.sections[..] {
+            [only] => Some(only.screen_detail(false)),
+            _ => self.comparison.clone(),
+        };
+        [own.as_slice(), self.uncovered.as_slice()].concat().join(" ")
+    }
+
+    /// The section whose causes the default screen shows. State that can be lost counts most, then a failing load, a bad
+    /// verdict, having a cause, and the longer window.
     pub(crate) fn main_section(&self) -> &Section {
         let rank = |section: &Section| {
             let has_cause =
@@ -73,7 +91,8 @@ impl Profile {
     }
 }
 
-fn combine(sections: [&Section; 2]) -> (Verdict, String) {
+/// Returns the verdict on both coordinators, and the comparison of their windows if the headline has something else.
+fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
     let [first, second] = sections;
     let [longer, shorter] = if second.seconds > first.seconds { [second, first] } else { sections };
     let comparison = format!(
@@ -88,6 +107,7 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
         () if sections.iter().all(|section| section.verdict.level == Tone::Good) => Tone::Good,
         () => Tone::Warning,
     };
+
     // A failure matters more than the comparison.
     let at_risk = [longer, shorter].into_iter().find(|section| section.is_state_at_risk);
     let faulty = at_risk.or([longer, shorter].into_iter().find(|section| section.has_fault));
@@ -102,9 +122,9 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
         }
         None => (comparison, None),
     };
+
     let details =
         sections.map(|section| format!("{}: {}", section.coordinator.topic(), section.verdict.detail));
-    let lead: Vec<_> = comparison.into_iter().collect();
     let mut not_checked = first.verdict.not_checked.clone();
     not_checked.extend(
         second.verdict.not_checked.iter().filter(|fact| !first.verdict.not_checked.contains(fact)).cloned(),
@@ -113,19 +133,19 @@ fn combine(sections: [&Section; 2]) -> (Verdict, String) {
         not_checked,
         level,
         headline,
-        detail: [&lead[..], &details].concat().join(" "),
+        detail: [comparison.as_slice(), &details].concat().join(" "),
         max_window_exceeded: sections.iter().any(|section| section.verdict.max_window_exceeded),
         longer_window: (!shorter.is_open_ended).then_some(longer.coordinator),
         ..first.verdict.clone()
     };
-    (verdict, lead.join(" "))
+    (verdict, comparison)
 }
 
 fn window(section: &Section) -> String {
     match (&section.report, longest(&section.log.windows, 1).pop()) {
         (Some(_), _) if section.seconds.is_infinite() => "a load that runs out of heap".to_owned(),
         (Some(report), _) if !report.is_complete => format!("over {}", time(section.seconds)),
-        (Some(_), _) => format!("about {}", time(section.seconds)),
+        (Some(report), _) => about(report.analysis.kafka.window),
         (None, Some(window)) => format!("{} observed", length(window)),
         (None, None) => "no known load".to_owned(),
     }

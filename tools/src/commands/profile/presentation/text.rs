@@ -41,11 +41,14 @@ pub(crate) fn write(
     wrap: Wrap,
 ) -> io::Result<()> {
     let wrap = wrap.at_most(LINE_CHARS_MAX);
-    let (Profile { verdict, lead, sections }, mut reports) =
-        (profile, profile.sections.iter().flat_map(|of| &of.report));
+    let Profile { verdict, situation, sections, .. } = profile;
+    let lead = profile.lead();
+    let mut reports = sections.iter().flat_map(|of| &of.report);
+
+    situation.write(out, paint, wrap)?;
     headline(out, verdict, paint, wrap)?;
     if !lead.is_empty() {
-        wrap.paragraph(out, 2, lead)?;
+        wrap.paragraph(out, 2, &lead)?;
     }
     if let Some(caveat) = verdict.caveat() {
         wrap.paragraph(out, 2, &caveat)?;
@@ -53,6 +56,7 @@ pub(crate) fn write(
     if let Some(cluster) = reports.find_map(Report::cluster) {
         writeln!(out, "  {}", paint.style(Style::Dim, cluster))?;
     }
+
     for of in sections {
         if sections.len() > 1 {
             let title = format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name());
@@ -62,6 +66,7 @@ pub(crate) fn write(
         }
         section(out, of, paint, wrap)?;
     }
+
     for (i, path) in files.iter().enumerate() {
         let (gap, name) = if i == 0 { ("\n", "written") } else { ("", "") };
         writeln!(
@@ -117,13 +122,13 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::
         let title = format!("{} (the fix {})", paint.style(Style::Bold, finding.title), saving(finding));
         wrap.write(out, &format!("  {rank}. "), 5, &title)?;
         wrap.paragraph(out, 5, &finding.evidence)?;
-        wrap.paragraph(out, 5, &format!("First check: {}", finding.action.preconditions))?;
+        wrap.paragraph(out, 5, &format!("Takes effect: {}", effect(finding)))?;
         for step in &finding.action.steps {
-            wrap.paragraph(out, 5, &format!("Action: {}", step.text))?;
+            wrap.paragraph(out, 5, &format!("Action: {}", step.guarded_text()))?;
             step.command.iter().try_for_each(|command| writeln!(out, "       {command}"))?;
         }
-        wrap.paragraph(out, 5, &format!("Takes effect: {}", effect(finding)))?;
     }
+
     writeln!(out)?;
     let names =
         ["BROKER", "WINDOW", "RANGE", "PARTITIONS", report.coordinator.choose("IDS", "KEYS"), "LIVE HEAP"];

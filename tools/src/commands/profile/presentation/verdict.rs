@@ -9,14 +9,13 @@ use serde::Serialize;
 use super::content::{AbandonedGroups, Content};
 use super::report::Report;
 use crate::commands::facts::{Unchecked, broker_names};
+use crate::commands::probe::loading::{Progress, TimeRange};
 use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, EarlyAnswers, FAILURE, GROUP_FAILURES, IGNORED_LOAD, Lockout, Size, Window, longest,
 };
 use crate::commands::profile::explanation::diagnosis::Finding;
-use crate::commands::profile::explanation::estimate::{
-    BrokerEstimate, Estimate, Takeover, Time, broker_name,
-};
+use crate::commands::profile::explanation::estimate::{BrokerEstimate, Estimate, Takeover, broker_name};
 use crate::commands::profile::statistics::commits::{BusyGroup, OpenCommit};
 use crate::commands::profile::statistics::groups::Group;
 use crate::input::coordinator::Coordinator;
@@ -51,6 +50,9 @@ pub(crate) struct Section {
     /// Whether the next load may lose offsets or ids that are only in the coordinator's memory.
     #[serde(skip)]
     pub(crate) is_state_at_risk: bool,
+    /// The sentences of the verdict's detail.
+    #[serde(skip)]
+    sentences: Sentences,
     pub(crate) verdict: Verdict,
     /// `None` if only broker logs were given.
     #[serde(flatten)]
@@ -71,12 +73,48 @@ pub(crate) struct Verdict {
     /// The topic with the longer window, if there are two and that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) longer_window: Option<Coordinator>,
-    /// Whether gaps in the broker log leave it open if `--max-window` is met.
+    /// Whether a load in progress or gaps in the broker log leave it open if `--max-window` is met.
     #[serde(skip)]
     pub(crate) is_undecided: bool,
     /// The sentences of `detail` about faults in the broker log.
     #[serde(skip)]
     pub(crate) log_warnings: Vec<String>,
+}
+
+/// The loads of a coordinator that have not ended.
+pub(crate) struct OpenLoads<'a> {
+    /// The indexes of the broker log's windows that were still open when it was read.
+    pub(crate) windows: &'a [usize],
+    /// A load that is in progress now.
+    pub(crate) current: Option<&'a Progress>,
+}
+
+/// A verdict's detail, with the parts apart that the default screen has elsewhere.
+#[derive(Debug)]
+struct Sentences {
+    load_in_progress: Option<String>,
+    before_cause: Vec<String>,
+    first_cause: Option<String>,
+    after_cause: Vec<String>,
+}
+
+/// The verdict on the window alone, before the faults in the broker log are added.
+struct Assessment {
+    seconds: f64,
+    level: Tone,
+    headline: String,
+    detail: Option<String>,
+    first_cause: Option<String>,
+}
+
+/// What the broker log says about loads that failed or have no known end.
+struct LogFaults {
+    /// The sentences about a window that may have been any longer.
+    gaps: Vec<String>,
+    /// The sentence about a failure that does not make the window too long.
+    failure: Option<String>,
+    /// A failed load of the group coordinator that no later one has repaired.
+    lasting_lockout: Option<Lockout>,
 }
 
 impl Verdict {
@@ -100,117 +138,141 @@ impl Verdict {
     }
 }
 
+impl LogFaults {
+    fn find(of: Coordinator, log: &BrokerLog, closed: &[&Window], max_window: Option<Duration>) -> Self {
+        let mut gaps = Vec::new();
+        let mut failure = of.choose(failed(&log.windows), None);
+        let lockout = of.choose(None, Lockout::longest(&log.windows));
+        if let Some(lockout) = lockout {
+            // A failed load makes the window last until a later load.
+            if lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window)) {
+                gaps.push(lockout.describe());
+            } else {
+                failure = Some(lockout.describe());
+            }
+        }
+        gaps.extend(unfinished(closed));
+        gaps.extend(unparsed(log));
+        Self { gaps, failure, lasting_lockout: lockout.filter(|lockout| lockout.seconds.is_none()) }
+    }
+}
+
 impl Section {
     pub(crate) fn new(
         coordinator: Coordinator,
         report: Option<Report>,
         log: BrokerLog,
+        open: &OpenLoads<'_>,
         max_window: Option<Duration>,
     ) -> Self {
-        let (seconds, mut level, mut headline, detail) = match &report {
+        let analysis = report.as_ref().map(|report| &report.analysis);
+        let Assessment { seconds, mut level, mut headline, detail, first_cause } = match &report {
             Some(report) => estimated(report),
             None => observed(coordinator, &log.windows, max_window),
         };
-        let (failed, lockout) = match coordinator {
-            Coordinator::Transaction => (failed(&log.windows), None),
-            Coordinator::Group => (None, Lockout::longest(&log.windows)),
-        };
-        // A load also fails when the heap runs out, and then the cure is a smaller log.
-        let lacks_heap = report.as_ref().is_some_and(|report| report.analysis.kafka.is_heap_exceeded());
-        let is_locked_out = lockout.as_ref().is_some_and(|lockout| lockout.seconds.is_none());
-        let has_fault = report.as_ref().is_some_and(Report::has_fault) || is_locked_out && !lacks_heap;
-        // A failed load makes the window last until a later load.
-        let is_too_long =
-            |lockout: &Lockout| lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window));
-        let (lasting, failed) = match &lockout {
-            Some(lockout) if is_too_long(lockout) => (Some(lockout.describe()), None),
-            Some(lockout) => (None, Some(lockout.describe())),
-            None => (None, failed),
-        };
-        if let Some(Lockout { partition, broker, .. }) =
-            lockout.filter(|it| it.seconds.is_none() && level != Tone::Bad)
-        {
-            headline = format!(
-                "Partition {partition} of {} failed to load on {}",
-                coordinator.topic(),
-                broker_name(broker)
-            );
+
+        let closed = log.windows.iter().enumerate().filter(|(index, _)| !open.windows.contains(index));
+        let closed: Vec<_> = closed.map(|(_, window)| window).collect();
+        let LogFaults { gaps, failure, lasting_lockout } =
+            LogFaults::find(coordinator, &log, &closed, max_window);
+        if let Some(Lockout { partition, broker, .. }) = lasting_lockout.filter(|_| level != Tone::Bad) {
+            let topic = coordinator.topic();
+            headline = format!("Partition {partition} of {topic} failed to load on {}", broker_name(broker));
         }
-        let gaps: Vec<_> =
-            [lasting, unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
-        let is_open_ended = level == Tone::Bad || !gaps.is_empty();
-        let is_inconclusive = gaps.is_empty() && report.as_ref().is_some_and(Report::is_inconclusive);
-        let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
+        // A load also fails when the heap runs out, and then the cure is a smaller log.
+        let lacks_heap = analysis.is_some_and(|analysis| analysis.kafka.is_heap_exceeded());
+        let has_fault =
+            report.as_ref().is_some_and(Report::has_fault) || lasting_lockout.is_some() && !lacks_heap;
+        let lacks_an_end = !gaps.is_empty() || !open.windows.is_empty();
+        let is_open_ended = level == Tone::Bad || lacks_an_end;
+        let is_inconclusive = !lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
+
+        let past = closed.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds)).filter(|_| report.is_some());
         let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
         let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
         // With a report, this is its first cause.
         let dead_cleaner = (report.is_none() && log.cleaner.is_dead).then(|| {
             "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
         });
-        if level == Tone::Good && (was_long || failed.is_some() || dead_cleaner.is_some() || !gaps.is_empty())
-        {
+        let no_loads =
+            (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
+        let replica_warnings = analysis.map(|analysis| analysis.replica_warnings.clone()).unwrap_or_default();
+        let has_remark =
+            failure.is_some() || dead_cleaner.is_some() || no_loads.is_some() || !replica_warnings.is_empty();
+        if level == Tone::Good && (has_remark || was_long || lacks_an_end || open.current.is_some()) {
             level = Tone::Warning;
         }
+
+        // Wrong answers take the headline from anything but another failure.
         let early_answers = early_answers(&log.early_answers);
-        let mut displaced = None;
+        let mut before_cause = Vec::from_iter(early_answers.clone());
         if early_answers.is_some() && level != Tone::Bad {
             level = Tone::Bad;
-            displaced = Some(format!("{headline}."));
+            before_cause.push(format!("{headline}."));
             headline = "A group coordinator answered with missing or old offsets".to_owned();
         }
+
         let max_window_exceeded = is_over(seconds, max_window);
-        let is_undecided = max_window.is_some() && !gaps.is_empty();
-        let limit = max_window.map(duration).and_then(|max| match () {
+        let is_undecided = max_window.is_some() && (lacks_an_end || open.current.is_some());
+        before_cause.extend(max_window.map(duration).and_then(|max| match () {
             () if max_window_exceeded => Some(format!("This exceeds --max-window ({max}).")),
             () if is_undecided => Some(format!("--max-window ({max}) cannot be confirmed.")),
             () => (level != Tone::Bad).then(|| format!("This is within --max-window ({max}).")),
-        });
+        }));
         if max_window_exceeded || is_undecided {
             level = Tone::Bad;
         }
-        let no_loads =
-            (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
-        let analysis = report.as_ref().map(|report| &report.analysis);
-        let replica_warnings = analysis.map(|analysis| analysis.replica_warnings.clone()).unwrap_or_default();
-        if level == Tone::Good && (no_loads.is_some() || !replica_warnings.is_empty()) {
-            level = Tone::Warning;
-        }
-        let log_warnings = early_answers.iter().chain(&gaps).chain(&failed).cloned().collect();
+
+        let log_warnings = early_answers.iter().chain(&gaps).chain(&failure).cloned().collect();
         let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
         let takeover = analysis.and_then(|analysis| slow_takeover(&analysis.kafka));
         let harmless_loss = analysis.and_then(|analysis| analysis.harmless_loss.clone());
-        let sentences = early_answers
-            .into_iter()
-            .chain(displaced)
-            .chain(limit)
-            .chain(gaps)
-            .chain(replica_warnings)
-            .chain(
-                [healthy, dead_cleaner, detail, takeover, harmless_loss, past, failed, no_loads]
-                    .into_iter()
-                    .flatten(),
-            );
-        let detail = sentences.collect::<Vec<_>>().join(" ");
+        before_cause.extend(
+            gaps.into_iter().chain(replica_warnings).chain(healthy).chain(dead_cleaner).chain(detail),
+        );
+        let sentences = Sentences {
+            load_in_progress: open.current.map(|load| format!("{}: {}.", load.headline(), load.time_left())),
+            before_cause,
+            first_cause,
+            after_cause: [takeover, harmless_loss, past, failure, no_loads].into_iter().flatten().collect(),
+        };
+        let verdict = Verdict {
+            level,
+            headline,
+            detail: sentences.join(true, true),
+            max_window_exceeded,
+            not_checked: analysis.map(|analysis| not_checked(&analysis.unchecked)).unwrap_or_default(),
+            longer_window: None,
+            is_undecided,
+            log_warnings,
+        };
+        let is_state_at_risk = analysis.is_some_and(Analysis::is_state_at_risk);
         Self {
             coordinator,
+            seconds,
             is_open_ended,
             is_inconclusive,
             has_fault,
-            is_state_at_risk: analysis.is_some_and(Analysis::is_state_at_risk),
-            seconds,
-            verdict: Verdict {
-                level,
-                headline,
-                detail,
-                max_window_exceeded,
-                not_checked: analysis.map(|analysis| not_checked(&analysis.unchecked)).unwrap_or_default(),
-                longer_window: None,
-                is_undecided,
-                log_warnings,
-            },
+            is_state_at_risk,
+            sentences,
+            verdict,
             report,
             log,
         }
+    }
+
+    /// The verdict's detail for an output that has already shown any load in progress.
+    pub(crate) fn screen_detail(&self, shows_first_cause: bool) -> String {
+        self.sentences.join(false, !shows_first_cause)
+    }
+}
+
+impl Sentences {
+    fn join(&self, with_load: bool, with_cause: bool) -> String {
+        let load = self.load_in_progress.iter().filter(|_| with_load);
+        let cause = self.first_cause.iter().filter(|_| with_cause);
+        let all = load.chain(&self.before_cause).chain(cause).chain(&self.after_cause);
+        all.map(String::as_str).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -301,12 +363,13 @@ impl Lockout {
     }
 }
 
-fn unfinished(windows: &[Window]) -> Option<String> {
+/// Describes the loads that a crash or the end of an old file has cut off.
+fn unfinished(windows: &[&Window]) -> Option<String> {
     let last = windows.iter().rfind(|window| window.unfinished().next().is_some())?;
     Some(format!(
         "{} had not finished, as far as the log shows, most recently on {} (partition {}, {}). Check that broker, or add \
          the missing log files.",
-        counted(windows.iter().flat_map(Window::unfinished).count() as u64, "load"),
+        counted(windows.iter().flat_map(|window| window.unfinished()).count() as u64, "load"),
         broker_name(last.broker),
         last.unfinished().next()?.partition,
         last.start.as_deref().unwrap_or("at an unknown time"),
@@ -326,83 +389,90 @@ pub(crate) fn length(window: &Window) -> String {
     format!("{bound}{}", time(window.seconds))
 }
 
-/// Returns the window in seconds, the level, the headline and the detail.
-fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
-    let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
-    let (of, noun) = (report.coordinator, report.noun());
-    let log = of.choose("this log", of.topic());
-    if analysis.is_state_at_risk() {
-        let headline = format!("A restart or leader change can lose {}", of.state_noun());
-        let detail = format!("Save them first. The load itself takes about {}.", time(window.seconds));
-        return (window.seconds, Tone::Bad, headline, Some(detail));
+fn estimated(report: &Report) -> Assessment {
+    if let Some(failure) = failure(report) {
+        return failure;
     }
-    if analysis.kafka.is_heap_exceeded() {
-        let detail = format!(
+
+    let analysis = &report.analysis;
+    let first_cause = analysis.findings.first().map(|first| {
+        format!("{}. Fixing that {}, and takes effect {}.", first.title, saving(first), first.action.delay)
+    });
+    let detail = if first_cause.is_some() {
+        None
+    } else if analysis.is_long {
+        Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
+    } else if report.records == 0 {
+        let clients = report.coordinator.choose("transactions", "consumer groups");
+        Some(format!("The log is empty. If the cluster uses {clients}, check the input."))
+    } else {
+        None
+    };
+
+    let window = analysis.kafka.window;
+    Assessment {
+        seconds: window.seconds,
+        level: if first_cause.is_some() || detail.is_some() { Tone::Warning } else { Tone::Good },
+        headline: format!("Kafka's load window{} is {}", subject(report.coordinator), about(window)),
+        detail,
+        first_cause,
+    }
+}
+
+/// The assessment of a log whose load loses state or fails, or could not be estimated.
+fn failure(report: &Report) -> Option<Assessment> {
+    let analysis = &report.analysis;
+    let of = report.coordinator;
+    let log = of.choose("this log", of.topic());
+    let mut seconds = analysis.kafka.window.seconds;
+
+    let headline;
+    let detail;
+    if analysis.is_state_at_risk() {
+        headline = format!("A restart or leader change can lose {}", of.state_noun());
+        detail = format!("Save them first. The load itself takes about {}.", time(seconds));
+    } else if analysis.kafka.is_heap_exceeded() {
+        let noun = report.noun();
+        seconds = f64::INFINITY;
+        headline = format!("Kafka would run out of heap while loading {log}");
+        detail = format!(
             "The {noun}s need about {}. A broker that runs out of heap can go on to serve with {noun}s missing.",
             analysis.kafka.heap()
         );
-        return (
-            f64::INFINITY,
-            Tone::Bad,
-            format!("Kafka would run out of heap while loading {log}"),
-            Some(detail),
-        );
-    }
-    if let Some((partition, failure)) = &report.load_failure {
-        let detail = format!("In that partition, {failure}. Run redrive verify for the remedy.");
-        return (window.seconds, Tone::Bad, format!("Kafka 4.x cannot load {log}-{partition}"), Some(detail));
-    }
-    if report.lacks_memory {
-        let headline = format!("The estimate is incomplete, because redrive needs more --memory for {log}");
-        let detail =
-            "What did not fit was not checked. Raise --memory, or run redrive where more memory is free.";
-        return (window.seconds, Tone::Bad, headline, Some(detail.to_owned()));
-    }
-    if !report.is_complete {
-        let detail = format!(
+    } else if let Some((partition, failure)) = &report.load_failure {
+        headline = format!("Kafka 4.x cannot load {log}-{partition}");
+        detail = format!("In that partition, {failure}. Run redrive verify for the remedy.");
+    } else if report.lacks_memory {
+        headline = format!("The estimate is incomplete, because redrive needs more --memory for {log}");
+        detail =
+            "What did not fit was not checked. Raise --memory, or run redrive where more memory is free."
+                .to_owned();
+    } else if !report.is_complete {
+        let log = of.choose("the log", log);
+        headline = format!("The estimate is incomplete, because part of {log} could not be read");
+        detail = format!(
             "The readable part takes Kafka about {}. Run redrive verify before you restart the broker.",
-            time(window.seconds)
+            time(seconds)
         );
-        let headline = format!(
-            "The estimate is incomplete, because part of {} could not be read",
-            of.choose("the log", log)
-        );
-        return (window.seconds, Tone::Bad, headline, Some(detail));
+    } else {
+        return None;
     }
-    let detail = match analysis.findings.first() {
-        Some(main) => Some(format!("{}. Fixing that {}.", main.title, saving(main))),
-        None if analysis.is_long => {
-            Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
-        }
-        None if report.records == 0 => Some(format!(
-            "The log is empty. If the cluster uses {}, check the input.",
-            of.choose("transactions", "consumer groups")
-        )),
-        None => None,
-    };
-    let level = if detail.is_some() { Tone::Warning } else { Tone::Good };
-    let headline =
-        format!("Kafka's load window{} is about {} ({})", subject(of), time(window.seconds), range(window));
-    (window.seconds, level, headline, detail)
+    Some(Assessment { seconds, level: Tone::Bad, headline, detail: Some(detail), first_cause: None })
 }
 
-fn observed(
-    of: Coordinator,
-    windows: &[Window],
-    max_window: Option<Duration>,
-) -> (f64, Tone, String, Option<String>) {
-    let (seconds, length) =
-        longest(windows, 1).pop().map(|window| (window.seconds, length(window))).unwrap_or_default();
+fn observed(of: Coordinator, windows: &[Window], max_window: Option<Duration>) -> Assessment {
+    let longest = longest(windows, 1).pop();
+    let seconds = longest.map_or(0.0, |window| window.seconds);
+    let headline = match longest {
+        Some(window) => format!("Kafka's longest load window{} was {}", subject(of), length(window)),
+        None => format!("No load of {} was found", of.topic()),
+    };
     let detail = format!(
         "The broker log shows {}. Add a log directory or --bootstrap-server for an estimate and its causes.",
         counted(windows.len() as u64, "window")
     );
     let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
-    let headline = match windows.is_empty() {
-        true => format!("No load of {} was found", of.topic()),
-        false => format!("Kafka's longest load window{} was {length}", subject(of)),
-    };
-    (seconds, level, headline, Some(detail))
+    Assessment { seconds, level, headline, detail: Some(detail), first_cause: None }
 }
 
 /// The assumptions of an estimate, as sentences.
@@ -435,8 +505,13 @@ pub(crate) fn time(seconds: f64) -> String {
     duration(Duration::from_micros((seconds * 1e6).round() as u64))
 }
 
-pub(crate) fn range(estimate: Time) -> String {
+pub(crate) fn range(estimate: TimeRange) -> String {
     format!("{} to {}", time(estimate.low_seconds), time(estimate.high_seconds))
+}
+
+/// An estimate with its range, as every headline has it.
+pub(crate) fn about(estimate: TimeRange) -> String {
+    format!("about {} ({})", time(estimate.seconds), range(estimate))
 }
 
 pub(crate) fn saving(finding: &Finding) -> String {

@@ -1,4 +1,4 @@
-//! Loads a log, and scans it for the statistics that a load does not keep.
+//! Scans a loaded log for the statistics that a load does not keep.
 //!
 //! `transactions`, `latest` and `counters` serve the transaction log, and `commits` and `families` the offsets.
 
@@ -9,7 +9,6 @@ pub(super) mod groups;
 pub(super) mod history;
 pub(super) mod ids;
 pub(super) mod latest;
-pub(super) mod measure;
 pub(super) mod owners;
 pub(super) mod pattern;
 pub(super) mod scan;

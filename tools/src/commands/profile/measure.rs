@@ -11,20 +11,21 @@ use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
 use redrive::replay::Checkpoints;
 
-use super::latest::Context;
-use super::owners::{self, Owners};
-use super::scan::{Scan, Scanner};
+use super::args::{ProfileArgs, ProfileFlags};
+use super::explanation::advice::{Advisor, SEGMENT_MS};
+use super::explanation::analysis::{Analysis, Cluster};
+use super::explanation::broker_log::BrokerLog;
+use super::explanation::calibration::ObservedWindows;
+use super::presentation::content::Content;
+use super::presentation::report::Report;
+use super::statistics::latest::Context;
+use super::statistics::owners::{self, Owners};
+use super::statistics::scan::{Scan, Scanner};
+use super::timing::runs::{Run, RunKind, more_runs};
 use crate::cluster::{Client, ClusterFlags};
 use crate::commands::facts::{Directories, Facts, LostStart, Subject};
 use crate::commands::find_hanging::Connection;
 use crate::commands::mirror;
-use crate::commands::profile::args::{ProfileArgs, ProfileFlags};
-use crate::commands::profile::explanation::advice::{Advisor, SEGMENT_MS};
-use crate::commands::profile::explanation::analysis::{Analysis, Cluster};
-use crate::commands::profile::explanation::broker_log::BrokerLog;
-use crate::commands::profile::presentation::content::Content;
-use crate::commands::profile::presentation::report::Report;
-use crate::commands::profile::timing::runs::{Run, RunKind, more_runs};
 use crate::failure::Failure;
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
@@ -63,23 +64,25 @@ pub(crate) struct Input<'a> {
 }
 
 impl Input<'_> {
-    /// The coordinators whose topics have a partition here. The load reports a directory that cannot be opened.
+    /// The coordinators whose topics have a partition here.
     pub(crate) fn coordinators(&self) -> Vec<Coordinator> {
-        let dirs: Vec<_> =
-            self.directories.iter().flat_map(|path| LogDir::open(Arc::new(FileSystem), path)).collect();
+        let dirs = open(self.directories);
         let partitions = || dirs.iter().flat_map(LogDir::partitions);
         let has =
             |of: &Coordinator| partitions().any(|partition| partition.topic_partition.topic == of.topic());
         Coordinator::ALL.into_iter().filter(has).collect()
     }
 
+    /// Profiles one coordinator's log. `open_windows` has the indexes of the windows in `log` that are still open.
     pub(crate) fn measure(
         &self,
         of: Coordinator,
         log: &BrokerLog,
+        open_windows: &[usize],
         console: &mut Console,
     ) -> Result<Report, Failure> {
-        let (&Self { args, flags, .. }, begun_ms) = (self, now_ms());
+        let &Self { args, flags, .. } = self;
+        let begun_ms = now_ms();
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
         // The comparison with the coordinators updates the mirror, so it precedes the load.
@@ -118,7 +121,7 @@ impl Input<'_> {
             facts: &facts,
             lost_start: lost_start.as_ref(),
             owners,
-            observed: &log.windows,
+            observed: ObservedWindows { all: &log.windows, open: open_windows },
             heap: flags.broker_heap,
             id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
             max_window: flags.max_window,
@@ -274,6 +277,17 @@ impl Input<'_> {
     }
 }
 
+/// Skips a directory that cannot be opened, which the load reports.
+fn open(directories: &[PathBuf]) -> Vec<LogDir> {
+    directories.iter().flat_map(|path| LogDir::open(Arc::new(FileSystem), path)).collect()
+}
+
+/// The node id in each directory that a running broker holds, which is unknown without `meta.properties`.
+pub(super) fn running_brokers(directories: &[PathBuf]) -> Vec<Option<i32>> {
+    let held = open(directories).into_iter().filter(LogDir::is_held);
+    held.map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
+}
+
 /// A scan needs up to twice the memory of its partition's map.
 fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
     view.threads_holding(|stats| 2 * stats.map_bytes)
@@ -297,7 +311,7 @@ fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
 }
 
 /// Returns the arguments that name the cluster to Kafka's tools, and those that name the same log to redrive.
-fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> (String, String) {
+pub(super) fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> (String, String) {
     let address = cluster.bootstrap_server.as_deref();
     let empty = CommandLine::new("");
     let connection = empty.clone().option("--bootstrap-server", address.unwrap_or("HOST:PORT"));

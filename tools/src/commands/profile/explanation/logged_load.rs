@@ -1,0 +1,141 @@
+//! Decides whether a broker log ends in a load that is still running, or was only cut off during one.
+//!
+//! The log's times have no zone, so its last line counts as recent if it is so in UTC or in this machine's zone.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{env, fs};
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use super::broker_log::{BrokerLog, ObservedLoad, Outcome, Window};
+use crate::commands::probe::loading::{Age, FinishedLoad, OpenLoad};
+
+/// The largest offset of a time zone from UTC.
+pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
+/// A last line is recent up to this age. A broker can be silent while it reads one large partition.
+const RECENT_MS: i64 = 300_000;
+/// How far the broker's clock may be ahead of this machine's.
+const CLOCK_SKEW_MS: i64 = 60_000;
+/// Times that differ by less are the same, because a layout can have whole seconds.
+const RESOLUTION_SECONDS: f64 = 1.1;
+
+/// A load that a broker log ends in, and that is taken to be still running.
+#[derive(Debug)]
+pub(crate) struct LoggedLoad {
+    /// The index of its window in the broker log.
+    pub(crate) window: usize,
+    /// The load as of the last line.
+    pub(crate) load: OpenLoad,
+    /// The time of that line in the log's own zone.
+    pub(crate) last_line_ms: i64,
+    /// The same as Unix time, if the line is recent.
+    pub(crate) recent_ms: Option<i64>,
+}
+
+impl LoggedLoad {
+    /// Returns at most one load for each broker. `is_running` says whether a broker is known to be running.
+    pub(crate) fn find(log: &BrokerLog, now_ms: i64, is_running: impl Fn(Option<i32>) -> bool) -> Vec<Self> {
+        let mut found = Vec::new();
+        for (&broker, &last_line_ms) in &log.last_line_ms {
+            let Some(window) = log.windows.iter().rposition(|window| window.broker == broker) else {
+                continue;
+            };
+            let Some(load) = open_load(&log.windows[window], last_line_ms) else { continue };
+
+            let recent_ms = recent_time(last_line_ms, now_ms);
+            // No zone explains a larger difference, so such a log is an old file even if its broker runs.
+            let may_be_recent = now_ms.abs_diff(last_line_ms) <= (ZONE_MS_MAX + RECENT_MS).unsigned_abs();
+            if recent_ms.is_some() || may_be_recent && is_running(broker) {
+                found.push(Self { window, load, last_line_ms, recent_ms });
+            }
+        }
+        found
+    }
+
+    /// The load at the moment when the log was read, if the broker had logged nothing more by then.
+    pub(crate) fn at(&self, read_ms: i64) -> OpenLoad {
+        let mut load = self.load.clone();
+        if let Some(recent_ms) = self.recent_ms {
+            let silence = read_ms.saturating_sub(recent_ms).max(0) as f64 / 1e3;
+            load.current_seconds += silence;
+            load.age.min_seconds += silence;
+            load.age.max_seconds = Some(load.age.min_seconds);
+        }
+        load
+    }
+
+    /// Adds the start and the earlier partitions to a load that the cluster reports, unless that is a different one.
+    pub(crate) fn complete(&self, live: &mut OpenLoad, now_ms: i64) {
+        let logged = self.at(now_ms);
+        let is_same_coordinator = (logged.coordinator, logged.broker) == (live.coordinator, live.broker);
+        if !is_same_coordinator || !logged.ready.is_disjoint(&live.pending) {
+            return;
+        }
+
+        if logged.pending == live.pending {
+            live.current_seconds = live.current_seconds.max(logged.current_seconds);
+        }
+        if logged.age.min_seconds > live.age.min_seconds {
+            live.age = logged.age;
+        }
+        // After a failover, the broker also serves partitions that were never part of this load.
+        live.ready.retain(|number| logged.ready.contains(number) || logged.pending.contains(number));
+        live.finished.retain(|load| load.partitions.iter().all(|number| !logged.ready.contains(number)));
+        live.finished.splice(..0, logged.finished);
+    }
+}
+
+/// The state of a window at the log's last line, unless its loads had ended by then, or its process had.
+fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
+    let end = |load: &ObservedLoad| load.start_seconds + load.wait_seconds + load.seconds;
+    let elapsed = last_line_ms.saturating_sub(window.start_ms?) as f64 / 1e3;
+    let queue: Vec<_> = window.unfinished().filter(|load| elapsed - end(load) < RESOLUTION_SECONDS).collect();
+    let first_election = queue.iter().map(|load| load.start_seconds).reduce(f64::min)?;
+    let pending: BTreeSet<_> = queue.iter().map(|load| load.partition).collect();
+
+    let finished: Vec<_> =
+        window.partitions.iter().filter(|load| load.outcome == Outcome::Finished && !load.failed).collect();
+    let last_end = finished.iter().map(|load| end(load)).fold(0.0, f64::max);
+    let timed =
+        |load: &&ObservedLoad| FinishedLoad { partitions: vec![load.partition], seconds: load.seconds };
+    Some(OpenLoad {
+        coordinator: window.topic,
+        broker: window.broker,
+        ready: finished
+            .iter()
+            .map(|load| load.partition)
+            .filter(|number| !pending.contains(number))
+            .collect(),
+        // Without the lines about the elections, a partition first appears when the one before it has finished.
+        has_unknown_queue: pending.len() == 1 && !finished.is_empty() && first_election >= last_end - 0.001,
+        pending,
+        finished: finished.iter().map(timed).collect(),
+        current_seconds: (elapsed - last_end.max(first_election)).max(0.0),
+        age: Age { min_seconds: elapsed, max_seconds: None },
+        ..OpenLoad::default()
+    })
+}
+
+/// Converts a time of the log to Unix time, if UTC or this machine's zone makes it recent.
+fn recent_time(logged_ms: i64, now_ms: i64) -> Option<i64> {
+    let offsets_ms = [0].into_iter().chain(local_offset_ms(now_ms));
+    let mut times_ms = offsets_ms.map(|offset_ms| logged_ms.saturating_sub(offset_ms));
+    times_ms.find(|ms| (-CLOCK_SKEW_MS..=RECENT_MS).contains(&now_ms.saturating_sub(*ms)))
+}
+
+/// This machine's offset from UTC, by `TZ` or else by `/etc/localtime`.
+fn local_offset_ms(now_ms: i64) -> Option<i64> {
+    let from_file = |path: &Path| {
+        let bytes = path.is_file().then(|| fs::read(path))?.ok()?;
+        TimeZone::tzif("local", &bytes).ok()
+    };
+    let zone = match env::var("TZ") {
+        Ok(name) => from_file(&Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':')))
+            .or_else(|| TimeZone::posix(&name).ok()),
+        Err(_) => from_file(Path::new("/etc/localtime")),
+    };
+    let offset = zone?.to_offset(Timestamp::from_millisecond(now_ms).ok()?);
+    Some(i64::from(offset.seconds()) * 1000)
+}

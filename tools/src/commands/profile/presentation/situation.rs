@@ -1,0 +1,216 @@
+//! The first lines of a profile: which coordinators are loading now, for how much longer, and what to do.
+
+use std::io::{self, Write};
+
+use redrive::internals::ColdSort;
+
+use super::report::Report;
+use super::verdict::time;
+use crate::commands::probe::loading::{Age, OpenLoad, Progress, RESTART_WARNING, SurveyResult};
+use crate::commands::profile::explanation::logged_load::LoggedLoad;
+use crate::output::console::{Paint, Style};
+use crate::output::html::{Page, Tone};
+use crate::output::text::{count, counted, cut, sanitize, size, utc};
+use crate::output::wrap::Wrap;
+
+/// The number of loads that the terminal shows. The JSON output and the HTML report have all.
+const LOADS_SHOWN_MAX: usize = 2;
+
+/// The evidence about the present.
+pub(crate) struct Evidence<'a> {
+    /// The answers of a live cluster.
+    pub(crate) survey: Option<&'a SurveyResult>,
+    pub(crate) has_broker_log: bool,
+    /// The loads of both coordinators that the broker logs end in.
+    pub(crate) logged: Vec<&'a LoggedLoad>,
+    /// The Unix time in ms at which the broker logs were read, and the present one.
+    pub(crate) read_ms: i64,
+    pub(crate) now_ms: i64,
+    pub(crate) has_running_broker: bool,
+    /// The profiled logs, if they have been read yet.
+    pub(crate) reports: Vec<&'a Report>,
+    /// The command that follows a load to its end.
+    pub(crate) probe_command: &'a str,
+}
+
+/// What is happening now.
+#[derive(Debug)]
+pub(crate) struct Situation {
+    /// The loads in progress, from the one that ends last. `None` if the input cannot show them.
+    pub(crate) loads: Option<Vec<Progress>>,
+    /// What to do, and the limits of the evidence, as sentences.
+    advice: Vec<String>,
+    /// The command that the last of those sentences introduces.
+    command: Option<String>,
+}
+
+impl Evidence<'_> {
+    /// Prefers the cluster's answers to a broker log, which can be out of date.
+    fn open_loads(&self) -> Vec<OpenLoad> {
+        let Some(survey) = self.survey.filter(|survey| !survey.loads.is_empty() || survey.obstacle.is_none())
+        else {
+            return self.logged.iter().map(|logged| logged.at(self.read_ms)).collect();
+        };
+        let mut loads = survey.loads.clone();
+        for load in &mut loads {
+            self.logged.iter().for_each(|logged| logged.complete(load, self.now_ms));
+        }
+        loads
+    }
+
+    /// Gives a load the sizes of its partitions, from its broker's own replicas if those were read.
+    fn add_sizes(&self, load: &mut OpenLoad) {
+        let Some(report) = self.reports.iter().find(|report| report.coordinator == load.coordinator) else {
+            return;
+        };
+        let estimate = &report.analysis.kafka;
+        let factor = estimate.calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
+        let mut brokers: Vec<_> = estimate.brokers.iter().collect();
+        brokers.cold_sort_by_key(|broker| broker.broker != load.broker);
+        for partition in brokers.iter().flat_map(|broker| &broker.partitions) {
+            load.bytes.entry(partition.partition).or_insert(partition.work.bytes);
+            load.modelled_seconds.entry(partition.partition).or_insert(partition.load.seconds / factor);
+        }
+    }
+
+    /// The sentences for an operator who has found `loads` in progress.
+    fn advice(&self, loads: &[Progress]) -> Vec<String> {
+        let mut sentences = Vec::new();
+        let is_live = self.survey.is_some_and(|survey| !survey.loads.is_empty());
+        if let Some(logged) = self.logged.iter().find(|logged| logged.recent_ms.is_none() && !is_live) {
+            let last_line = utc(logged.last_line_ms);
+            sentences.push(format!("This is as of {last_line}, when the broker log ends."));
+        }
+        if !is_live && self.logged.iter().any(|logged| logged.load.has_unknown_queue) {
+            sentences.push("More partitions may be queued: add the log file with the elections.".to_owned());
+        }
+
+        let stalled_seconds = loads.iter().find_map(|load| load.stalled_seconds);
+        if self.reports.iter().any(|report| report.analysis.kafka.is_heap_exceeded()) {
+            sentences.push("Waiting may not help, because the heap is too small for this log.".to_owned());
+        } else if let Some(seconds) = stalled_seconds {
+            sentences.push(format!(
+                "No partition has become ready for {}. Look for long GC pauses or an OutOfMemoryError on the broker, and \
+                 otherwise wait.",
+                time(seconds)
+            ));
+        } else {
+            sentences.push("Wait.".to_owned());
+        }
+        sentences.push(format!("{RESTART_WARNING} To follow it:"));
+        sentences
+    }
+}
+
+impl Situation {
+    pub(crate) fn new(evidence: &Evidence<'_>) -> Self {
+        let mut loads = Vec::new();
+        for mut load in evidence.open_loads() {
+            evidence.add_sizes(&mut load);
+            loads.push(load.progress());
+        }
+        loads.cold_sort_by(|a, b| b.seconds_left().total_cmp(&a.seconds_left()));
+
+        let command = Some(evidence.probe_command.to_owned());
+        if !loads.is_empty() {
+            return Self { advice: evidence.advice(&loads), loads: Some(loads), command };
+        }
+        let (loads, sentence, command) = match evidence.survey {
+            Some(SurveyResult { obstacle: Some(obstacle), .. }) => {
+                let reason = sanitize(&cut(obstacle, 200));
+                (None, Some(format!("An open load window could not be ruled out: {reason}.")), None)
+            }
+            Some(survey) if survey.has_seen_load || !evidence.logged.is_empty() => {
+                (Some(loads), Some("The load has ended.".to_owned()), None)
+            }
+            Some(_) => (Some(loads), None, None),
+            None if evidence.has_broker_log => (Some(loads), None, None),
+            None if evidence.has_running_broker => {
+                let sentence = "A running broker's directory does not show an open load window. This does:";
+                (None, Some(sentence.to_owned()), command)
+            }
+            None => (None, None, None),
+        };
+        Self { loads, advice: Vec::from_iter(sentence), command }
+    }
+
+    pub(crate) fn loads(&self) -> &[Progress] {
+        self.loads.as_deref().unwrap_or_default()
+    }
+
+    /// The lines for a terminal, with an empty one at the end. There are none if there is nothing to say.
+    pub(crate) fn lines(&self, paint: Paint, wrap: Wrap) -> Vec<String> {
+        let paragraph = |text: &str| wrap.lines("  ", 2, text);
+        let mut lines = Vec::new();
+        for load in self.loads().iter().take(LOADS_SHOWN_MAX) {
+            lines.extend(paragraph(&paint.style(Style::Bad, load.headline())));
+            lines.extend(paragraph(&figures(load)));
+        }
+        if let more @ 1.. = self.loads().len().saturating_sub(LOADS_SHOWN_MAX) {
+            lines.extend(paragraph(&format!("{} should end sooner.", counted(more as u64, "other load"))));
+        }
+
+        if !self.advice.is_empty() {
+            lines.extend(paragraph(&self.advice.join(" ")));
+            lines.extend(self.command.iter().map(|command| format!("    {command}")));
+            lines.push(String::new());
+        }
+        lines
+    }
+
+    pub(crate) fn write(&self, out: &mut dyn Write, paint: Paint, wrap: Wrap) -> io::Result<()> {
+        self.lines(paint, wrap).iter().try_for_each(|line| writeln!(out, "{line}"))
+    }
+
+    /// The same as messages for standard error, for when standard output has JSON.
+    pub(crate) fn messages(&self) -> Vec<String> {
+        let loads = self.loads().iter().map(|load| format!("{}. {}", load.headline(), figures(load)));
+        let advice =
+            self.advice.iter().chain(&self.command).map(String::as_str).collect::<Vec<_>>().join(" ");
+        loads.chain((!advice.is_empty()).then_some(advice)).collect()
+    }
+
+    /// Starts the HTML report.
+    pub(crate) fn render(&self, page: &mut Page) {
+        for load in self.loads() {
+            let (left, range) = load.rounded_time_left().unwrap_or(("unknown".to_owned(), String::new()));
+            let partitions = format!("{} of {}", count(load.partitions_ready), count(load.partitions));
+            page.verdict(Tone::Bad, &load.headline(), &figures(load))
+                .figure("Time left", &left, &range)
+                .figure("Partitions ready", &partitions, &bytes(load).unwrap_or_default());
+        }
+
+        let advice = self.advice.join(" ");
+        if let Some(command) = &self.command {
+            let title = if self.loads().is_empty() { "Not visible here" } else { "What to do now" };
+            page.card(title, "", &[("", &advice), ("$", command)]);
+        } else if !advice.is_empty() {
+            page.text(&advice);
+        }
+    }
+}
+
+/// The sentence about how far a load has come, and its time left.
+fn figures(load: &Progress) -> String {
+    format!(
+        "{} of {}{} ready after {}; {}.",
+        count(load.partitions_ready),
+        counted(load.partitions, "partition"),
+        bytes(load).map(|bytes| format!(" ({bytes})")).unwrap_or_default(),
+        age(load.elapsed),
+        load.time_left(),
+    )
+}
+
+fn bytes(load: &Progress) -> Option<String> {
+    Some(format!("{} of {}", size(load.bytes_ready?), size(load.bytes?)))
+}
+
+fn age(age: Age) -> String {
+    let min = time(age.min_seconds);
+    match age.max_seconds {
+        Some(max) if max <= age.min_seconds => min,
+        Some(max) => format!("at least {min} and at most {}", time(max)),
+        None => format!("at least {min}"),
+    }
+}

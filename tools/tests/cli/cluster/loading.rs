@@ -1,0 +1,160 @@
+//! `profile` and `probe` while a coordinator is loading.
+
+use std::fs;
+use std::time::Duration;
+
+use kafka_protocol::messages::ApiKey;
+use nix::sys::signal::Signal;
+use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET};
+use serde_json::json;
+
+use super::mock::{Mock, Partition};
+use super::session::Session;
+use crate::common::{command, finish_within};
+use crate::profile_progress::{ends, unwrapped};
+
+const LOAD_IN_PROGRESS: i16 = 14;
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// Broker 0 leads four partitions of `__consumer_offsets`, of 1 GB each, and has loaded the first.
+fn loading_groups() -> (Mock, Session) {
+    let (mock, session) = Mock::start();
+    let errors = [0, LOAD_IN_PROGRESS, LOAD_IN_PROGRESS, LOAD_IN_PROGRESS];
+    mock.state().offsets = errors.map(|error| Partition { error, ..Partition::default() }).into();
+    mock.state().partition_bytes = Some(1_000_000_000);
+    (mock, session)
+}
+
+fn finish_loads(mock: &Mock) {
+    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 0);
+}
+
+#[test]
+fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
+    let (mock, session) = loading_groups();
+    // The copy cannot end while this partition withholds its records.
+    mock.state().partitions[0].stops_at = Some(12);
+    let mut running = session.spawn("profile @");
+    running.wait_for("adds to the work of the loading broker");
+    let first_lines = session.read("profi.out");
+    for part in [
+        "The group coordinator on broker 0 is loading now",
+        "1 of 4 partitions (1.0 GB of 4.0 GB)",
+        " left (",
+        "Wait.",
+    ] {
+        assert!(first_lines.contains(part), "no {part} in {first_lines}");
+    }
+
+    finish_loads(&mock);
+    mock.wait_for(0, ApiKey::OffsetFetch);
+    mock.state().partitions[0].stops_at = None;
+    let text = unwrapped(&running.finish().expect(0));
+    assert!(text.contains("--wait-for serving The load has ended."), "{text}");
+}
+
+#[test]
+fn a_load_in_progress_is_in_the_json_and_fails_a_limit() {
+    let (mock, session) = loading_groups();
+    let run = session.run("profile @ --runs 0 --format json --max-window 1h").expect(1);
+    assert!(
+        run.stderr.contains("is loading now") && run.stderr.contains("a load is in progress"),
+        "{}",
+        run.stderr
+    );
+    let load = run.json()["loadsInProgress"][0].take();
+    assert_eq!(
+        json!([load["topic"], load["broker"], load["partitionsReady"], load["partitions"], load["bytes"]]),
+        json!(["__consumer_offsets", 0, 1, 4, 4_000_000_000_u64])
+    );
+
+    finish_loads(&mock);
+    let found = session.run("profile @ --runs 0 --format json --max-window 1h").expect(0).json();
+    assert_eq!(found["loadsInProgress"], json!([]));
+}
+
+#[test]
+fn a_profile_that_cannot_ask_the_coordinators_says_so_and_goes_on() {
+    let (mock, session) = Mock::start();
+    mock.state().newest_version = Some((ApiKey::DescribeTransactions, -1));
+    let text = unwrapped(&session.run("profile @").expect(0));
+    assert!(
+        text.starts_with("An open load window could not be ruled out") && text.contains("load window is"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_gate_shows_the_time_that_a_load_has_left() {
+    let (mock, session) = loading_groups();
+    let mut gate = session.spawn("probe @ --wait-for serving --stable-for 0s");
+    gate.wait_for("The group coordinator on broker 0 is loading now. A restart");
+    gate.wait_for("(COORDINATOR_LOAD_IN_PROGRESS); about 1 min");
+    finish_loads(&mock);
+    gate.finish().expect(0);
+}
+
+/// The Unix time in ms of a line in a real broker's log, as if that were in UTC.
+fn time_ms(line: &str) -> Option<i64> {
+    let time: jiff::Timestamp = format!("{}Z", line.split(' ').next()?).parse().ok()?;
+    Some(time.as_millisecond())
+}
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
+fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
+    let kafka = Kafka::for_test().with_jvm(Jvm::Production { heap_mib: 1024 });
+    let mut session = Session::new(String::new());
+    let settings =
+        |_| QUIET.into_iter().chain(["transaction.state.log.num.partitions=50"]).map(str::to_owned).collect();
+    let mut cluster = Cluster::start(&kafka, &session.path("."), 1, Controllers::First, settings).unwrap();
+    cluster.create_transaction_log(None).unwrap();
+    session.bootstrap = cluster.bootstrap();
+    let broker = cluster.broker(1);
+    broker.stop().unwrap();
+    // Few ids with many records each make the load long, and need little heap.
+    let spec = "update-heavy --ids 200000 --transactions 14 --prepare-commit 0 --prepare-abort 0";
+    let mut generate = command();
+    generate.arg("generate").args(spec.split(' ')).arg("--into").arg(broker.log_dir());
+    finish_within(LIMIT, &mut generate).expect(0);
+    broker.restart().unwrap();
+
+    let mut gate = session.spawn("probe @ --wait-for serving --stable-for 0s");
+    gate.wait_for(" left (");
+    let mut profile = session.spawn("profile @");
+    profile.wait_for("adds to the work of the loading broker");
+    let first_lines = unwrapped(&profile.stop(Signal::SIGTERM));
+    assert!(
+        first_lines.starts_with("The transaction coordinator on broker 1 is loading now"),
+        "{first_lines}"
+    );
+    assert!(first_lines.contains(" of 50 partitions (") && first_lines.contains(" left ("), "{first_lines}");
+    let whole_log =
+        |log: &str| (log.matches("Completed loading transaction").count() >= 50).then(|| log.to_owned());
+    let log = broker.wait_for("the load", LIMIT, whole_log).unwrap();
+    gate.finish().expect(0);
+
+    let start_ms = log.lines().find(|line| line.contains("Elected as the txn")).and_then(time_ms).unwrap();
+    let end_ms =
+        log.lines().rfind(|line| line.contains("Completed loading transaction")).and_then(time_ms).unwrap();
+    let mut misses = Vec::new();
+    for percent in [10, 25, 50] {
+        let now_ms = start_ms + (end_ms - start_ms) * percent / 100;
+        let written =
+            log.split_inclusive('\n').take_while(|line| time_ms(line).is_none_or(|ms| ms <= now_ms));
+        fs::write(session.path("cut.log"), written.collect::<String>()).unwrap();
+        let found = session
+            .run(&format!("profile --broker-log cut.log --now {now_ms} --format json"))
+            .expect(0)
+            .json();
+        let range = &found["loadsInProgress"][0]["left"];
+        let left = (end_ms - now_ms) as f64 / 1e3;
+        println!("at {percent} %, {left} s were left: {range}");
+        // At first, no partition may have finished, so that the broker log alone gives no range.
+        let (low, high) = if range.is_null() { (0.0, 0.0) } else { ends(range) };
+        misses.extend((!(low..=high).contains(&left)).then_some(percent));
+        assert!(percent < 50 || high <= 3.0 * low, "{range}");
+    }
+    // The machine's other work can change the pace, so one miss is tolerated.
+    assert!(misses.len() <= 1, "the end was outside the range at {misses:?} %");
+}

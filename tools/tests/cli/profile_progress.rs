@@ -1,0 +1,246 @@
+//! `redrive profile` on a broker log that ends in a load: the first lines, the time left and the remedies beside them.
+
+use std::fs;
+use std::path::Path;
+
+use redrive_tests::scale::scratch_dir;
+use redrive_tools::text::utc;
+use serde_json::{Value, json};
+
+use crate::common::{Run, batches, command, finish, hold, value, write_log};
+
+/// The election, at 2026-11-30 19:30:00 UTC.
+const START_MS: i64 = 1_796_067_000_000;
+const HOUR_MS: i64 = 3_600_000;
+const LOADING: &str = "The transaction coordinator on broker 1 is loading now";
+const CUT_OFF: &str = "add the missing log files";
+
+/// The ms for each partition of 2 M ids, in which Kafka 4.4 loaded them after a restart on two busy cores.
+const REAL_LOADS_MS: [i64; 50] = [
+    2900, 1590, 1120, 1010, 810, 1090, 1020, 740, 990, 1050, 820, 1180, 920, 960, 1140, 990, 880, 1310, 1000,
+    780, 920, 740, 800, 690, 780, 770, 810, 1120, 720, 470, 790, 810, 460, 970, 480, 630, 1360, 770, 710,
+    750, 470, 710, 920, 670, 1190, 660, 860, 1070, 670, 880,
+];
+
+/// The log of broker 1, which loads partitions of `ids` ids in turn, up to `until_ms` after the election.
+fn broker_log(loads_ms: &[i64], ids: u32, until_ms: i64) -> String {
+    let elected = "[TransactionCoordinator id=1] Elected as the txn coordinator for partition";
+    let mut lines: Vec<_> =
+        (0..loads_ms.len()).map(|number| (0, format!("{elected} {number} at epoch 2"))).collect();
+    let mut start_ms = 0;
+    for (number, ms) in loads_ms.iter().enumerate() {
+        let manager = "[Transaction State Manager 1]:";
+        let source = format!("transaction metadata from __transaction_state-{number}");
+        let end_ms = start_ms + ms;
+        let times =
+            format!("in {end_ms} milliseconds, of which {start_ms} milliseconds was spent in the scheduler.");
+        lines.push((start_ms, format!("{manager} Loading {source} at epoch 2")));
+        lines.push((end_ms, format!("{manager} Finished loading {ids} {source} {times}")));
+        lines.push((end_ms, format!("{manager} Completed loading {source} for coordinator epoch 2")));
+        start_ms = end_ms;
+    }
+
+    let written = lines.iter().filter(|(ms, _)| *ms <= until_ms);
+    written.map(|(ms, message)| format!("[{}] INFO {message}\n", utc(START_MS + ms))).collect()
+}
+
+/// Profiles a broker log `after_ms` after the election, on a machine in the time zone `zone`.
+fn profile_in(zone: &str, dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
+    fs::write(dir.join("server.log"), log).unwrap();
+    let args = format!("profile --broker-log=server.log --now={} {args}", START_MS + after_ms);
+    finish(command().current_dir(dir).env("TZ", zone).args(args.split_whitespace()))
+}
+
+fn profile(dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
+    profile_in("UTC0", dir, log, after_ms, args)
+}
+
+/// The only load in progress, from the broker log alone.
+fn progress(loads_ms: &[i64], after_ms: i64) -> Value {
+    let dir = scratch_dir().unwrap();
+    let run = profile(dir.path(), &broker_log(loads_ms, 2, after_ms), after_ms, "--format=json");
+    run.expect(0).json()["loadsInProgress"][0].take()
+}
+
+pub(crate) fn ends(range: &Value) -> (f64, f64) {
+    (range["lowSeconds"].as_f64().unwrap(), range["highSeconds"].as_f64().unwrap())
+}
+
+/// The text with single spaces, however it was wrapped.
+pub(crate) fn unwrapped(run: &Run) -> String {
+    run.text().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Writes ten partitions with one id each to `data`.
+fn write_partitions(dir: &Path) {
+    for number in 0..10 {
+        write_log(&dir.join("data"), number, &batches(&[(b"a", Some(value(4)))]));
+    }
+}
+
+#[test]
+fn a_load_in_progress_leads_every_output() {
+    let dir = scratch_dir().unwrap();
+    let dir = dir.path();
+    write_partitions(dir);
+    let log = broker_log(&[2000; 10], 1, 13_000);
+
+    for args in ["", "data", "data --details --runs=0"] {
+        let text = unwrapped(&profile(dir, &log, 13_000, args).expect(0));
+        assert!(text.starts_with(&format!("{LOADING} 6 of 10 partitions")), "{text}");
+        for part in [
+            "ready after 13 s; about",
+            "Wait. A restart or a leader election begins the load again",
+            "--wait-for serving",
+        ] {
+            assert!(text.contains(part), "no {part} in {text}");
+        }
+        assert!(!text.contains(CUT_OFF) && !text.contains("healthy"), "{text}");
+    }
+    assert!(profile(dir, &log, 13_000, "--format=ndjson").expect(0).stderr.contains(LOADING));
+    assert!(profile(dir, &log, 13_000, "--max-window=1h").expect(1).stderr.contains("a load is in progress"));
+
+    let found = profile(dir, &log, 13_000, "data --format=json --runs=0 --out=out").expect(0).json();
+    let load = &found["loadsInProgress"][0];
+    assert_eq!(
+        json!([load["topic"], load["broker"], load["partitionsReady"], load["elapsed"]]),
+        json!(["__transaction_state", 1, 6, {"minSeconds": 13.0, "maxSeconds": 13.0}])
+    );
+    assert_eq!(load["bytesReady"].as_u64().unwrap() * 10, found["bytes"].as_u64().unwrap() * 6);
+    let html = fs::read_to_string(dir.join("out/report.html")).unwrap();
+    assert!(
+        [LOADING, "Time left", "Wait.", "load window is"]
+            .map(|part| html.find(part).expect(part))
+            .is_sorted()
+    );
+}
+
+#[test]
+fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker() {
+    let dir = scratch_dir().unwrap();
+    let dir = dir.path();
+    write_partitions(dir);
+    let log = broker_log(&[2000; 10], 1, 5000);
+    let startup =
+        format!("[{}] INFO Registered `kafka:type=kafka.Log4jController` MBean\n", utc(START_MS + 20_000));
+    let crashed = format!("{log}{startup}");
+
+    for (case, log, zone, after_ms, is_running, is_loading) in [
+        ("the last line is recent", &log, "UTC0", 60_000, false, true),
+        ("the last line is an hour old", &log, "UTC0", HOUR_MS, false, false),
+        ("it is recent in this machine's zone", &log, "EST5", 5 * HOUR_MS + 60_000, false, true),
+        ("the broker runs, and may log in another zone", &log, "UTC0", -9 * HOUR_MS, true, true),
+        ("the broker runs, but the file is days old", &log, "UTC0", 48 * HOUR_MS, true, false),
+        ("the broker has crashed, and is starting again", &crashed, "UTC0", 21_000, true, false),
+    ] {
+        let _lock = is_running.then(|| hold(&dir.join("data")));
+        let text = unwrapped(&profile_in(zone, dir, log, after_ms, "data").expect(0));
+        assert_eq!(
+            (text.contains(LOADING), text.contains(CUT_OFF)),
+            (is_loading, !is_loading),
+            "{case}: {text}"
+        );
+    }
+}
+
+#[test]
+fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
+    let dir = scratch_dir().unwrap();
+    write_partitions(dir.path());
+    let run = |format| finish(command().current_dir(dir.path()).args(["profile", "data", format])).expect(0);
+    assert!(!run("--format=text").text().contains("redrive probe"));
+
+    let _lock = hold(&dir.path().join("data"));
+    let text = unwrapped(&run("--format=text"));
+    assert!(
+        text.contains("does not show an open load window. This does: redrive probe --bootstrap-server"),
+        "{text}"
+    );
+    assert_eq!(run("--format=json").json().get("loadsInProgress"), Some(&Value::Null));
+}
+
+#[test]
+fn the_range_of_a_real_load_has_its_end_and_narrows_as_partitions_finish() {
+    let total_ms: i64 = REAL_LOADS_MS.iter().sum();
+    for (percent, factors) in [(8, 10.0..30.0), (10, 3.0..30.0), (25, 2.0..3.0), (50, 2.0..3.0)] {
+        let after_ms = total_ms * percent / 100;
+        let (low, high) = ends(&progress(&REAL_LOADS_MS, after_ms)["left"]);
+        let left = (total_ms - after_ms) as f64 / 1e3;
+        assert!(
+            (low..high).contains(&left) && factors.contains(&(high / low)),
+            "{percent} %: {low} to {high}"
+        );
+    }
+}
+
+#[test]
+fn a_partition_that_is_overdue_widens_the_range_and_at_last_changes_the_advice() {
+    let loads_ms = [1000, 1000, 1000, 1000, 1000, 1000, 200_000, 1000];
+    let (low, high) = ends(&progress(&loads_ms, 36_000)["left"]);
+    assert!(low < 2.0 && high > 30.0, "{low} to {high}");
+
+    let dir = scratch_dir().unwrap();
+    let text = unwrapped(&profile(dir.path(), &broker_log(&loads_ms, 2, 126_000), 126_000, "").expect(0));
+    assert!(text.contains("No partition has become ready for 2 min. Look for long GC pauses"), "{text}");
+}
+
+#[test]
+fn no_time_left_is_given_without_a_finished_load_or_without_the_elections() {
+    assert_eq!(progress(&[2000; 10], 1000).get("left"), Some(&Value::Null));
+
+    let dir = scratch_dir().unwrap();
+    let log = broker_log(&[2000; 10], 2, 13_000);
+    let tail: String = log.split_inclusive('\n').skip(10).collect();
+    let text = unwrapped(&profile(dir.path(), &tail, 13_000, "").expect(0));
+    assert!(text.contains("not known yet. More partitions may be queued"), "{text}");
+}
+
+#[test]
+fn one_slow_first_load_leaves_the_window_a_range_that_has_the_real_one() {
+    let dir = scratch_dir().unwrap();
+    let generate = format!("generate distinct --ids=20000 --partitions=10 --now={START_MS} --out=data");
+    finish(command().current_dir(dir.path()).args(generate.split(' '))).expect(0);
+    let window = |loads_ms: &[i64], after_ms| {
+        let log = broker_log(loads_ms, 2000, after_ms);
+        ends(&profile(dir.path(), &log, after_ms, "data --format=json --runs=0").expect(0).json()["kafka"])
+    };
+
+    let loads_ms = [600, 100, 100, 100, 100, 100, 100, 100, 100, 100];
+    let (low, high) = window(&loads_ms, 650);
+    assert!(low < 1.5 && high > 6.0, "the others may be fast, or as slow as the first: {low} to {high}");
+    let (low, high) = window(&loads_ms, 2000);
+    assert!((low - 1.0).abs() < 1e-6 && (high - 2.25).abs() < 1e-6, "{low} to {high}");
+}
+
+#[test]
+fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
+    let dir = scratch_dir().unwrap();
+    let dir = dir.path();
+    let generate =
+        format!("generate flink --ids=3000 --partitions=10 --now={} --out=data", START_MS - HOUR_MS);
+    finish(command().current_dir(dir).args(generate.split(' '))).expect(0);
+
+    for after_ms in [500, 60_000] {
+        let run =
+            profile(dir, &broker_log(&[100; 10], 300, after_ms), after_ms, "data --max-window=1ms").expect(1);
+        let rows: usize = run.text().lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
+        assert!(rows <= 24, "{}", run.text());
+        let text = unwrapped(&run);
+        let parts = [
+            "1. Applications create too many transactional ids",
+            "takes effect after 7 days",
+            "the quickest fix",
+            "takes effect within minutes",
+            "First check that the log cleaner is running",
+            "kafka-configs.sh",
+        ];
+        assert!(
+            parts.map(|part| text.find(part).unwrap_or_else(|| panic!("no {part} in {text}"))).is_sorted()
+        );
+    }
+
+    let found = profile(dir, "", 0, "data --max-window=1ms --format=json --runs=0").expect(1).json();
+    let steps = found["findings"][0]["steps"].as_array().unwrap();
+    let counts: Vec<_> = steps.iter().map(|step| step["preconditions"].as_array().unwrap().len()).collect();
+    assert_eq!(counts, [0, 1, 2], "the first step only reads, and needs no check");
+}
