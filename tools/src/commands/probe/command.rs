@@ -172,10 +172,11 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
             "named ids may not show their replicas, so with --group or --transactional-id use --wait-for serving".to_owned(),
         ));
     }
+
     let mut client = args.cluster.service_client(console)?;
     let is_exporter = (args.metrics_listen.is_some() || args.out.is_some()) && args.wait_for.is_none();
     if is_exporter {
-        // After a reboot it may start before the cluster, whose absence it then has to report.
+        // After a reboot an exporter may start before the cluster, whose absence it then has to report.
         let limit = args.duration.map_or(Duration::MAX, |time| time.max(client.timeout()));
         client.retry_timeout.get_or_insert(limit);
     }
@@ -183,6 +184,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     let started = Instant::now();
     let endpoint = args.metrics_listen.map(http::bind).transpose()?;
     args.out.as_deref().map(create_empty_directory).transpose()?;
+
     let settings = Settings {
         names: names.as_ref(),
         id_prefix: &args.id_prefix,
@@ -192,6 +194,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     };
     let gate = args.wait_for.map(|goal| Gate::new(goal, args.stable_for));
     let mut probe = Probe { args, client, started, gate, printed: 0, has_covered: false };
+
     let connected = OnceLock::<Poller<'_>>::new();
     let render = |out: &mut dyn Write| match connected.get().map(|poller| poller.state.lock().snapshot()) {
         Some(report) => formats::prometheus(out, &report),
@@ -215,6 +218,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
         client.cancel.cancel();
         observed
     })?;
+
     // A gate that has run out of time reports its obstacle instead.
     if args.wait_for.is_none() && !probe.has_covered {
         return result.and(Err(Failure::Interrupted));
@@ -228,6 +232,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
         }
         return result.and(Err(Failure::Input(reason)));
     }
+
     // Observations made before a failure are still reported.
     let saved = args.out.as_deref().map_or(Ok(()), |dir| save(dir, &report));
     let wrap = console.wrap();
@@ -241,6 +246,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
             Format::Openmetrics => formats::open_metrics(out, &report),
         });
     result.and(saved)?;
+
     let exceeds = |ms: u64| args.max_window.is_some_and(|max| Duration::from_millis(ms) > max);
     let mut is_too_long = exceeds(report.longest_ms());
     if !is_too_long && report.longest_uncertain_ms().is_some_and(exceeds) {

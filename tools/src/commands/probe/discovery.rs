@@ -11,7 +11,7 @@ use crate::output::console::{Console, Style};
 
 /// How often to look for a topic that does not exist yet.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often to try one that was denied, which brokers log.
+/// How often to try a coordinator that was denied. Brokers log each denial.
 const DENIED_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct Discovery<'a> {

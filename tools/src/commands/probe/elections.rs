@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use crate::cluster::Leader;
 
-/// The second load reads the same log as the first. It gets this many times as long, because the broker now also serves.
+/// The second load reads the same log as the first. It is allowed this many times as long, because the broker now also serves.
 const SECOND_LOAD_FACTOR: u64 = 2;
-/// The rate of a load on an overloaded broker, for one whose start the probe has missed.
+/// The rate of a load on an overloaded broker, assumed for a load whose start the probe has missed.
 const SLOW_BYTES_PER_MS: u64 = 5000;
 /// The longest time that this rate may claim, because most brokers are far faster.
 const ASSUMED_LOAD_MS_MAX: u64 = 120_000;

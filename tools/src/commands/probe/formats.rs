@@ -173,6 +173,7 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
         _ => "Coordinator availability",
     };
     let mut page = Page::new(title, &subtitle);
+
     let tone = match report.windows.back() {
         None => Tone::Good,
         Some(last) => last.to_broker.map_or(Tone::Bad, |_| Tone::Warning),
@@ -188,6 +189,7 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     if let Some(uncertain) = uncertain(report) {
         page.text(&format!("Windows may have been longer: {uncertain}."));
     }
+
     if let Some(first_ms) = report.windows.iter().map(|window| window.start_ms).min() {
         let mut longest: Vec<_> = report.windows.iter().collect();
         longest.cold_sort_by_key(|window| Reverse(window.duration_ms));
@@ -221,6 +223,7 @@ fn timeline(report: &Report, topic: Coordinator, origin_ms: u64) -> Bars {
     for (name, color) in SERIES {
         bars.series(name, color);
     }
+
     for partition in
         report.partitions.iter().filter(|partition| partition.topic == topic && partition.windows > 0)
     {

@@ -9,7 +9,7 @@ use super::poller::State;
 use super::windows::{Cause, REPEATED_ELECTION, USUAL_MIN_ISR};
 use crate::output::text::{counted, duration};
 
-/// A state to wait for. Each includes those before it.
+/// A state to wait for. Each state includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(super) enum Goal {
     /// Every coordinator answers, and has enough in-sync replicas to write
@@ -20,6 +20,7 @@ pub(super) enum Goal {
     Balanced,
 }
 
+/// The condition of `--wait-for`. The gate is closed until the goal has held for `stable_for`, and then opens.
 pub(super) struct Gate {
     goal: Goal,
     stable_for: Duration,
@@ -41,11 +42,13 @@ impl Gate {
             self.held = None;
             return None;
         }
+
         // An election restarts the period even if its window fell between two probes.
         let epochs = state.topology.leaders.iter().map(|leader| u64::from(leader.epoch.unsigned_abs()));
         let changes = state.report.partitions.iter().map(|partition| partition.windows).chain(epochs).sum();
         self.held = self.held.filter(|(_, before)| *before == changes);
         let (since_ms, _) = *self.held.get_or_insert((state.now_ms(), changes));
+
         // Time alone proves nothing: every partition and broker must answer again after the period.
         let partitions = state.report.partitions.iter().map(|partition| partition.observed_ms);
         let brokers = self.required_brokers(state).into_iter().map(|id| answered_ms(state, id).unwrap_or(0));
@@ -64,6 +67,7 @@ impl Gate {
             ));
             return None;
         }
+
         let mut caveat = unchecked_writes(state).to_owned();
         if let Some(doubt) = doubt {
             caveat += &format!(
@@ -107,6 +111,7 @@ impl Gate {
                 phase.map_or("not probed yet", |phase| phase.cause.name())
             ));
         }
+
         if let Some(obstacle) = failing_writes(state) {
             return Some(obstacle);
         }
@@ -116,6 +121,7 @@ impl Gate {
                 other.coordinator.name()
             ));
         }
+
         for id in self.required_brokers(state) {
             if answered_ms(state, id).is_none() {
                 return Some(format!("broker {id} does not answer"));
@@ -130,6 +136,7 @@ impl Gate {
                 ));
             }
         }
+
         let failback = pending_failback(state).filter(|_| self.goal == Goal::Balanced)?;
         Some(format!("{failback}; run kafka-leader-election.sh --election-type preferred"))
     }

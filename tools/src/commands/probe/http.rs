@@ -1,4 +1,4 @@
-//! The Prometheus endpoint.
+//! The Prometheus endpoint: a minimal HTTP server with a thread for each connection.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -66,7 +66,7 @@ pub(super) fn serve(listener: &TcpListener, client: &Client, render: Render<'_>)
 
 /// Wakes the connection's thread from a read or write.
 fn close((_, stream): (Instant, Weak<TcpStream>)) {
-    // This fails only if the peer has already closed it.
+    // This fails only if the peer has already closed the connection.
     let _ = stream.upgrade().map(|stream| stream.shutdown(Shutdown::Both));
 }
 

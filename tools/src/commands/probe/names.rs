@@ -20,12 +20,12 @@ use crate::input::coordinator::Coordinator;
 /// The named ids, sorted by coordinator. Each takes the place of a partition.
 pub(super) struct Names {
     ids: BTreeSet<(Coordinator, StrBytes)>,
-    /// By coordinator. Its topic is then no longer asked for, because brokers log each denial.
+    /// Whether each coordinator's topic was denied. It is then no longer asked for, because brokers log each denial.
     is_denied: [AtomicBool; Coordinator::ALL.len()],
 }
 
 impl Names {
-    /// `None` if there are none.
+    /// Returns `None` if no id is named.
     pub(super) fn new(transactional_ids: &[String], groups: &[String]) -> Option<Self> {
         let ids = transactional_ids.iter().map(|id| (Coordinator::Transaction, id.clone().into()));
         let groups = groups.iter().map(|id| (Coordinator::Group, id.clone().into()));
@@ -57,6 +57,7 @@ impl Names {
                 "invalid metadata: expected at most {BROKERS_MAX} brokers"
             )));
         }
+
         let mut topics = Vec::new();
         let mut leaders = Vec::new();
         let mut replicas = Vec::new();
@@ -102,6 +103,7 @@ fn find_coordinators(
         FindCoordinatorRequest::default().with_key_type(of.choose(1, 0)).with_coordinator_keys(ids.to_vec());
     let response = broker.call(&request, 4..=6)?;
     broker.throttle(response.throttle_time_ms);
+
     let leader = |id: &StrBytes| {
         let fatal = |reason: &str| {
             let name = format!("{} {}", of.id_noun(), id.as_str());

@@ -1,9 +1,10 @@
 //! Polls the coordinators.
 //!
-//! Each coordinator of each broker has a thread and a connection, so that one that hangs delays no other.
-//! It asks about each partition that the broker
-//! leads. Here a partition is an index into the topology, which can have both topics. With [`Names`], each
-//! named id takes the place of a partition.
+//! A *link* is one coordinator of one broker. Each link has a thread and a connection, so that a link that hangs delays no
+//! other. The thread asks about each partition that the broker leads.
+//!
+//! Here a partition is an index into the topology, which can have both topics. With [`Names`], each named id takes the
+//! place of a partition.
 //!
 //! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
 //! process leave its partitions unobserved instead.
@@ -78,14 +79,14 @@ pub(super) type LinkId = (i32, Coordinator);
 pub(super) struct Link {
     /// When the last request was answered, or `None` if it failed.
     pub(super) answered_ms: Option<u64>,
-    /// Whether it failed for want of a login.
+    /// Whether the last request failed for want of a login.
     pub(super) lacks_credentials: bool,
     /// The wait of the request in flight.
     wait: Arc<Mutex<Wait>>,
     /// The broker's `min.insync.replicas` for the coordinator's topic, if it could be read.
     min_isr: Option<usize>,
     min_isr_read: Option<Instant>,
-    /// Whether the broker applies it even to a partition with fewer replicas, as Kafka did before 3.7.
+    /// Whether the broker applies `min_isr` even to a partition with fewer replicas, as Kafka did before 3.7.
     is_min_isr_strict: bool,
     /// The coordinator's load, which only a gate follows.
     load: LoadWatch,
@@ -118,6 +119,7 @@ impl<'a> Poller<'a> {
             elections: BTreeMap::new(),
             started: Instant::now(),
         };
+
         let poller = Self { client, settings, state: Mutex::new(state) };
         poller.watch(topology);
         poller
@@ -134,6 +136,7 @@ impl<'a> Poller<'a> {
             if state.report.has(topic.coordinator) {
                 continue;
             }
+
             let ids = match self.settings.names {
                 Some(names) => names.ids(topic.coordinator),
                 None => probe_ids(self.settings.id_prefix, topic.partitions),
@@ -155,6 +158,7 @@ impl<'a> Poller<'a> {
                     ..Partition::default()
                 });
             }
+
             state.ids.extend(ids);
             state.topology.topics.push(*topic);
             state.topology.leaders.extend_from_slice(&found.leaders[range.clone()]);
@@ -179,6 +183,7 @@ impl<'a> Poller<'a> {
                 || state.suspects_an_election();
             drop(state);
             refreshed = if refreshes { Some(started) } else { refreshed };
+
             let was_logged_out = broker.lacks_credentials();
             let result = self.poll(link, &mut broker, refreshes);
             let mut state = self.state.lock();
@@ -186,7 +191,7 @@ impl<'a> Poller<'a> {
             match result {
                 Ok(has_sent) => has_answered |= has_sent,
                 Err(_) if self.client.cancel.is_cancelled() => return,
-                // Later ones count as outages: a restarting broker may reject credentials that it has not loaded yet.
+                // A fatal error after the first answer counts as an outage: a restarting broker may reject credentials that it has not loaded yet.
                 Err(error @ ClusterError::Fatal(_)) if !has_answered && !self.settings.is_exporter => {
                     state.fatal = Some(error)
                 }
@@ -214,7 +219,8 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Returns whether a request was sent.
+    /// Asks about each partition of a link once, after fetching the metadata if it `refreshes`. Returns whether a request
+    /// was sent.
     fn poll(
         &self,
         link @ (id, coordinator): LinkId,
@@ -242,6 +248,7 @@ impl<'a> Poller<'a> {
         let ids: Vec<_> = asked.iter().map(|&partition| state.ids[partition].clone()).collect();
         let reads_min_isr = state.needs_min_isr(link, &asked);
         drop(state);
+
         if asked.is_empty() {
             self.follow_load(link, broker, &[]);
             return Ok(refreshes);
@@ -249,6 +256,7 @@ impl<'a> Poller<'a> {
         if reads_min_isr {
             self.read_min_isr(link, broker)?;
         }
+
         let response = ask(broker, coordinator, ids.iter().cloned())?;
         let mut state = self.state.lock();
         let now_ms = state.answer(link);
@@ -257,6 +265,7 @@ impl<'a> Poller<'a> {
                 "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
             ));
         }
+
         let unexplained = state.loads_without_history(&asked, &response);
         let mut answers = Vec::new();
         for (partition, asked) in asked.into_iter().zip(&ids) {
@@ -278,6 +287,7 @@ impl<'a> Poller<'a> {
             }
         }
         drop(state);
+
         self.follow_load(link, broker, &answers);
         self.read_missed_elections(link, broker, &unexplained);
         Ok(true)
@@ -326,6 +336,7 @@ impl<'a> Poller<'a> {
         let led: Vec<i32> =
             numbered.filter(|(index, _)| state.link(**index) == link).map(|(_, number)| number).collect();
         drop(state);
+
         let sizes = broker.partition_sizes(Coordinator::Group.topic(), &led).ok();
         let bytes = sizes.map(|sizes| sizes.into_values().fold(0, u64::saturating_add));
         let mut state = self.state.lock();
@@ -338,14 +349,14 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Asks the leader, because a broker's own default applies if the topic has no value.
+    /// Reads `min.insync.replicas` from the leader, because a broker's own default applies if the topic has no value.
     fn read_min_isr(
         &self,
         id @ (_, coordinator): LinkId,
         broker: &mut Broker<'_>,
     ) -> Result<(), ClusterError> {
         let configs = broker.topic_configs(coordinator.topic());
-        // Kafka 4 has removed this setting, and 3.7 has added that version.
+        // Kafka 4 has removed `message.format.version`, and 3.7 has added version 16 of Fetch.
         let is_before_3_7 =
             configs.as_ref().is_ok_and(|configs| configs.contains_key("message.format.version"))
                 && !broker.supports::<FetchRequest>(16..=16)?;
@@ -495,7 +506,7 @@ impl State {
         }
     }
 
-    /// The setting is read once, and again only while it matters, because brokers log each denied request.
+    /// `min.insync.replicas` is read once, and again only while it matters, because brokers log each denied request.
     fn needs_min_isr(&self, id: LinkId, partitions: &[usize]) -> bool {
         let mut replicas = partitions.iter().map(|&partition| &self.topology.replicas[partition]);
         match self.links.get(&id).and_then(|link| link.min_isr_read) {
@@ -519,6 +530,7 @@ impl State {
         let state = &mut self.report.partitions[partition];
         state.min_isr = min_isr;
         state.writes_in_doubt = is_below && min_isr.is_none();
+
         let topic = state.topic.topic();
         match min_isr {
             Some(_) if is_below => return Some(Cause::NotEnoughReplicas),
@@ -535,8 +547,10 @@ impl State {
         (0..self.topology.leaders.len()).filter(|&partition| self.link(partition) == id).collect()
     }
 
+    /// Adds one broker's metadata to the topology.
+    ///
     /// Brokers learn of an election at different times, so the highest leader epoch wins. The ISR can change within
-    /// an epoch, so the leader's view of it wins.
+    /// an epoch, so the leader's view of the ISR wins.
     fn merge(&mut self, (from, coordinator): LinkId, found: Topology) {
         if let Some(topic) = found.topics.iter().find(|topic| !self.topology.topics.contains(topic)) {
             let reason = format!(
@@ -546,6 +560,7 @@ impl State {
             self.fatal = Some(ClusterError::Fatal(reason));
             return;
         }
+
         self.topology.brokers.extend(found.brokers);
         let first = self.topology.partitions().take_while(|(of, _)| *of != coordinator).count();
         for (partition, (leader, replicas)) in (first..).zip(found.leaders.into_iter().zip(found.replicas)) {
@@ -554,6 +569,7 @@ impl State {
             if leader.epoch < known.epoch {
                 continue;
             }
+
             if leader.id != known.id {
                 self.observe_deposed(partition);
             }

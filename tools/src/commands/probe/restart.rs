@@ -29,6 +29,8 @@ pub(super) fn check(
     let connection = Connection::new(client, flags);
     let mut caveat = String::new();
     let mut endangered = Vec::new();
+
+    // All facts are gathered before any is printed, because an undecided check is repeated.
     let mut answers = Vec::new();
     for &of in coordinators {
         let facts = Facts::of_cluster(client, of, console)?;
@@ -41,6 +43,7 @@ pub(super) fn check(
         }
         answers.push((of, facts));
     }
+
     for (of, facts) in answers {
         warn(of, &facts, console);
         for unchecked in &facts.unchecked {
@@ -50,6 +53,7 @@ pub(super) fn check(
                 caveat.push_str(&clause);
             }
         }
+
         let Some(mut lost) = LostStart::find(of, &facts) else { continue };
         let place = MirrorPlace::create()?;
         lost.compare(client, &place.path(), &[], console)?;
@@ -66,6 +70,7 @@ pub(super) fn check(
         }
         endangered.push(of.state_noun());
     }
+
     if endangered.is_empty() {
         return Ok(Restart::Safe(caveat));
     }
@@ -83,6 +88,7 @@ fn warn(of: Coordinator, facts: &Facts, console: &mut Console) {
         console.say(Style::Warning, text);
     }
     facts.settings.differences(of).iter().for_each(|text| console.say(Style::Warning, text));
+
     let oversized = facts.partitions.iter().flat_map(|(number, partition)| {
         partition.replica_bytes.iter().filter_map(move |(broker, bytes)| {
             let leader_bytes = partition.leader_bytes()?;

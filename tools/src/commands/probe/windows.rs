@@ -78,7 +78,7 @@ pub(super) struct Partition {
     pub(super) unobserved_ms: u64,
     /// The leader's `min.insync.replicas`, if it could be read.
     pub(super) min_isr: Option<usize>,
-    /// Whether that is unknown, and the ISR is too small for its usual value.
+    /// Whether `min_isr` is unknown, and the ISR is too small for its usual value.
     pub(super) writes_in_doubt: bool,
     /// The time of the last result, or 0 before the first.
     #[serde(skip)]
@@ -131,7 +131,7 @@ impl Subject {
         }
     }
 
-    /// The label, after what it is.
+    /// The label with its noun, such as "partition 7".
     pub(super) fn describe(&self, topic: Coordinator) -> String {
         let noun = if matches!(self, Self::Name(_)) { topic.id_noun() } else { "partition" };
         format!("{noun} {}", self.label(topic))
@@ -175,6 +175,7 @@ impl Report {
         state.observed_ms = state.observed_ms.max(at_ms);
         // Unobserved time belongs to a window only if the probes on both sides of it failed.
         state.extend_to(if result.is_ok() { at_ms - unobserved_ms } else { at_ms });
+
         match result {
             Ok(broker) => {
                 state.coordinator = Some(broker);
@@ -250,7 +251,7 @@ impl Report {
         self.partitions.iter().any(|partition| partition.topic == topic)
     }
 
-    /// What the report counts.
+    /// The noun for the things that the report counts.
     pub(super) fn noun(&self) -> &'static str {
         let is_named = |partition: &Partition| matches!(partition.subject, Subject::Name(_));
         if self.partitions.first().is_some_and(is_named) { "id" } else { "partition" }

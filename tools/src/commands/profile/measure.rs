@@ -53,13 +53,13 @@ const CLEARLY_SLOWER_SECONDS: f64 = 1.0;
 /// The directories to profile.
 pub(crate) struct Input<'a> {
     pub(crate) directories: &'a [PathBuf],
-    /// The cluster, if they are its temporary mirror.
+    /// The cluster, if the directories are its temporary mirror.
     pub(crate) client: Option<&'a Client>,
     pub(crate) args: &'a ProfileArgs,
     pub(crate) flags: &'a ProfileFlags,
     /// Both logs are in the same directories, so a running broker needs only one warning.
     pub(crate) has_warned_about_broker: Cell<bool>,
-    /// The transaction log is measured first, and fills this in for the other.
+    /// The transaction log is measured first, and fills this in for `__consumer_offsets`.
     pub(crate) owners: OnceCell<Owners>,
 }
 
@@ -85,6 +85,7 @@ impl Input<'_> {
         let begun_ms = now_ms();
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
+
         // The comparison with the coordinators updates the mirror, so it precedes the load.
         let live = self.client.map(|client| self.ask_cluster(client, of, console)).transpose()?;
         let mut loader = load_args.open(self.directories, &flags.load, console)?;
@@ -101,6 +102,7 @@ impl Input<'_> {
         });
         let settings = &facts.settings;
         let is_mirror = dirs.iter().any(|dir| mirror::leaders(dir.root(), of).is_some());
+
         let no_owners = Owners::new();
         let owners = self.owners.get().unwrap_or(&no_owners);
         let tools =
@@ -132,6 +134,7 @@ impl Input<'_> {
                 loader.clock(flags.now)?
             },
         };
+
         let timeout_ms =
             settings.broker_max("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
         let scanner = |threads| Scanner {
@@ -151,10 +154,11 @@ impl Input<'_> {
             let report = Report::new(of, view, Analysis::new(&scans, model, &cluster), content, scans);
             (report, vec![Run::new(RunKind::AsFound, begun_ms, view)])
         };
+
         // Each branch frees its maps before the next load.
         let (logs, (mut report, mut runs)) = match of {
             Coordinator::Transaction => {
-                // The scans count the live bytes.
+                // The scans count the live bytes, so the load need not.
                 let load = loader.run(false, console)?;
                 let mut view = LoadView::from(&load.loaded);
                 let logs =
@@ -177,6 +181,7 @@ impl Input<'_> {
                 (logs, report(&view, scans, model, content))
             }
         };
+
         for error in report.partitions.iter().filter_map(|partition| partition.ids_error.as_ref()) {
             let lists = of.choose("ids", "groups");
             console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
@@ -191,6 +196,7 @@ impl Input<'_> {
             let mirrored = || Some(Manifest::read(dir.root(), of).ok()??.cluster_id);
             dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
         });
+
         let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
         let args = ProfileArgs { runs: if is_brief { args.runs.min(1) } else { args.runs }, ..args.clone() };
         loader.replay = replay;
@@ -209,6 +215,7 @@ impl Input<'_> {
         let mirror = &self.directories[0];
         let mut facts = Facts::of_cluster(client, of, console)?;
         facts.add_mirror(mirror, of)?;
+
         for unchecked in &facts.unchecked {
             let what = match unchecked.subject {
                 Subject::TopicSettings => of.choose("the topic", of.topic()),
@@ -221,6 +228,7 @@ impl Input<'_> {
             );
             console.say(Style::Warning, text);
         }
+
         // The leader's own value decides whether it accepts a write.
         let unmet_min_isr = facts.partitions.values().filter_map(|partition| {
             let min_isr = facts.settings.topic_on(partition.leader, "min.insync.replicas")? as usize;
@@ -293,7 +301,8 @@ fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
     view.threads_holding(|stats| 2 * stats.map_bytes)
 }
 
-/// Kafka 4.0 has the new loader, but writes the same commits as 3.9.
+/// Chooses the model for a group coordinator of unknown version. Kafka 4.0 has the new loader, but writes the same
+/// commits as 3.9, so the records do not always tell.
 fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
     let metadata_version =
         || dirs.iter().filter_map(|dir| Assignments::read(dir).ok()??.metadata_version()).max();
@@ -301,6 +310,7 @@ fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
     {
         return Loader::Group4;
     }
+
     // Both are possible, and a gate must not pass on the faster one.
     let seconds = |loader: Loader| scans.iter().map(|scan| loader.seconds(scan.work)).sum::<f64>();
     if seconds(Loader::Group4) - seconds(Loader::Group3) > CLEARLY_SLOWER_SECONDS {

@@ -112,6 +112,7 @@ impl Diagnosis<'_> {
         let window = self.estimate.window.seconds;
         let when_empty = self.brokers.window_keeping(|replica| replica.is_oversized, |_| Work::default());
         let own_min = SHARE_MIN * (window - when_empty);
+
         type Cause<'a> = fn(&Diagnosis<'a>) -> Option<Candidate>;
         let (own, fault): (&[Cause<'_>], Cause<'_>) = match self.advisor.coordinator {
             Coordinator::Transaction => {
@@ -133,9 +134,12 @@ impl Diagnosis<'_> {
             found.own_seconds > own_min && window - found.predicted_seconds >= SAVING_MIN * window
         };
         let mut found: Vec<_> = causes.filter(is_worthwhile).collect();
+
+        // Faults are reported whatever their actions save.
         let losses = [self.state_at_risk(), self.retention()];
         let cleaners = [self.oversized_replica(), self.stalled_cleaner(), self.restricted_cleaner()];
         found.extend(losses.into_iter().chain(cleaners).chain([fault(&self), self.heap()]).flatten());
+
         // Data is saved first. A replica that must not be loaded precedes any advice that has a rolling restart. Then comes a
         // load that cannot finish, and then a cleaner that is known to be down or held back: the log keeps growing.
         let urgency = |found: &Candidate| match found.cause {
@@ -151,6 +155,7 @@ impl Diagnosis<'_> {
             let by_prediction = a.predicted_seconds.total_cmp(&b.predicted_seconds);
             urgency(a).cmp(&urgency(b)).then(by_prediction).then(b.own_seconds.total_cmp(&a.own_seconds))
         });
+
         let finding = |Candidate { cause, title, evidence, action, predicted_seconds, .. }| {
             let predicted_seconds = predicted_seconds.min(window);
             Finding {
@@ -165,6 +170,7 @@ impl Diagnosis<'_> {
         found.into_iter().map(finding).collect()
     }
 
+    /// How much shorter the window would be without the `removed` records.
     fn saving(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
         self.estimate.window.seconds - self.brokers.window(|scan| scan.work - removed(scan))
     }
@@ -210,10 +216,12 @@ impl Diagnosis<'_> {
         scan.history.active.scaled((1.0 - kept_ms as f64 / age_ms as f64).max(0.0))
     }
 
+    /// Whether an open transaction stops the cleaner in this partition.
     fn is_blocked(&self, scan: &Scan) -> bool {
         scan.commits.blocked_segment.is_some() && !self.is_unblocked
     }
 
+    /// Whether the cleaner is down, held back or overdue in this partition.
     fn is_stalled(&self, scan: &Scan) -> bool {
         let is_down = !self.advisor.settings.brokers_without_cleaner().is_empty() || self.cleaner.is_dead;
         let is_given_up = self.cleaner.uncleanable.contains(&scan.partition);
@@ -262,6 +270,7 @@ impl Diagnosis<'_> {
         Some(("The log cleaner has given up on some partitions", evidence))
     }
 
+    /// The topic's `segment.ms`, if it is already as low as the advice would set it.
     fn applied_segment_ms(&self) -> Option<u64> {
         self.advisor.settings.topic_max("segment.ms").map(|ms| ms as u64).filter(|ms| *ms <= SEGMENT_MS[0])
     }
@@ -307,6 +316,8 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// Finds a policy that both compacts and deletes.
+    ///
     /// Without `compact`, the policy is a [`Restriction`] instead. The steps that save the state also stop retention.
     fn retention(&self) -> Option<Candidate> {
         let settings = self.advisor.settings;
@@ -354,6 +365,7 @@ impl Diagnosis<'_> {
                 self.advisor.idle_cleaner(),
             ))
         };
+
         let fault =
             self.cleaner_fault().map(|(title, evidence)| (title, evidence, self.advisor.stalled_cleaner()));
         let (title, evidence, action) = fault.or_else(overdue)?;
@@ -394,6 +406,7 @@ impl Diagnosis<'_> {
                 self.advisor.throttled_cleaner(),
             ),
         };
+
         let held = self.superseded(|scan| scan.history.cleanable);
         Some(Candidate {
             cause: "cleanerRestricted",
@@ -582,6 +595,7 @@ impl Diagnosis<'_> {
             false => Work::default(),
         };
         let first = oldest.first()?;
+
         let timeout = match self.owners.get(&first.producer_id) {
             Some(owner) => {
                 let id = cut(&owner.id, ID_CHARS_MAX);
@@ -620,6 +634,7 @@ impl Diagnosis<'_> {
         let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
         let share = |scan: &Scan| scan.commits.excess_records as f64 / superseded(scan).records.max(1) as f64;
         let kept = |scan: &Scan| scan.history.active - self.rolled(scan, self.advisor.segment_ms);
+
         let groups = frequent.iter().take(3).map(|group| {
             let interval = duration(Duration::from_secs_f64(group.interval_ms.unwrap_or_default() / 1e3));
             format!(

@@ -1,7 +1,7 @@
 //! Kafka's load window per broker. One thread loads a broker's partitions in turn, so the window is their sum.
 //!
 //! A broker loads its own replica, which its own cleaner compacts. Only one replica of a partition is scanned, so what another
-//! has beyond that size counts as superseded records of the same kind. A smaller replica has fewer superseded records.
+//! replica has beyond that size counts as superseded records of the same kind. A smaller replica has fewer superseded records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +24,10 @@ pub(crate) struct Replica<'a> {
     pub(crate) scan: &'a Scan,
     /// The node id, which is unknown without `meta.properties`.
     pub(crate) broker: Option<i32>,
-    /// Its size, and that of the scanned replica.
     pub(crate) bytes: u64,
+    /// The size of the replica that was scanned.
     pub(crate) scanned_bytes: u64,
-    /// Whether it is so much larger that its broker's cleaner is overdue.
+    /// Whether this replica is so much larger than the scanned one that its broker's cleaner is overdue.
     pub(crate) is_oversized: bool,
 }
 
@@ -41,6 +41,7 @@ impl<'a> Replica<'a> {
             None => closest,
         };
         let scanned_bytes = scanned_bytes.unwrap_or(scan.work.bytes);
+
         let mut bytes =
             broker.and_then(|id| partition.replica_bytes.get(&id).copied()).unwrap_or(scanned_bytes);
         // A follower outside the ISR may be small because it is still copying, and takes over only when it has caught up.
@@ -91,9 +92,9 @@ fn without_keys(work: Work) -> Work {
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
     pub(crate) model: Model,
-    /// Those that it leads, by node id.
+    /// The replicas that a broker leads, by its node id.
     led: BTreeMap<Option<i32>, Vec<Replica<'a>>>,
-    /// Those that it can take over when one other broker stops, by its node id and that of the leader.
+    /// The replicas that a broker can take over when one other broker stops, by its node id and that of the leader.
     takeovers: BTreeMap<(i32, i32), Vec<Replica<'a>>>,
     has_leaders: bool,
 }
@@ -106,6 +107,7 @@ impl<'a> Brokers<'a> {
         let mut scans: Vec<_> = scans.iter().collect();
         scans.cold_sort_by_key(|scan| scan.partition);
         let unknown = PartitionFacts::default();
+
         for scan in scans {
             let partition = facts.partitions.get(&scan.partition).unwrap_or(&unknown);
             let replica = |broker| Replica::new(scan, broker, partition, facts);

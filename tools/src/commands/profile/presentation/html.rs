@@ -143,6 +143,7 @@ fn timelines(page: &mut Page, report: &Report) {
         "Kafka loads one partition at a time, and clients get COORDINATOR_LOAD_IN_PROGRESS until theirs is done. \
          The order can differ on a broker.",
     );
+
     for broker in kafka.brokers.iter().take(ROWS_MAX) {
         if kafka.brokers.len() > 1 {
             page.text(&format!("Broker {}: {}", node(broker.broker), time(broker.window.seconds)));

@@ -33,7 +33,7 @@ pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>)
 fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -> io::Result<()> {
     let mut metrics = Metrics::new(out, Dialect::Prometheus, "redrive_profile_");
     let mut gauge = |name: &str, help: &str, value: &dyn Fn(&Section, &Report) -> Option<f64>| {
-        // A part of a log says too little, either way. Without its timestamp, the alert on a stale profile fires.
+        // A log that did not fit in memory gets no samples. It then has no timestamp, so the alert on a stale profile fires.
         let conclusive = profile.sections.iter().filter(|section| !section.is_inconclusive);
         let samples = conclusive.filter_map(|section| {
             let report = section.report.as_ref()?;
@@ -42,6 +42,7 @@ fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -
         });
         metrics.family(name, Kind::Gauge, help, samples)
     };
+
     gauge("window_seconds", "Kafka's estimated load window on the slowest broker.", &|_, report| {
         Some(report.analysis.kafka.window.seconds)
     })?;

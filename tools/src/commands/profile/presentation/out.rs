@@ -83,7 +83,7 @@ impl Drop for Out {
             let _ = fs::remove_file(self.directory.join(name));
         }
         if self.is_new {
-            // Removes it only while it is empty.
+            // This removes the directory only if it is empty.
             let _ = fs::remove_dir(&self.directory);
         }
     }

@@ -92,6 +92,7 @@ impl Report {
         let refusals =
             loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
+
         let is_damaged = |outcome: &PartitionView<'_>| match outcome.result {
             Ok(stats) => stats.skipped.any(),
             Err(Error::Memory { .. }) => false,
@@ -99,11 +100,12 @@ impl Report {
         };
         let has_damage = loaded.partitions.iter().any(is_damaged)
             || scans.iter().flat_map(|scan| &scan.error).any(|error| !memory::is_cause_in(error));
+
         let load_failure =
             scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
         let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
         let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
-        // The other gaps hardly change the time of a load.
+        // Only these gaps in the coverage make the estimate incomplete. The others hardly change the time of a load.
         let mut hidden = loaded.coverage().iter().flat_map(Coverage::hidden);
         let lacks_records =
             hidden.any(|reason| matches!(reason, Reason::Lost | Reason::Unreadable | Reason::Remote));
@@ -154,7 +156,7 @@ impl Report {
         self.load_failure.is_some() || !self.is_complete && !self.lacks_memory
     }
 
-    /// What `ids` counts.
+    /// The noun for the things that `ids` counts.
     pub(crate) fn noun(&self) -> &'static str {
         self.coordinator.choose("id", "key")
     }

@@ -166,7 +166,7 @@ impl Text<'_> {
     }
 
     fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
-        // Padded before it is painted: the codes have no width.
+        // The name is padded before it is painted, because the colour codes have no width.
         let name = self.paint.style(Style::Bold, format_args!("{name:<NAME$}"));
         self.wrap.write(out, &format!("  {name}"), NAME + 2, &text.to_string())
     }
@@ -185,6 +185,7 @@ impl Text<'_> {
             report.io,
             counted(report.threads as u64, "thread"),
         )?;
+
         let style = if report.partitions_refused == 0 { Style::Good } else { Style::Bad };
         let loaded = format!(
             "redrive loaded {} of {}",
@@ -225,6 +226,7 @@ impl Text<'_> {
             _ => format!("{}, live bytes could not be counted", size(report.bytes)),
         };
         self.named(out, "bytes", text)?;
+
         let number = |n| if n == 0 { "none".to_owned() } else { count(n) };
         match &report.content {
             Content::Transactions(content) => {
@@ -243,6 +245,7 @@ impl Text<'_> {
                 self.named(out, "pending commits", number(content.pending_offsets))?;
             }
         }
+
         let of = match report.ids {
             0 => String::new(),
             ids => format!(", {:.1} bytes per {}", report.peak_map_bytes as f64 / ids as f64, report.noun()),
@@ -269,6 +272,7 @@ impl Text<'_> {
             ]
         });
         table(out, &["LOADS", "THREADS", "RUNS", "MEDIAN", "MIN", "MAX"], rows)?;
+
         let find = |kind, is_one: bool| {
             let fits = |spread: &&Spread| spread.kind == kind && (spread.threads == 1) == is_one;
             spreads.iter().find(fits)
@@ -297,6 +301,7 @@ impl Text<'_> {
                 )?;
             }
         }
+
         for spread in spreads.iter().filter(|spread| spread.valid_runs < spread.runs) {
             let text = format!(
                 "{} of {} loads found a page cache that was not {}",
@@ -309,7 +314,7 @@ impl Text<'_> {
         Ok(())
     }
 
-    /// The partitions that were ready last.
+    /// Writes the partitions that were ready last.
     fn partitions(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut partitions: Vec<&Partition> = self.report.partitions.iter().collect();
         if partitions.is_empty() {
@@ -350,6 +355,7 @@ impl Text<'_> {
             self.report.coordinator.choose("IDS", "KEYS"),
         ];
         table(out, &names, rows)?;
+
         match partitions.len().saturating_sub(PARTITIONS_MAX) {
             0 => Ok(()),
             more => self.named(
@@ -405,7 +411,7 @@ fn ranking<const N: usize>(
     table(out, names, rows)
 }
 
-/// Rows under names, all but the texts at the right.
+/// Writes rows under their column names. Columns of text are aligned at the left, and the others at the right.
 fn table<const N: usize>(
     out: &mut dyn Write,
     names: &[&str; N],
@@ -426,7 +432,7 @@ fn fine(time: Duration) -> String {
     }
 }
 
-/// `2.1 times `; nothing where a time is too short to be compared.
+/// The words before "as long as", such as `2.1 times `.
 fn times(time: Duration, with: Duration) -> String {
     if with.is_zero() {
         return "not comparably ".to_owned();

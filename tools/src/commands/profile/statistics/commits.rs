@@ -1,5 +1,5 @@
-//! The pass over a loaded partition of `__consumer_offsets`: which records are live, what keeps the cleaner from the
-//! others, and which groups write them.
+//! The pass over a loaded partition of `__consumer_offsets`. It finds the live records, what keeps the cleaner from removing
+//! the superseded ones, and the groups that write them.
 
 use std::hash::BuildHasher;
 use std::iter::Peekable;
@@ -66,7 +66,7 @@ pub(crate) struct Commits {
     pub(crate) blocked_segment: Option<usize>,
     /// The superseded records in the closed segments from there on. They are not in [`History::cleanable`].
     pub(crate) blocked: Work,
-    /// Whether it has records that Kafka 3.9 does not write by default.
+    /// Whether the partition has records that Kafka 3.9 does not write by default.
     pub(crate) is_kafka4: bool,
     /// Why Kafka 4.x cannot load the partition, safe for a terminal.
     pub(crate) load_failure: Option<String>,
@@ -117,7 +117,7 @@ struct Activity {
     pattern: Option<u16>,
     /// Its live records, if it is idle but not yet abandoned.
     recently_idle: Option<Box<Work>>,
-    /// Of its key with the most superseded commits.
+    /// The series of its key with the most superseded commits.
     busiest: Option<Series>,
     /// Its superseded records other than offsets. Most groups have none.
     rebalances: Option<Box<Work>>,
@@ -125,10 +125,11 @@ struct Activity {
 
 /// A key with superseded commits.
 struct SupersededKey {
-    /// Of the key as record type 1.
+    /// The hash of the key, encoded as record type 1.
     hash: u64,
+    /// The index of its group in `activities`.
     activity: usize,
-    /// Its number in [`Collections`].
+    /// The number of its topic in [`Collections`].
     topic: usize,
     series: Series,
 }
@@ -162,6 +163,7 @@ struct Pass<'a> {
     hasher: DefaultHashBuilder,
     /// Space for encoding a key.
     encoded: Vec<u8>,
+    /// Whether the fast path may be used, which relies on the load's validation.
     takes_runs: bool,
     run: Run,
     /// The latest record of each key that describes a group.
@@ -184,7 +186,7 @@ struct Run {
     activity: usize,
     /// The work of the first record, whose size and kind the others share.
     first: Work,
-    /// Without the first record.
+    /// The number of records after the first.
     records: u64,
     collections: u64,
 }
@@ -201,9 +203,10 @@ struct Collections {
 }
 
 impl Collections {
-    /// The producer's pending offsets, and the group's entry in those and in the index of open transactions.
+    /// One collection for the producer's pending offsets, one for the group in those, and one for the group in the index of
+    /// open transactions.
     const PER_BATCH: u64 = 3;
-    /// The topic's entry in both.
+    /// The topic has a collection in both of the group's.
     const PER_TOPIC: u64 = 2;
     /// The set of producers that have a pending offset for the partition.
     const PER_RECORD: u64 = 1;
@@ -224,7 +227,7 @@ impl Collections {
         u64::from(is_new) * Self::PER_BATCH + self.count_further(topic)
     }
 
-    /// For a record of the current batch.
+    /// Counts the collections for a further record of the current batch.
     #[inline(always)]
     fn count_further(&mut self, topic: usize) -> u64 {
         let is_new = std::mem::replace(&mut self.last_batches[topic], self.batch) != self.batch;
@@ -242,6 +245,8 @@ pub(crate) fn read(
     is_validated: bool,
 ) -> Result<(), Error> {
     find_open(scan, map, layout, context);
+
+    // The map gives each group's live records, and says whether the group is idle.
     let mut live = Vec::new();
     let mut groups = HashMap::new();
     let mut activities = Vec::new();
@@ -252,6 +257,7 @@ pub(crate) fn read(
         scan.commits.offsets += offsets;
         scan.commits.pending += group.pending.len() as u64;
         scan.latest.work.groups += u64::from(group.group_type.is_some());
+
         let idle = idle_since(&group).and_then(|ms| age(ms, context.now_ms));
         let pattern = idle.filter(|idle| *idle >= ABANDONED_AFTER).map(|_| {
             let index = scan.latest.groups.index(group.id.as_bytes());
@@ -259,12 +265,14 @@ pub(crate) fn read(
             scan.latest.expired.groups += 1;
             index
         });
+
         let is_idle = idle >= Some(IDLE_AFTER);
         if is_idle {
             let bytes =
                 group.offsets.iter().map(|offset| group.id.len() + offset.topic.len() + TOMBSTONE_BYTES);
             scan.commits.deletion_bytes_max = scan.commits.deletion_bytes_max.max(bytes.sum());
         }
+
         let recently_idle =
             (is_idle && pattern.is_none()).then(|| Box::new(Work { groups: 1, ..Work::default() }));
         groups.insert(group.id.into_bytes().into(), activities.len());
@@ -278,6 +286,7 @@ pub(crate) fn read(
     }
     scan.latest.groups.finish();
     live.sort_unstable();
+
     let cursor;
     (cursor, scan.history) = Cursor::new(layout);
     let (live, metadata) = (live.into_iter().peekable(), HashMap::new());
@@ -298,6 +307,7 @@ pub(crate) fn read(
         load_check: LoadCheck::default(),
         collections: Collections::default(),
     };
+
     log.each_record_of(
         |batch| batch.base_offset() < layout.end,
         #[inline(always)]
@@ -331,6 +341,7 @@ fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Co
         }
     });
     scan.commits.open = open.collect();
+
     // The cleaner works on whole segments.
     scan.commits.blocked_segment = scan.commits.open.iter().find(|open| open.blocks_cleaner).map(|open| {
         layout
@@ -396,6 +407,7 @@ impl Pass<'_> {
             Some(blocked) if self.cursor.segment >= blocked => Zone::Blocked,
             _ => Zone::Cleanable,
         };
+
         // A running broker's cleaner may have removed records since the load.
         while self.live.next_if(|offset| *offset < record.offset).is_some() {}
         let is_live = self.live.next_if_eq(&record.offset).is_some();
@@ -403,6 +415,7 @@ impl Pass<'_> {
         let last = batch.last_offset();
         let has_live_later = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
         let counts_batch = !has_live_later && self.counted_batch.replace(last) != Some(last);
+
         let key = record.key.unwrap_or_default();
         let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
         let collections = match parsed {
@@ -422,6 +435,8 @@ impl Pass<'_> {
             ..Work::default()
         };
         let live_work = Work { ids: 1, id_bytes: key.len() as u64, ..work };
+
+        // Only the first record that Kafka cannot load is reported.
         if !batch.is_control()
             && self.scan.commits.load_failure.is_none()
             && let Err(failure) = self.load_check.apply(record.key, record.value)
@@ -429,6 +444,8 @@ impl Pass<'_> {
             self.scan.commits.load_failure =
                 Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
         }
+
+        // The map does not know the records that describe groups, so the pass keeps the latest of each key itself.
         if let Some(Key::Group { record_type, group, .. }) = parsed {
             self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
             let previous = match record.value {
@@ -443,6 +460,7 @@ impl Pass<'_> {
                 }
             }
         }
+
         match (parsed, record.value) {
             (Some(Key::Offset(names)), Some(value)) => {
                 self.scan.commits.is_kafka4 |= value.starts_with(&[0, 4]);
@@ -468,17 +486,21 @@ impl Pass<'_> {
     fn finish(mut self) {
         self.end_run();
         let Self { scan, groups, mut activities, superseded_keys, metadata, mut uncleanable_keys, .. } = self;
+
+        // The group records that nothing has superseded are live.
         for (key, (work, zone)) in metadata {
             let Ok(Key::Group { group, .. }) = Key::parse(&key) else { continue };
             uncleanable_keys += u64::from(zone != Zone::Cleanable);
             add_live(scan, work, groups.get(group).map(|index| &mut activities[*index]));
         }
         scan.history.keep_cleanable(uncleanable_keys);
+
         for SupersededKey { activity, series, .. } in superseded_keys {
             scan.commits.excess_records += series.excess();
             let busiest = &mut activities[activity].busiest;
             *busiest = Some(series).max(*busiest);
         }
+
         let groups = groups.iter().map(|(id, index)| (id, &activities[*index]));
         for (id, activity) in groups.clone() {
             add_rebalances(&mut scan.commits, id, activity);

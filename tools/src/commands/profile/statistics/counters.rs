@@ -8,7 +8,7 @@ const IDS_MAX: usize = 1 << 20;
 const ID_BYTES_MAX: usize = 64 << 20;
 /// The number of counters however little memory there is.
 const IDS_MIN: usize = 1 << 12;
-/// A counter and its id, while the table grows.
+/// The bytes for a counter and its id, including the old table while the new one is filled.
 const MEMORY_PER_COUNTER: usize = 256;
 /// The size of [`Counters::filter`]: 16 KiB, which stay in the CPU's cache.
 const FILTER_WORDS: usize = 1 << 11;
@@ -19,13 +19,13 @@ const FILTER_WORDS: usize = 1 << 11;
 /// frees at least half. A count is never too high, and too low by at most the sum of the medians. Uses up to
 /// about 150 MiB.
 ///
-/// An id is known by a 64-bit hash with a random key. Its live record takes the counter away and supplies the text, so only an
-/// id that may have none needs a [name](Self::name).
+/// An id is known by a 64-bit hash with a random key. The id's live record removes the counter and supplies the text, so only
+/// an id that may have no live record needs a [name](Self::name).
 #[derive(Debug)]
 pub(crate) struct Counters {
     counts: HashTable<Counter>,
-    /// A bit is set for each hash that has had a counter. Most ids of a compacted log have none, and the table mispredicts
-    /// too often in finding that out.
+    /// A bit is set for each hash that has had a counter. Most ids of a compacted log have none, and a lookup in the table
+    /// would mispredict too many branches to find that out.
     filter: Box<[u64; FILTER_WORDS]>,
     /// By hash, for the counters that have a name.
     names: HashMap<u64, Box<[u8]>>,
@@ -134,7 +134,7 @@ impl Counters {
         self.taken
     }
 
-    /// The `most` largest counts of named ids, largest first, equal ones by the id.
+    /// Up to `most` of the named ids with their counts, sorted by descending count and then by id.
     pub(crate) fn top(mut self, most: usize) -> Vec<(Box<[u8]>, u64)> {
         let names = std::mem::take(&mut self.names);
         let mut counts: Vec<_> = names.into_iter().map(|(hash, id)| (id, self.get(hash))).collect();

@@ -40,6 +40,7 @@ impl Families {
         for (stem, family) in partitions.flat_map(|families| &families.0) {
             all.merge(stem, &family.example, family.work);
         }
+
         let mut large = Self::default();
         // A stem sorts after its prefixes, so each has its final size when it is taken.
         while let Some((stem, family)) = all.0.pop_last() {

@@ -93,6 +93,7 @@ impl Groups {
         if let Some(index) = self.indexes.get(&self.pattern[..]).or_else(|| self.indexes.get(fallback)) {
             return *index;
         }
+
         let [pattern, example] = [fallback, &id[..id.len().min(ID_BYTES_MAX)]]
             .map(|text| String::from_utf8_lossy(text).into_owned());
         let index = self.all.len() as u16;

@@ -20,7 +20,7 @@ use crate::load_model::Work;
 
 const SAMPLE_RECORDS: u64 = 256;
 
-/// The parts of a log.
+/// Where the closed segments of a log end, and where its load ended.
 pub(crate) struct Layout<'a> {
     pub(crate) segments: &'a [SegmentInfo],
     /// The number of bytes before the broker's active segment.
@@ -70,7 +70,7 @@ pub(crate) struct HistoryPass<'a> {
     cursor: Cursor<'a>,
     history: History,
     counters: Counters,
-    /// Set it unless the pass will reach the live record of every id that has one.
+    /// Whether every counter keeps the text of its id. That is needed if the pass may not reach each id's live record.
     pub(crate) names_all_ids: bool,
 }
 
@@ -115,13 +115,16 @@ impl<'a> Cursor<'a> {
             self.enter_segment(offset);
             history.first_ms[self.segment].get_or_insert(timestamp);
         }
+
         self.records += 1;
         if self.records.is_multiple_of(SAMPLE_RECORDS) {
             history.sampled_ms.push(timestamp);
         }
+
         // In a compacted log, gaps come at random.
         let is_gap = mem::replace(&mut self.next_offset, offset.next()) != offset;
         history.last_gap = select_unpredictable(is_gap, offset.0, history.last_gap);
+
         let was_in_active = self.is_in_active;
         self.is_in_active |= self.bytes_before + position >= self.layout.closed_bytes;
         if self.is_in_active {
@@ -148,15 +151,18 @@ impl<'a> HistoryPass<'a> {
         Self { partition, cursor, history, counters, names_all_ids: false }
     }
 
-    /// Adds the next record, with the hash of its id. If it is live, `group` is that of its id, and gets the id's superseded records.
+    /// Adds the next record, with the hash of its id. For a live record, `group` is its id's group, which is credited with
+    /// the id's superseded records.
     #[inline(always)]
     pub(crate) fn add(&mut self, record: &WalkedRecord<'_>, hash: u64, group: Option<&mut Group>) {
         if self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history) {
             self.history
                 .keep_cleanable((self.counters.len() as u64).saturating_sub(self.history.tombstones.records));
         }
+
         let Some(id) = record.id else { return };
         let Some(group) = group else { return self.add_superseded(id, hash, record.value, record.size) };
+
         let id = canonical(id);
         let superseded = self.counters.take(hash);
         group.records += superseded;
@@ -172,14 +178,16 @@ impl<'a> HistoryPass<'a> {
         let history = &mut self.history;
         let outline = value.and_then(ValueOutline::of);
         if outline.is_none() || self.names_all_ids {
-            // No live record need follow a tombstone or a value of an unknown version.
+            // An id may have no live record after a tombstone or a value of an unknown version, so its text is kept now.
             self.counters.name(hash, &canonical(id));
         }
+
         if value.is_none() {
             // Tombstones share batches.
             history.tombstones += Work { records: 1, bytes: size as u64, ..Work::default() };
             return;
         }
+
         let topic_partitions = outline.map_or(0, |value| value.partitions);
         history.wide.measure(id, topic_partitions, false);
         // Coordinators write each value in its own batch.

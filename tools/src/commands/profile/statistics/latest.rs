@@ -1,4 +1,4 @@
-//! Statistics of the latest record of each id.
+//! Statistics of the latest record of each id. Those are the records that stay on a coordinator's heap.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub(crate) struct Wide {
     pub(crate) records: u64,
     /// The work for the partitions above [`NARROW`].
     pub(crate) excess: Work,
-    /// The largest number of partitions, and its id.
+    /// The largest number of partitions in a record, and that record's transactional id.
     pub(crate) widest: (u64, String),
 }
 
@@ -105,7 +105,7 @@ impl LatestPass {
         Self { latest: Latest::default(), partition, now_ms: context.now_ms, expired_before_ms }
     }
 
-    /// Adds the next entry in log order, whose group has this index.
+    /// Adds the next entry in log order. `index` is that of its id's group in [`Latest::groups`].
     #[inline(always)]
     pub(crate) fn add(&mut self, entry: EntryRef<'_>, index: u16) {
         // The load has validated the value.
@@ -114,6 +114,7 @@ impl LatestPass {
         let id = entry.stored_id();
         let state = entry.state();
         let bytes = entry.stored_bytes();
+
         // Kafka ignores the partitions of an empty transaction.
         let width = if state == TransactionState::Empty { 0 } else { value.partitions };
         latest.wide.measure(id, width, true);
@@ -127,6 +128,7 @@ impl LatestPass {
             ..Work::default()
         };
         latest.work += work;
+
         let group = &mut latest.groups.all[usize::from(index)];
         group.ids += 1;
         group.records += 1;
@@ -134,6 +136,7 @@ impl LatestPass {
         if width > 0 {
             group.offer_example(id);
         }
+
         if state == TransactionState::Ongoing || state.is_pending_completion() {
             let start = Some(value.start_timestamp_ms).filter(|ms| *ms >= 0);
             self.add_open(
@@ -147,6 +150,7 @@ impl LatestPass {
                 latest.expired += work;
             }
         }
+
         let partition = self.partition;
         let largest = move || LargestId {
             partition,
@@ -162,6 +166,7 @@ impl LatestPass {
     fn add_open(&mut self, entry: EntryRef<'_>, since_ms: i64, timeout_ms: i32) {
         let age = age(since_ms, self.now_ms).unwrap_or_default();
         self.latest.open_by_age[AGES.partition_point(|(_, end)| *end <= age.as_secs())] += 1;
+
         let age_ms = age.as_millis() as u64;
         let partition = self.partition;
         let open = move || OpenTransaction {

@@ -30,7 +30,7 @@ static CLASSES: [u8; 256] = {
 /// A part of an id that the pattern leaves out. Other digits in place of its digits give the same pattern.
 pub(crate) struct Variable {
     pub(crate) range: Range<usize>,
-    /// Whether any hexadecimal digits in its place do.
+    /// Whether any hexadecimal digits in its place give the same pattern too.
     pub(crate) is_any_hex: bool,
 }
 
@@ -41,16 +41,20 @@ pub(crate) fn write_pattern(id: &[u8], pattern: &mut Vec<u8>, mut visit: impl Fn
     let mut rest = used;
     let mut in_run = false;
     while !rest.is_empty() {
+        // Each round takes the separators up to `start`, and the word from there to `end`.
         let class = |byte: &u8| CLASSES[usize::from(*byte)];
         let start = rest.iter().take_while(|byte| class(byte) == 0).count();
         let classes = rest[start..].iter().map(class).take_while(|class| *class != 0);
         let (end, flags) = classes.fold((start, 0), |(end, flags), class| (end + 1, flags | class));
         let kept = fixed_len(&rest[start..end], flags, in_run);
+
+        // Adjacent variable words share one `*`, without the separators between them.
         let is_variable = start + kept < end;
         if !(in_run && is_variable && kept == 0) {
             pattern.extend_from_slice(&rest[..start + kept]);
             pattern.extend(is_variable.then_some(b'*'));
         }
+
         if is_variable {
             let at = used.len() - rest.len();
             let is_any_hex = flags & NOT_HEX == 0 && is_long_for_hex(end - start, in_run);
@@ -59,6 +63,7 @@ pub(crate) fn write_pattern(id: &[u8], pattern: &mut Vec<u8>, mut visit: impl Fn
         rest = &rest[end..];
         in_run = is_variable;
     }
+
     if id.len() > ID_BYTES_MAX && !in_run {
         pattern.push(b'*');
     }

@@ -29,11 +29,11 @@ use crate::parallel::parallel_map;
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(3600);
 const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
 
-/// The statistics of one loaded partition.
+/// The statistics of one loaded partition. A record is *live* if it is the latest of its key, and otherwise *superseded*.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     pub(crate) partition: i32,
-    /// The whole log.
+    /// The counts of the whole log.
     pub(crate) work: Work,
     pub(crate) latest: Latest,
     pub(crate) history: History,
@@ -41,7 +41,7 @@ pub(crate) struct Scan {
     pub(crate) commits: Commits,
     /// The size of the live records, or the reason why it is unknown.
     pub(crate) live_bytes: Option<Result<u64, String>>,
-    /// The time of the scan, which counts them.
+    /// The time that the scan took. JSON reports it as the time to decode, which counting the live bytes needs.
     pub(crate) decode: Duration,
     /// The size of the active segment. It is unknown for a mirror, which has its own segment boundaries.
     pub(crate) active_bytes: Option<u64>,
@@ -103,6 +103,7 @@ impl Scanner<'_> {
         let name = &outcome.topic_partition;
         let started = Instant::now();
         let mut scan = Scan { partition: name.partition, ..Scan::default() };
+
         // A broker that has started since the load may truncate a segment under a mapping.
         let io = if load.loaded.is_moving { IoUsed::Pread } else { load.loaded.io };
         let walk = LogWalk::new(map, io, self.context.cancel);
@@ -111,6 +112,7 @@ impl Scanner<'_> {
         } else {
             self.read_in_two_passes(&mut scan, load, map, log, stats)
         };
+
         scan.error = read.err().map(|error| format!("{name}: {error}"));
         scan.decode = started.elapsed();
         let counted = scan.latest.work + scan.history.cleanable + scan.history.active;
@@ -118,7 +120,7 @@ impl Scanner<'_> {
         Some(scan)
     }
 
-    /// Returns whether that was possible. If not, two passes find out why.
+    /// Returns false if the files have changed since the load or cannot be read. Two passes then find out why.
     fn read_in_one_pass(
         &self,
         scan: &mut Scan,
@@ -164,12 +166,14 @@ impl Scanner<'_> {
     fn scan_offsets(&self, outcome: &OffsetsPartition, log: Option<&PinnedLog>) -> Option<Scan> {
         let ((map, stats), started) = (outcome.result.as_ref().ok()?, Instant::now());
         let mut scan = Scan { partition: outcome.topic_partition.partition, ..Scan::default() };
+
         let read = self.read_history(&mut scan, log, stats, |scan, records, layout| {
             Ok(commits::read(scan, map, records, layout, &self.context, !stats.skipped.any())?)
         });
         scan.error = read.err().map(|error| format!("{}: {error}", outcome.topic_partition));
         scan.live_bytes = Some(scan.error.clone().map_or(Ok(scan.latest.work.bytes), Err));
         scan.decode = started.elapsed();
+
         scan.work = Work {
             records: stats.records + stats.control_batches,
             bytes: stats.bytes,
@@ -198,9 +202,11 @@ impl Scanner<'_> {
         let closed_bytes =
             snapshot.bytes().saturating_sub(scan.active_bytes.or(self.mirrored_segment_bytes).unwrap_or(0));
         let layout = Layout { segments: &snapshot.segments, closed_bytes, end: stats.log_end_offset };
+
         let records =
             IdHistory::new(&**storage, snapshot).until_tail(stats.tail.as_ref()).limits(self.limits.clone());
         pass(scan, &records.cancel(self.context.cancel.clone()), &layout)?;
+
         if scan.active_bytes.is_some() && scan.history.cleanable.records > 0 {
             let overdue = due_since(snapshot, scan).and_then(|ms| age(ms, self.context.now_ms));
             scan.stalled = overdue.filter(|overdue| *overdue >= STALLED_AFTER);
@@ -209,13 +215,15 @@ impl Scanner<'_> {
     }
 }
 
-/// Returns the time of the segment roll that took the log over the default `min.cleanable.dirty.ratio` of 0.5.
+/// Returns the time of the segment roll that took the log over the default `min.cleanable.dirty.ratio` of 0.5, which is
+/// when compaction became due.
 fn due_since(log: &LogListing, Scan { history, commits, .. }: &Scan) -> Option<i64> {
     let checkpoint = log.directory.with_file_name("cleaner-offset-checkpoint");
     let checkpoint = read_small(&FileSystem, &checkpoint, CHECKPOINT_BYTES_MAX).ok();
     let cleaned =
         checkpoint.and_then(|bytes| OffsetCheckpoint::parse(&bytes).ok()?.get(&log.topic_partition));
     let first_dirty = history.last_gap.max(cleaned.map_or(0, |offset| offset.0));
+
     let mut clean = 0;
     let mut dirty = 0;
     let cleanable = log.segments.iter().take(commits.blocked_segment.unwrap_or(usize::MAX));

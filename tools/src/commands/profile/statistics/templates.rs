@@ -12,14 +12,15 @@ use super::pattern::{ID_BYTES_MAX, Variable, write_pattern};
 
 /// The bytes that are compared at once.
 const LANES: usize = 16;
-/// The most templates with one hash, and in all.
+/// The maximum number of templates with one hash.
 const WAYS: usize = 6;
+/// The maximum number of templates in all.
 const TEMPLATES_MAX: usize = 8192;
 /// The cache starts over after this many misses for each template that it has. Ids with random letters match no template, and
 /// must not pay for a new one each.
 const MISSES_PER_TEMPLATE: usize = 32;
-/// A template is tried before hashing once it has matched this many more ids in a row. Among mixed ids, that would only
-/// mispredict.
+/// A template is tried before hashing once it has matched this many more ids in a row. Among mixed ids, trying it first would
+/// only mispredict a branch.
 const REPEATS_MIN: usize = 8;
 
 /// The templates of one partition.
@@ -46,10 +47,10 @@ struct Bucket {
 #[derive(Debug)]
 #[repr(align(64))]
 struct Template {
-    /// For the [`Ends`] of an id.
+    /// The allowed bytes for the two [`Ends`] of an id.
     first: Part,
     last: Part,
-    /// One for every [`LANES`] bytes between them.
+    /// One part for every [`LANES`] bytes between the ends.
     middle: Box<[Part]>,
     len: u16,
     group: u16,
@@ -79,6 +80,7 @@ impl Templates {
         if self.repeats >= REPEATS_MIN && self.all[self.latest].matches(id, &ends) {
             return Some(self.all[self.latest].group);
         }
+
         let hash = ends.hash(id.len());
         let bucket = self.by_hash.find(hash, |bucket| bucket.hash == hash)?;
         for number in bucket.numbers[..bucket.len.into()].iter().copied().map(usize::from) {
@@ -96,6 +98,7 @@ impl Templates {
         if id.len() > ID_BYTES_MAX {
             return;
         }
+
         if self.all.len() < TEMPLATES_MAX {
             let hash = Ends::of(id).hash(id.len());
             let entry = self.by_hash.entry(hash, |bucket| bucket.hash == hash, |bucket| bucket.hash);
@@ -107,6 +110,7 @@ impl Templates {
                 return;
             }
         }
+
         self.misses += 1;
         if self.misses > MISSES_PER_TEMPLATE * self.all.len() {
             *self = Self::default();
@@ -121,7 +125,7 @@ impl Ends {
         Self { first: id.first_chunk().copied().unwrap_or(last), last }
     }
 
-    /// The same for all ids that match one template.
+    /// A hash that is equal for all ids that match one template.
     #[inline(always)]
     fn hash(&self, len: usize) -> u64 {
         const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -166,6 +170,7 @@ impl Template {
                 no_letters[at] = if is_any_hex { 0 } else { 0xff };
             }
         });
+
         let ending_at = |end: usize| Part {
             lowest: last_part(&lowest[..end]),
             span: last_part(&span[..end]),

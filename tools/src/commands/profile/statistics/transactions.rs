@@ -36,6 +36,7 @@ pub(crate) fn read_all(
     let mut history = HistoryPass::new(partition, layout, counters);
     let mut groups = Vec::new();
     let mut live_numbers = Vec::new();
+
     log.for_each_hashed(&mut |records, hashes| {
         // Live records come at random, so they are picked out without a branch.
         live_numbers.resize(records.len(), 0);
@@ -49,11 +50,14 @@ pub(crate) fn read_all(
         groups.extend(
             live_records.clone().map(|record| live.latest.groups.index(record.id.unwrap_or_default())),
         );
+
         for (record, group) in live_records.zip(&groups) {
             if let Some(entry) = record.entry() {
                 live.add(entry, *group);
             }
         }
+
+        // The history takes every record in order, and each live one with its group.
         let mut groups = groups.iter();
         for (record, hash) in records.iter().zip(hashes) {
             let index = record.live.and_then(|_| groups.next());
@@ -61,11 +65,12 @@ pub(crate) fn read_all(
             history.add(record, *hash, group);
         }
     })?;
+
     live.latest.groups.finish();
     Ok((live.latest, history.finish()))
 }
 
-/// The first of two passes.
+/// The first of two passes, which reads the live records through the map.
 pub(crate) fn read_latest(
     partition: i32,
     map: &PartitionMap,
@@ -84,8 +89,8 @@ pub(crate) fn read_latest(
     Ok((pass.latest, live))
 }
 
-/// The second, which adds the superseded records to the groups of `latest`. Fails on a corrupt batch even after a lenient
-/// load, since the counts would be wrong.
+/// The second of two passes, which reads the files and adds the superseded records to the groups of `latest`. It fails on a
+/// corrupt batch even after a lenient load, since the counts would be wrong.
 pub(crate) fn read_history(
     partition: i32,
     log: &IdHistory<'_>,
@@ -99,6 +104,7 @@ pub(crate) fn read_history(
     // If the map was loaded again, live records can be after `layout.end`.
     pass.names_all_ids = true;
     let hasher = DefaultHashBuilder::default();
+
     let read = log.each_record(|record, _, position| {
         let offset = record.offset;
         if offset >= layout.end {
@@ -108,9 +114,11 @@ pub(crate) fn read_history(
             Some(Ok(Key::TransactionalId(id))) => Some(id),
             _ => None,
         };
+
         // A running broker's cleaner may have removed records since the first pass.
         while live.next_if(|(live, _)| *live < offset).is_some() {}
         let group = live.next_if(|(live, _)| *live == offset);
+
         let walked = WalkedRecord {
             position,
             offset,
@@ -124,6 +132,7 @@ pub(crate) fn read_history(
         pass.add(&walked, hash, group.map(|(_, index)| &mut latest.groups.all[usize::from(index)]));
         Ok(())
     });
+
     latest.groups.finish();
     read.map(|()| pass.finish())
 }

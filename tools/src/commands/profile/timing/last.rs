@@ -66,6 +66,7 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
     if all.len() == 1 {
         return (Cause::Only, "it is the only partition".to_owned());
     }
+
     let finish = last.phases.finish;
     if finish * 2 > last.end() {
         let what = if last.is_damaged {
@@ -78,6 +79,7 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
             format!("{} of the {} were spent {what}", duration(finish), duration(last.end())),
         );
     }
+
     if last.wait > last.elapsed {
         let before = all.iter().filter(|other| other.wait < last.wait).count() as u64;
         let verb = if threads == 1 { "was" } else { "were" };
@@ -91,6 +93,7 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
             ),
         );
     }
+
     let bytes: u64 = all.iter().map(|partition| partition.bytes).sum();
     if is_large(last.bytes, bytes, all.len()) {
         let live: Option<u64> = all.iter().map(|partition| partition.live_bytes).sum();

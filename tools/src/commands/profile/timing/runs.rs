@@ -23,11 +23,11 @@ use crate::output::text::now_ms;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum RunKind {
-    /// The first, whatever was in the page cache.
+    /// The first load, with whatever was in the page cache.
     AsFound,
-    /// Right after another.
+    /// A load right after another.
     Warm,
-    /// After evicting the segments.
+    /// A load after the segments were evicted.
     Cold,
 }
 
@@ -57,10 +57,10 @@ pub(crate) struct Run {
     pub(crate) partitions_loaded: usize,
     /// The start, as Unix time in ms.
     pub(crate) begun_ms: i64,
-    /// Until the last map was published.
+    /// The time until the last map was published.
     #[serde(rename = "seconds", serialize_with = "seconds")]
     pub(crate) elapsed: Duration,
-    /// Wait and load of every loaded partition.
+    /// The time in the queue and the load time of each loaded partition.
     #[serde(skip)]
     pub(crate) partitions: Vec<(Duration, Duration)>,
 }
@@ -102,6 +102,7 @@ pub(crate) fn more_runs(
 ) -> Result<(), Failure> {
     let mut one = all.clone();
     one.replay = one.replay.threads(NonZero::<usize>::MIN);
+
     let mut run = |kind: RunKind, loader: &Loader<'_>| -> Result<(), Failure> {
         let begun_ms = now_ms();
         runs.push(match coordinator {
@@ -112,12 +113,14 @@ pub(crate) fn more_runs(
         });
         Ok(())
     };
+
     for _ in 0..args.runs {
         run(RunKind::Warm, all)?;
         if compares_threads {
             run(RunKind::Warm, &one)?;
         }
     }
+
     // Cold loads come last, because they would evict the cache of the warm ones.
     if args.cold {
         for _ in 0..args.runs {
@@ -169,6 +172,7 @@ pub(crate) fn spreads(runs: &[Run]) -> Vec<Spread> {
             kinds.push((run.kind, run.threads));
         }
     }
+
     let spread = |(kind, threads)| {
         let same = runs.iter().filter(|run| (run.kind, run.threads) == (kind, threads));
         let mut times: Vec<Duration> = same.clone().map(|run| run.elapsed).collect();
