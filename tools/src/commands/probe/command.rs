@@ -15,9 +15,9 @@ use serde::Serialize;
 
 use super::discovery::Discovery;
 use super::gate::{Gate, Goal};
-use super::loading::{Progress, RESTART_WARNING};
+use super::loading::{LoadProgress, RESTART_WARNING};
 use super::names::Names;
-use super::poller::{LinkId, Poller, Settings, State};
+use super::poller::{LinkId, PollSettings, Poller, PollerState};
 use super::question::DEFAULT_ID_PREFIX;
 use super::restart::{self, Restart};
 use super::windows::{REPEATED_ELECTION, Report, Window};
@@ -143,7 +143,7 @@ struct Update {
     is_locked_out: bool,
     /// The description of the cluster, if the gate's state is reached.
     outcome: Option<String>,
-    slowest_load: Option<Progress>,
+    slowest_load: Option<LoadProgress>,
     /// The report, if the files in `--out` are due.
     report_to_save: Option<Report>,
 }
@@ -185,7 +185,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     let endpoint = args.metrics_listen.map(http::bind).transpose()?;
     args.out.as_deref().map(create_empty_directory).transpose()?;
 
-    let settings = Settings {
+    let settings = PollSettings {
         names: names.as_ref(),
         id_prefix: &args.id_prefix,
         interval: args.interval,
@@ -333,7 +333,7 @@ impl Probe<'_> {
     }
 
     /// Updates the gate, and takes what is new from the state.
-    fn update(&mut self, state: &mut State, is_save_due: bool) -> Update {
+    fn update(&mut self, state: &mut PollerState, is_save_due: bool) -> Update {
         state.observe_silent_brokers();
         let outcome = self.gate.as_mut().and_then(|gate| gate.update(state));
 
@@ -384,7 +384,7 @@ impl Probe<'_> {
 }
 
 impl WaitingMessages {
-    fn say(&mut self, obstacle: &str, load: Option<&Progress>, console: &mut Console) {
+    fn say(&mut self, obstacle: &str, load: Option<&LoadProgress>, console: &mut Console) {
         let silence = self.said_at.elapsed();
         let has_new_obstacle = obstacle != self.obstacle && silence >= GATE_INTERVAL;
         let has_new_estimate = load.is_some() && silence >= TIME_LEFT_INTERVAL;
@@ -402,7 +402,7 @@ impl WaitingMessages {
     }
 }
 
-fn with_time_left(obstacle: &str, load: Option<&Progress>) -> String {
+fn with_time_left(obstacle: &str, load: Option<&LoadProgress>) -> String {
     load.map_or_else(|| obstacle.to_owned(), |load| format!("{obstacle}; {}", load.time_left()))
 }
 
@@ -431,7 +431,8 @@ fn print(
 
 fn save(dir: &Path, report: &Report) -> Result<(), Failure> {
     let file = |name: &str, write: fn(&mut dyn Write, &Report) -> io::Result<()>| {
-        let (path, mut bytes) = (dir.join(name), Vec::new());
+        let path = dir.join(name);
+        let mut bytes = Vec::new();
         write(&mut bytes, report)
             .and_then(|()| replace_file(&FileSystem, &path, &bytes).map_err(|error| error.source))
             .map_err(|source| Failure::Output { to: path.display().to_string(), source })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::poller::{METADATA_INTERVAL, Poller, Settings};
+use super::poller::{METADATA_INTERVAL, PollSettings, Poller};
 use super::question::test_access;
 use crate::cluster::{Bootstrap, Client, ClusterError, Topology};
 use crate::failure::Failure;
@@ -17,13 +17,13 @@ const DENIED_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct Discovery<'a> {
     client: &'a Client,
     bootstrap: Bootstrap<'a>,
-    settings: Settings<'a>,
+    settings: PollSettings<'a>,
     /// Whether the user has named no coordinator or id, so that each usable coordinator is probed.
     takes_all: bool,
 }
 
 impl<'a> Discovery<'a> {
-    pub(super) fn new(client: &'a Client, chosen: Option<Coordinators>, settings: Settings<'a>) -> Self {
+    pub(super) fn new(client: &'a Client, chosen: Option<Coordinators>, settings: PollSettings<'a>) -> Self {
         let bootstrap = Bootstrap::new(client, chosen.unwrap_or(Coordinators::Both).list());
         Self { client, bootstrap, settings, takes_all: chosen.is_none() && settings.names.is_none() }
     }

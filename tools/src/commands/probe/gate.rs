@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redrive::internals::ColdCollect;
 
-use super::poller::State;
+use super::poller::PollerState;
 use super::windows::{Cause, REPEATED_ELECTION, USUAL_MIN_ISR};
 use crate::output::text::{counted, duration};
 
@@ -36,7 +36,7 @@ impl Gate {
     }
 
     /// Returns a description of the cluster if the gate opens.
-    pub(super) fn update(&mut self, state: &State) -> Option<String> {
+    pub(super) fn update(&mut self, state: &PollerState) -> Option<String> {
         self.obstacle = self.find_obstacle(state);
         if self.obstacle.is_some() {
             self.held = None;
@@ -93,7 +93,7 @@ impl Gate {
         Some(format!("ready: every {covered} answers{in_sync}; {failback}{caveat}{others}"))
     }
 
-    fn find_obstacle(&self, state: &State) -> Option<String> {
+    fn find_obstacle(&self, state: &PollerState) -> Option<String> {
         let unavailable =
             state.report.partitions.iter().zip(&state.topology.leaders).filter(|(partition, leader)| {
                 match partition.open.as_ref().and_then(|window| window.phases.last()) {
@@ -141,14 +141,14 @@ impl Gate {
         Some(format!("{failback}; run kafka-leader-election.sh --election-type preferred"))
     }
 
-    fn required_brokers(&self, state: &State) -> BTreeSet<i32> {
+    fn required_brokers(&self, state: &PollerState) -> BTreeSet<i32> {
         let replicas = state.topology.replicas.iter().filter(|_| self.goal >= Goal::InSync);
         replicas.flat_map(|replicas| &replicas.assigned).copied().cold_collect()
     }
 }
 
 /// Describes the partitions whose coordinator answers, but lacks the replicas to write.
-fn failing_writes(state: &State) -> Option<String> {
+fn failing_writes(state: &PollerState) -> Option<String> {
     let partitions = state.report.partitions.iter().zip(&state.topology.replicas);
     let mut failing = partitions.filter(|(partition, replicas)| {
         // A broker that has crashed stays in the ISR until it is fenced, and acknowledges nothing.
@@ -175,7 +175,7 @@ fn failing_writes(state: &State) -> Option<String> {
 }
 
 /// The end of a verdict that cannot vouch for writes.
-fn unchecked_writes(state: &State) -> &'static str {
+fn unchecked_writes(state: &PollerState) -> &'static str {
     let mut partitions = state.report.partitions.iter().zip(&state.topology.replicas);
     if state.topology.replicas.iter().any(|of| of.assigned.is_empty()) {
         "; the ISR is hidden, so writes were not checked"
@@ -188,7 +188,7 @@ fn unchecked_writes(state: &State) -> &'static str {
     }
 }
 
-fn answered_ms(state: &State, broker: i32) -> Option<u64> {
+fn answered_ms(state: &PollerState, broker: i32) -> Option<u64> {
     state
         .topology
         .topics
@@ -197,7 +197,7 @@ fn answered_ms(state: &State, broker: i32) -> Option<u64> {
         .min()?
 }
 
-fn pending_failback(state: &State) -> Option<String> {
+fn pending_failback(state: &PollerState) -> Option<String> {
     let partitions = state.topology.leaders.iter().zip(&state.topology.replicas);
     let moved =
         partitions.filter(|(leader, of)| of.assigned.first().is_some_and(|id| *id != leader.id)).count();

@@ -17,6 +17,10 @@ use crate::cluster::{
 };
 use crate::input::coordinator::Coordinator;
 
+/// The key types of FindCoordinator.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+
 /// The named ids, sorted by coordinator. Each takes the place of a partition.
 pub(super) struct Names {
     ids: BTreeSet<(Coordinator, StrBytes)>,
@@ -99,8 +103,9 @@ fn find_coordinators(
     of: Coordinator,
     ids: &[StrBytes],
 ) -> Result<Vec<Leader>, ClusterError> {
-    let request =
-        FindCoordinatorRequest::default().with_key_type(of.choose(1, 0)).with_coordinator_keys(ids.to_vec());
+    let request = FindCoordinatorRequest::default()
+        .with_key_type(of.choose(TRANSACTION_KEY, GROUP_KEY))
+        .with_coordinator_keys(ids.to_vec());
     let response = broker.call(&request, 4..=6)?;
     broker.throttle(response.throttle_time_ms);
 

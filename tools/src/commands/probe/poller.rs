@@ -18,7 +18,7 @@ use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
 use super::elections::Elections;
-use super::loading::{LoadWatch, Progress};
+use super::loading::{LoadProgress, LoadWatch};
 use super::names::Names;
 use super::question::{Answer, ask, previous_epochs, probe_ids};
 use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject, USUAL_MIN_ISR};
@@ -33,13 +33,13 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Poller<'a> {
     client: &'a Client,
-    settings: Settings<'a>,
-    pub(super) state: Mutex<State>,
+    settings: PollSettings<'a>,
+    pub(super) state: Mutex<PollerState>,
 }
 
 /// What to poll, and how.
 #[derive(Clone, Copy)]
-pub(super) struct Settings<'a> {
+pub(super) struct PollSettings<'a> {
     pub(super) names: Option<&'a Names>,
     pub(super) id_prefix: &'a str,
     pub(super) interval: Duration,
@@ -49,7 +49,7 @@ pub(super) struct Settings<'a> {
     pub(super) is_exporter: bool,
 }
 
-pub(super) struct State {
+pub(super) struct PollerState {
     pub(super) report: Report,
     /// Every broker seen so far, and the leaders with the highest epochs.
     pub(super) topology: Topology,
@@ -93,7 +93,7 @@ pub(super) struct Link {
 }
 
 impl<'a> Poller<'a> {
-    pub(super) fn new(client: &'a Client, topology: &Topology, settings: Settings<'a>) -> Self {
+    pub(super) fn new(client: &'a Client, topology: &Topology, settings: PollSettings<'a>) -> Self {
         let report = Report {
             cluster_id: topology.cluster_id.clone(),
             bootstrap_server: client.bootstrap.join(","),
@@ -101,7 +101,7 @@ impl<'a> Poller<'a> {
             interval_ms: settings.interval.as_millis() as u64,
             ..Report::default()
         };
-        let state = State {
+        let state = PollerState {
             report,
             topology: Topology {
                 topics: Vec::new(),
@@ -170,7 +170,10 @@ impl<'a> Poller<'a> {
     /// Polls one coordinator until the client is cancelled.
     pub(super) fn run(&self, link @ (id, _): LinkId) {
         let mut broker = self.client.broker("");
-        let (mut refreshed, mut has_answered, mut has_warned) = (None::<Instant>, false, false);
+        let mut refreshed: Option<Instant> = None;
+        let mut has_answered = false;
+        let mut has_warned = false;
+
         while !self.client.cancel.is_cancelled() {
             let started = Instant::now();
             let mut state = self.state.lock();
@@ -280,7 +283,8 @@ impl<'a> Poller<'a> {
                     state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err));
                 }
                 Err(error) => {
-                    let (address, asked) = (broker.address(), asked.as_str());
+                    let address = broker.address();
+                    let asked = asked.as_str();
                     state.fatal =
                         Some(error.map(|text| format!("{address}: cannot describe {asked}: {text}")));
                 }
@@ -376,7 +380,7 @@ impl<'a> Poller<'a> {
     }
 }
 
-impl State {
+impl PollerState {
     /// Unix time in ms that never jumps.
     pub(super) fn now_ms(&self) -> u64 {
         self.time_ms(Instant::now())
@@ -387,7 +391,7 @@ impl State {
     }
 
     /// The load that is expected to end last, if a coordinator that answers is loading.
-    pub(super) fn slowest_load(&self) -> Option<Progress> {
+    pub(super) fn slowest_load(&self) -> Option<LoadProgress> {
         let now_ms = self.now_ms();
         let answering = self.links.iter().filter(|(_, link)| link.answered_ms.is_some());
         let loads = answering.filter_map(|(&(broker, of), link)| link.load.open_load(broker, of, now_ms));
@@ -414,7 +418,8 @@ impl State {
 
     /// The period in which a broker has been silent, if that is too long.
     fn silence(&self, wait: Wait) -> Option<(u64, u64)> {
-        let (to_ms, length_ms) = (self.time_ms(wait.silent_at?), wait.silence.as_millis() as u64);
+        let to_ms = self.time_ms(wait.silent_at?);
+        let length_ms = wait.silence.as_millis() as u64;
         (length_ms >= DELAY_MS_MAX)
             .then(|| (to_ms.saturating_sub(length_ms).max(self.report.start_ms), to_ms))
     }
@@ -599,7 +604,8 @@ impl State {
     /// A leader that is replaced while the probe is still trying to connect to it was down, not slow.
     fn observe_deposed(&mut self, partition: usize) {
         self.observe_silence(partition);
-        let (wait, state) = (self.wait(partition), &self.report.partitions[partition]);
+        let wait = self.wait(partition);
+        let state = &self.report.partitions[partition];
         let open = state.open.as_ref().map(|_| (state.observed_ms, self.now_ms()));
         if let Some(period) = open.or_else(|| self.silence(wait)).filter(|_| wait.is_connecting) {
             self.report.observe_period(partition, period, Cause::Disconnected);

@@ -16,12 +16,13 @@ use super::explanation::advice::{Advisor, SEGMENT_MS};
 use super::explanation::analysis::{Analysis, Cluster};
 use super::explanation::broker_log::BrokerLog;
 use super::explanation::calibration::ObservedWindows;
-use super::presentation::content::Content;
+use super::presentation::content::LogContent;
 use super::presentation::report::Report;
 use super::statistics::latest::Context;
 use super::statistics::owners::{self, Owners};
-use super::statistics::scan::{Scan, Scanner};
-use super::timing::runs::{Run, RunKind, more_runs};
+use super::statistics::scan::Scan;
+use super::statistics::scanner::Scanner;
+use super::timing::runs::{RunKind, TimedLoad, more_runs};
 use crate::cluster::{Client, ClusterFlags};
 use crate::commands::facts::{Directories, Facts, LostStart, Subject};
 use crate::commands::find_hanging::Connection;
@@ -152,7 +153,7 @@ impl Input<'_> {
         };
         let report = |view: &LoadView<'_>, scans: Vec<Scan>, model, content| {
             let report = Report::new(of, view, Analysis::new(&scans, model, &cluster), content, scans);
-            (report, vec![Run::new(RunKind::AsFound, begun_ms, view)])
+            (report, vec![TimedLoad::new(RunKind::AsFound, begun_ms, view)])
         };
 
         // Each branch frees its maps before the next load.
@@ -165,7 +166,7 @@ impl Input<'_> {
                     self.prepare_scan(&mut view, lost_start.as_ref(), &replay.directories()?, console)?;
                 let scanning = Instant::now();
                 let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
-                let content = Content::transactions(&load.loaded, &scans, scanning.elapsed());
+                let content = LogContent::transactions(&load.loaded, &scans, scanning.elapsed());
                 self.owners.get_or_init(|| owners::find(&load.loaded));
                 (logs, report(&view, scans, Loader::Transaction, content))
             }
@@ -177,25 +178,16 @@ impl Input<'_> {
                 let scans = scanner(scan_threads(&view)).offsets(&loaded, &logs)?;
                 let known = flags.kafka_version.or(log.loader).or(settings.group_loader());
                 let model = known.unwrap_or_else(|| infer_group_loader(&scans, &dirs));
-                let content = Content::offsets(model, &scans);
+                let content = LogContent::offsets(model, &scans);
                 (logs, report(&view, scans, model, content))
             }
         };
 
-        for error in report.partitions.iter().filter_map(|partition| partition.ids_error.as_ref()) {
-            let lists = of.choose("ids", "groups");
-            console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
-        }
-        report.verify_command = match is_mirror {
-            // Only the leader's own files have a remedy.
-            true => "redrive verify LOG_DIR".to_owned(),
-            false => format!("redrive verify {input}"),
-        };
+        warn_about_scans(&report, console);
+        // Only the leader's own files have a remedy.
+        report.verify_command = format!("redrive verify {}", if is_mirror { "LOG_DIR" } else { &input });
         report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
-        report.cluster_id = dirs.iter().find_map(|dir| {
-            let mirrored = || Some(Manifest::read(dir.root(), of).ok()??.cluster_id);
-            dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
-        });
+        report.cluster_id = dirs.iter().find_map(|dir| cluster_id(dir, of));
 
         let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
         let args = ProfileArgs { runs: if is_brief { args.runs.min(1) } else { args.runs }, ..args.clone() };
@@ -283,6 +275,19 @@ impl Input<'_> {
         }
         Ok(view.pin_logs(dirs))
     }
+}
+
+fn warn_about_scans(report: &Report, console: &mut Console) {
+    let lists = report.coordinator.choose("ids", "groups");
+    for error in report.partitions.iter().filter_map(|partition| partition.ids_error.as_ref()) {
+        console.say(Style::Bad, format!("the estimate and the lists of {lists} are incomplete: {error}"));
+    }
+}
+
+/// The cluster id in `meta.properties`, or else in a mirror's manifest.
+fn cluster_id(dir: &LogDir, of: Coordinator) -> Option<String> {
+    let mirrored = || Some(Manifest::read(dir.root(), of).ok()??.cluster_id);
+    dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
 }
 
 /// Skips a directory that cannot be opened, which the load reports.

@@ -9,6 +9,6 @@ mod survey;
 mod watch;
 
 pub(crate) use pace::{Sample, TimeRange, pace};
-pub(crate) use progress::{Age, FinishedLoad, OpenLoad, Progress, RESTART_WARNING};
+pub(crate) use progress::{Age, FinishedLoad, LoadProgress, OpenLoad, RESTART_WARNING};
 pub(crate) use survey::{Survey, SurveyResult};
 pub(super) use watch::LoadWatch;

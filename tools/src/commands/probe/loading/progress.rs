@@ -67,7 +67,7 @@ pub(crate) struct Age {
 /// The figures of an [`OpenLoad`], in their JSON form.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Progress {
+pub(crate) struct LoadProgress {
     #[serde(rename = "topic")]
     pub(crate) coordinator: Coordinator,
     pub(crate) broker: Option<i32>,
@@ -92,13 +92,13 @@ enum Measure {
 }
 
 impl OpenLoad {
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> LoadProgress {
         let bytes_ready = self.total_bytes(&self.ready);
         let bytes_pending = self.total_bytes(&self.pending);
         let bytes = bytes_ready.zip(bytes_pending).map(|(ready, pending)| ready.saturating_add(pending));
         let forecast = self.forecast().filter(|_| !self.has_unknown_queue);
         let is_stalled = forecast.as_ref().is_some_and(|forecast| forecast.is_stalled);
-        Progress {
+        LoadProgress {
             coordinator: self.coordinator,
             broker: self.broker,
             partitions: (self.ready.len() + self.pending.len()) as u64,
@@ -172,7 +172,7 @@ struct Forecast {
     is_stalled: bool,
 }
 
-impl Progress {
+impl LoadProgress {
     /// Orders loads by the time at which they end. An unknown end counts as the latest.
     pub(crate) fn seconds_left(&self) -> f64 {
         self.left.map_or(f64::INFINITY, |left| left.seconds)

@@ -255,7 +255,8 @@ mod tests {
         let model = Model { loader: Loader::Transaction, factor: 1.0, heap: None };
         let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
         let windows = [(1, 4.0), (2, 1.0)].map(|(broker, times)| {
-            let (seconds, ids) = (times * model.loads([work].into_iter()).sum::<f64>(), work.ids);
+            let seconds = times * model.loads([work].into_iter()).sum::<f64>();
+            let ids = work.ids;
             let load = ObservedLoad {
                 partition: 0,
                 size: Size::Ids(ids),

@@ -435,7 +435,8 @@ impl Diagnosis<'_> {
     }
 
     fn tombstones(&self) -> Option<Candidate> {
-        let (tombstones, all) = (self.total(|scan| scan.history.tombstones), self.total(|scan| scan.work));
+        let tombstones = self.total(|scan| scan.history.tombstones);
+        let all = self.total(|scan| scan.work);
         let of = self.advisor.coordinator;
         let removed =
             |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.history.tombstones };
@@ -502,7 +503,9 @@ impl Diagnosis<'_> {
         };
         let describe =
             |group: &&Group| format!("{} ({} ids)", cut(&group.pattern, ID_CHARS_MAX), count(group.ids));
-        let (idle, ids) = (self.total(removed).ids, self.total(|scan| scan.work).ids);
+
+        let idle = self.total(removed).ids;
+        let ids = self.total(|scan| scan.work).ids;
         (idle > 0).then(|| Candidate {
             cause: "idExplosion",
             title: "Applications create too many transactional ids",
@@ -541,7 +544,8 @@ impl Diagnosis<'_> {
         let mut scans: Vec<_> = self.scans.iter().collect();
         let seconds = |work| self.brokers.model.loader.seconds(work);
         scans.cold_sort_by(|a, b| seconds(b.work).total_cmp(&seconds(a.work)));
-        let (largest, median) = (scans.first()?, scans[scans.len() / 2].work);
+        let largest = scans.first()?;
+        let median = scans[scans.len() / 2].work;
         let is_skewed = |scan: &Scan| seconds(scan.work) > SKEW * seconds(median);
         let busiest = largest.history.busiest.first().filter(|_| is_skewed(largest))?;
         Some(Candidate {
@@ -587,8 +591,8 @@ impl Diagnosis<'_> {
     fn blocked_cleaner(&self) -> Option<Candidate> {
         let overdue =
             self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.blocks_cleaner);
-        let (oldest, mut unblocked) =
-            (top(overdue.clone(), |open| open.age_ms), Self { is_unblocked: true, ..*self });
+        let oldest = top(overdue, |open| open.age_ms);
+        let mut unblocked = Self { is_unblocked: true, ..*self };
         unblocked.advisor.segment_ms = unblocked.segment_ms();
         let removed = |scan: &Scan| match self.is_blocked(scan) {
             true => scan.commits.blocked + unblocked.rolled(scan, unblocked.advisor.segment_ms),
@@ -743,7 +747,8 @@ impl Diagnosis<'_> {
     }
 
     fn heap(&self) -> Option<Candidate> {
-        let (heap, fullest) = (self.brokers.model.heap?, self.estimate.fullest()?);
+        let heap = self.brokers.model.heap?;
+        let fullest = self.estimate.fullest()?;
         let live = fullest.heap_bytes;
         let mut unlimited = self.brokers.clone();
         unlimited.model = Model { heap: None, ..unlimited.model };

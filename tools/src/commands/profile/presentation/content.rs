@@ -18,7 +18,7 @@ const PATTERNS_MAX: usize = 100;
 
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub(crate) enum Content {
+pub(crate) enum LogContent {
     Transactions(Transactions),
     Offsets(Offsets),
 }
@@ -78,7 +78,7 @@ fn patterns(scans: &[Scan]) -> impl Iterator<Item = Group> {
     merge(scans.iter().flat_map(|scan| &scan.latest.groups.all)).into_iter().take(PATTERNS_MAX)
 }
 
-impl Content {
+impl LogContent {
     pub(crate) fn transactions(loaded: &Loaded, scans: &[Scan], decoding: Duration) -> Self {
         let totals = Totals::of(loaded);
         let class = |class: usize| AgeClass {

@@ -5,12 +5,12 @@
 
 use std::io::{self, Write};
 
-use crate::commands::profile::timing::runs::Run;
+use crate::commands::profile::timing::runs::TimedLoad;
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 
 /// Writes the interval log.
-pub(crate) fn write(out: &mut dyn Write, runs: &[(Coordinator, &[Run])]) -> io::Result<()> {
+pub(crate) fn write(out: &mut dyn Write, runs: &[(Coordinator, &[TimedLoad])]) -> io::Result<()> {
     let runs = runs.iter().flat_map(|(of, runs)| runs.iter().map(move |run| (of, run)));
     let intervals = runs.map(|(of, run)| {
         let threads = if run.threads == 1 { "thread" } else { "threads" };
@@ -41,9 +41,9 @@ mod tests {
     use super::*;
     use crate::commands::profile::timing::runs::RunKind;
 
-    fn run(begun_ms: i64, partitions: &[(u64, u64)]) -> Run {
+    fn run(begun_ms: i64, partitions: &[(u64, u64)]) -> TimedLoad {
         let micros = Duration::from_micros;
-        Run {
+        TimedLoad {
             kind: RunKind::Warm,
             threads: 2,
             io: "mmap",
@@ -63,7 +63,8 @@ mod tests {
         write(&mut log, &[(Coordinator::Transaction, &runs)]).unwrap();
         let text = String::from_utf8(log.clone()).unwrap();
         assert!(text.starts_with("#[Histogram log format version 1.3]\n"), "{text}");
-        let (mut found, mut times) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut times = Vec::new();
         for entry in IntervalLogIterator::new(&log) {
             match entry.expect("a line") {
                 LogEntry::StartTime(time) | LogEntry::BaseTime(time) => times.push(time.as_millis()),

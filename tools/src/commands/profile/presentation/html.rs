@@ -5,7 +5,7 @@ use std::io;
 
 use redrive::internals::ColdSort;
 
-use super::content::{Content, Offsets, Transactions};
+use super::content::{LogContent, Offsets, Transactions};
 use super::report::Report;
 use super::summary::Profile;
 use super::verdict::{
@@ -71,11 +71,11 @@ fn section(page: &mut Page, Section { report, log, .. }: &Section) {
     let Some(report) = report else { return };
     bytes(page, report);
     match &report.content {
-        Content::Transactions(content) => {
+        LogContent::Transactions(content) => {
             ids(page, report, content);
             open_transactions(page, content);
         }
-        Content::Offsets(content) => groups(page, content),
+        LogContent::Offsets(content) => groups(page, content),
     }
 }
 
@@ -175,7 +175,8 @@ fn estimated_timeline(broker: &BrokerEstimate, report: &Report) -> Bars {
     for kafka in broker.partitions.iter().take(PARTITIONS_MAX) {
         let own = report.partitions.iter().find(|own| own.partition == kafka.partition);
         let own = own.map_or(0.0, |own| own.end().as_secs_f64());
-        let (start, end) = (kafka.wait_seconds, kafka.wait_seconds + kafka.load.seconds);
+        let start = kafka.wait_seconds;
+        let end = start + kafka.load.seconds;
         let spans = [(QUEUED, 0.0, start), (LOADING, start, end)];
         let note = format!("{} vs {}", Unit::Seconds.format(end), Unit::Seconds.format(own));
         bars.spans(&kafka.partition.to_string(), spans, &note).beside(REDRIVE, own);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use redrive::internals::replace_file;
 use redrive::io::FileSystem;
 
-use super::content::Content;
+use super::content::LogContent;
 use super::report::Report;
 use super::summary::Profile;
 use super::verdict::Section;
@@ -68,8 +68,8 @@ fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -
 
 fn oldest_open_ms(report: &Report) -> u64 {
     let oldest = match &report.content {
-        Content::Transactions(content) => content.oldest_open.iter().map(|open| open.age_ms).max(),
-        Content::Offsets(content) => content.oldest_open.iter().map(|open| open.age_ms).max(),
+        LogContent::Transactions(content) => content.oldest_open.iter().map(|open| open.age_ms).max(),
+        LogContent::Offsets(content) => content.oldest_open.iter().map(|open| open.age_ms).max(),
     };
     oldest.unwrap_or(0)
 }

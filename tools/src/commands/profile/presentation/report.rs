@@ -5,12 +5,12 @@ use std::time::Duration;
 use redrive::Error;
 use serde::Serialize;
 
-use super::content::Content;
+use super::content::LogContent;
 use super::partition::{Partition, seconds};
 use crate::commands::profile::explanation::analysis::Analysis;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::commands::profile::timing::last::Last;
-use crate::commands::profile::timing::runs::{Run, Spread, spreads};
+use crate::commands::profile::timing::runs::{Spread, TimedLoad, spreads};
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Reason};
 use crate::input::view::{LoadView, PartitionView};
@@ -54,10 +54,10 @@ pub(crate) struct Report {
     pub(crate) partitions_refused: usize,
     /// `None` if nothing was loaded.
     pub(crate) last: Option<Last>,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<TimedLoad>,
     pub(crate) spreads: Vec<Spread>,
     #[serde(flatten)]
-    pub(crate) content: Content,
+    pub(crate) content: LogContent,
     pub(crate) partitions: Vec<Partition>,
     refused: Vec<RefusedJson>,
     coverage: Vec<Coverage>,
@@ -86,7 +86,7 @@ impl Report {
         coordinator: Coordinator,
         loaded: &LoadView<'_>,
         analysis: Analysis,
-        content: Content,
+        content: LogContent,
         scans: Vec<Scan>,
     ) -> Self {
         let refusals =
@@ -169,7 +169,7 @@ impl Report {
     }
 
     /// Adds the timings of all loads, including the first.
-    pub(crate) fn set_runs(&mut self, runs: Vec<Run>) {
+    pub(crate) fn set_runs(&mut self, runs: Vec<TimedLoad>) {
         self.spreads = spreads(&runs);
         self.runs = runs;
     }

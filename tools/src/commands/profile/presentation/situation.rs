@@ -6,7 +6,7 @@ use redrive::internals::ColdSort;
 
 use super::report::Report;
 use super::verdict::time;
-use crate::commands::probe::loading::{Age, OpenLoad, Progress, RESTART_WARNING, SurveyResult};
+use crate::commands::probe::loading::{Age, LoadProgress, OpenLoad, RESTART_WARNING, SurveyResult};
 use crate::commands::profile::explanation::logged_load::LoggedLoad;
 use crate::output::console::{Paint, Style};
 use crate::output::html::{Page, Tone};
@@ -37,7 +37,7 @@ pub(crate) struct Evidence<'a> {
 #[derive(Debug)]
 pub(crate) struct Situation {
     /// The loads in progress, from the one that ends last. `None` if the input cannot show them.
-    pub(crate) loads: Option<Vec<Progress>>,
+    pub(crate) loads: Option<Vec<LoadProgress>>,
     /// What to do, and the limits of the evidence, as sentences.
     advice: Vec<String>,
     /// The command that the last of those sentences introduces.
@@ -74,7 +74,7 @@ impl Evidence<'_> {
     }
 
     /// The sentences for an operator who has found `loads` in progress.
-    fn advice(&self, loads: &[Progress]) -> Vec<String> {
+    fn advice(&self, loads: &[LoadProgress]) -> Vec<String> {
         let mut sentences = Vec::new();
         let is_live = self.survey.is_some_and(|survey| !survey.loads.is_empty());
         if let Some(logged) = self.logged.iter().find(|logged| logged.recent_ms.is_none() && !is_live) {
@@ -134,7 +134,7 @@ impl Situation {
         Self { loads, advice: Vec::from_iter(sentence), command }
     }
 
-    pub(crate) fn loads(&self) -> &[Progress] {
+    pub(crate) fn loads(&self) -> &[LoadProgress] {
         self.loads.as_deref().unwrap_or_default()
     }
 
@@ -191,7 +191,7 @@ impl Situation {
 }
 
 /// The sentence about how far a load has come, and its time left.
-fn figures(load: &Progress) -> String {
+fn figures(load: &LoadProgress) -> String {
     format!(
         "{} of {}{} ready after {}; {}.",
         count(load.partitions_ready),
@@ -202,7 +202,7 @@ fn figures(load: &Progress) -> String {
     )
 }
 
-fn bytes(load: &Progress) -> Option<String> {
+fn bytes(load: &LoadProgress) -> Option<String> {
     Some(format!("{} of {}", size(load.bytes_ready?), size(load.bytes?)))
 }
 

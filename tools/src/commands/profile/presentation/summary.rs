@@ -5,7 +5,7 @@ use serde::{Serialize, Serializer};
 use super::report::Report;
 use super::situation::Situation;
 use super::verdict::{Section, Verdict, about, length, time};
-use crate::commands::probe::loading::Progress;
+use crate::commands::probe::loading::LoadProgress;
 use crate::commands::profile::explanation::broker_log::{BrokerLog, longest};
 use crate::input::coordinator::Coordinator;
 use crate::output::html::Tone;
@@ -27,7 +27,7 @@ pub(crate) struct Profile {
 #[serde(rename_all = "camelCase")]
 struct Document<'a> {
     verdict: &'a Verdict,
-    loads_in_progress: Option<&'a [Progress]>,
+    loads_in_progress: Option<&'a [LoadProgress]>,
     #[serde(flatten)]
     report: Option<&'a Report>,
     #[serde(flatten)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redrive::internals::ColdSort;
 
-use super::content::{Content, Offsets, Transactions};
+use super::content::{LogContent, Offsets, Transactions};
 use super::partition::Partition;
 use super::report::Report;
 use super::summary::Profile;
@@ -160,8 +160,8 @@ impl Text<'_> {
         self.loads(out)?;
         self.partitions(out)?;
         match &self.report.content {
-            Content::Transactions(content) => ids(out, content),
-            Content::Offsets(content) => groups(out, content),
+            LogContent::Transactions(content) => ids(out, content),
+            LogContent::Offsets(content) => groups(out, content),
         }
     }
 
@@ -229,7 +229,7 @@ impl Text<'_> {
 
         let number = |n| if n == 0 { "none".to_owned() } else { count(n) };
         match &report.content {
-            Content::Transactions(content) => {
+            LogContent::Transactions(content) => {
                 let states = content.by_state.iter().filter(|(_, ids)| *ids > 0);
                 let states: Vec<_> = states.map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
                 self.named(
@@ -239,7 +239,7 @@ impl Text<'_> {
                 )?;
                 self.named(out, "pending completion", number(content.pending_completion))?;
             }
-            Content::Offsets(content) => {
+            LogContent::Offsets(content) => {
                 self.named(out, "groups", number(content.groups))?;
                 self.named(out, "committed offsets", number(content.offsets))?;
                 self.named(out, "pending commits", number(content.pending_offsets))?;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use redrive::internals::ColdCollect;
 use serde::Serialize;
 
-use super::content::{AbandonedGroups, Content};
+use super::content::{AbandonedGroups, LogContent};
 use super::report::Report;
 use crate::commands::facts::{Unchecked, broker_names};
-use crate::commands::probe::loading::{Progress, TimeRange};
+use crate::commands::probe::loading::{LoadProgress, TimeRange};
 use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, EarlyAnswers, FAILURE, GROUP_FAILURES, IGNORED_LOAD, Lockout, Size, Window, longest,
@@ -86,7 +86,7 @@ pub(crate) struct OpenLoads<'a> {
     /// The indexes of the broker log's windows that were still open when it was read.
     pub(crate) windows: &'a [usize],
     /// A load that is in progress now.
-    pub(crate) current: Option<&'a Progress>,
+    pub(crate) current: Option<&'a LoadProgress>,
 }
 
 /// A verdict's detail, with the parts apart that the default screen has elsewhere.
@@ -377,7 +377,8 @@ fn unfinished(windows: &[&Window]) -> Option<String> {
 }
 
 pub(crate) fn unparsed(log: &BrokerLog) -> Option<String> {
-    let (lines, first) = (counted(log.unparsed_lines, "line"), log.first_unparsed_line.as_ref()?);
+    let first = log.first_unparsed_line.as_ref()?;
+    let lines = counted(log.unparsed_lines, "line");
     Some(format!(
         "{lines} about a load could not be parsed, first at {first}; pass the log as the broker wrote it."
     ))
@@ -490,11 +491,11 @@ pub(crate) fn assumptions(report: &Report) -> Vec<String> {
     };
     let heap = "The heap is assumed to be large enough; check that with --broker-heap.";
     let version = match &report.content {
-        Content::Offsets(offsets) => Some(format!(
+        LogContent::Offsets(offsets) => Some(format!(
             "The model is that of Kafka {}; choose it with --kafka-version.",
             offsets.kafka_version
         )),
-        Content::Transactions(_) => None,
+        LogContent::Transactions(_) => None,
     };
     let sentences =
         [leaders, hardware].into_iter().chain(estimate.broker_heap_bytes.is_none().then_some(heap));

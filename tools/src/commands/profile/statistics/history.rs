@@ -60,7 +60,8 @@ impl History {
     /// The cleaner does not read the active segment, so it keeps one record of each key that continues there.
     pub(crate) fn keep_cleanable(&mut self, keys: u64) {
         let kept = self.cleanable.scaled((keys as f64 / self.cleanable.records.max(1) as f64).min(1.0));
-        (self.active, self.cleanable) = (self.active + kept, self.cleanable - kept);
+        self.active += kept;
+        self.cleanable = self.cleanable - kept;
     }
 }
 

@@ -12,7 +12,8 @@ const VOWEL: u8 = 8;
 
 /// The flags of each byte. A separator has none.
 static CLASSES: [u8; 256] = {
-    let (mut classes, mut byte) = ([0; 256], 0);
+    let mut classes = [0; 256];
+    let mut byte = 0;
     while byte < 256 {
         classes[byte] = match (byte as u8).to_ascii_lowercase() {
             b'0'..=b'9' => WORD | DIGIT,

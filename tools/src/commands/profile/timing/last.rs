@@ -132,7 +132,8 @@ mod tests {
     fn partition(number: i32) -> Partition {
         let mut partition = Partition::default();
         partition.partition = number;
-        (partition.bytes, partition.live_bytes) = (100, Some(50));
+        partition.bytes = 100;
+        partition.live_bytes = Some(50);
         partition.elapsed = Duration::from_millis(10);
         partition
     }
@@ -166,7 +167,8 @@ mod tests {
         assert_eq!(last(&[partition(0), partition(1), late], 1).1, Cause::Level, "not longer than it took");
 
         let mut large = partition(1);
-        (large.bytes, large.live_bytes) = (900, Some(450));
+        large.bytes = 900;
+        large.live_bytes = Some(450);
         large.elapsed = Duration::from_millis(90);
         let (number, cause, why) = last(&[partition(0), large.clone(), partition(2)], 2);
         assert_eq!((number, cause), (1, Cause::Size));

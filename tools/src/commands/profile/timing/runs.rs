@@ -44,7 +44,7 @@ impl RunKind {
 /// One load.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Run {
+pub(crate) struct TimedLoad {
     pub(crate) kind: RunKind,
     /// Threads that worked.
     pub(crate) threads: usize,
@@ -69,7 +69,7 @@ fn cache_name<S: Serializer>(cache: &Cache, serializer: S) -> Result<S::Ok, S::E
     serializer.serialize_str(cache.name())
 }
 
-impl Run {
+impl TimedLoad {
     pub(crate) fn new(kind: RunKind, begun_ms: i64, loaded: &LoadView<'_>) -> Self {
         let partitions: Vec<_> = loaded.stats().map(|stats| (stats.wait, stats.elapsed)).collect();
         Self {
@@ -93,7 +93,7 @@ impl Run {
 /// Runs the loads after the first. Thread counts alternate, so that changes in machine speed affect both
 /// equally.
 pub(crate) fn more_runs(
-    runs: &mut Vec<Run>,
+    runs: &mut Vec<TimedLoad>,
     (coordinator, all): (Coordinator, &Loader<'_>),
     args: &ProfileArgs,
     compares_threads: bool,
@@ -107,9 +107,9 @@ pub(crate) fn more_runs(
         let begun_ms = now_ms();
         runs.push(match coordinator {
             Coordinator::Transaction => {
-                Run::new(kind, begun_ms, &(&loader.run(false, console)?.loaded).into())
+                TimedLoad::new(kind, begun_ms, &(&loader.run(false, console)?.loaded).into())
             }
-            Coordinator::Group => Run::new(kind, begun_ms, &(&loader.run_offsets(console)?).into()),
+            Coordinator::Group => TimedLoad::new(kind, begun_ms, &(&loader.run_offsets(console)?).into()),
         });
         Ok(())
     };
@@ -165,7 +165,7 @@ pub(crate) struct Spread {
 
 /// One spread for each kind and number of threads, in the order of their first loads. The median of an even number is
 /// the mean of the two in the middle.
-pub(crate) fn spreads(runs: &[Run]) -> Vec<Spread> {
+pub(crate) fn spreads(runs: &[TimedLoad]) -> Vec<Spread> {
     let mut kinds: Vec<(RunKind, usize)> = Vec::new();
     for run in runs {
         if !kinds.contains(&(run.kind, run.threads)) {
@@ -200,8 +200,8 @@ pub(crate) fn spreads(runs: &[Run]) -> Vec<Spread> {
 mod tests {
     use super::*;
 
-    fn run(kind: RunKind, threads: usize, ms: u64) -> Run {
-        Run {
+    fn run(kind: RunKind, threads: usize, ms: u64) -> TimedLoad {
+        TimedLoad {
             kind,
             threads,
             io: "pread",
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn loads_of_a_kind_are_put_together() {
         use RunKind::{AsFound, Cold, Warm};
-        let runs: Vec<Run> = [
+        let runs: Vec<TimedLoad> = [
             (AsFound, 2, 90),
             (Warm, 2, 30),
             (Warm, 1, 50),

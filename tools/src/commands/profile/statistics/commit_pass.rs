@@ -1,0 +1,555 @@
+//! The pass over a loaded partition of `__consumer_offsets`. It finds the live records, what keeps the cleaner from removing
+//! the superseded ones, and the groups that write them.
+
+use std::hash::BuildHasher;
+use std::iter::Peekable;
+use std::time::Duration;
+use std::vec;
+
+use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
+use redrive::Error;
+use redrive::batch::{BatchFrame, Record};
+use redrive::inspect::IdHistory;
+use redrive::internals::LoadCheck;
+use redrive::offsets_log::{GroupType, Key, OffsetKey};
+use redrive::replay::OffsetMap;
+use redrive::types::Offset;
+
+use super::commits::{
+    ABANDONED_AFTER, BusyGroup, Commits, FREQUENT_MS, IDLE_AFTER, OpenCommit, RebalancingGroup,
+};
+use super::history::{Cursor, History, Layout};
+use super::ids::{IDS_MAX, rank};
+use super::latest::Context;
+use super::scan::Scan;
+use crate::commands::offsets::idle_since;
+use crate::load_model::Work;
+use crate::output::text::{age, sanitize};
+
+/// The default of `auto.commit.interval.ms`, which the saving for such groups assumes.
+const USUAL_MS: f64 = 5000.0;
+/// A transaction that is open for longer than the default of `transaction.max.timeout.ms` holds up the cleaner.
+const BLOCKING_AFTER: Duration = Duration::from_secs(900);
+/// A group rebalances too often if this many of its records are superseded.
+const REBALANCE_RECORDS_MIN: u64 = 20;
+/// Fewer superseded commits of a partition do not show a rate.
+const COMMITS_MIN: u64 = 10;
+/// The size of an offset's tombstone, without the names in its key.
+const TOMBSTONE_BYTES: usize = 22;
+/// The version of an offset commit's value that Kafka 3.9 does not write.
+const KAFKA_4_COMMIT_VERSION: u8 = 4;
+
+/// What the pass needs to know about a group, and finds out.
+#[derive(Default)]
+struct Activity {
+    commits: u64,
+    offsets: u64,
+    /// Its index in `latest.groups`, if it is abandoned.
+    pattern: Option<u16>,
+    /// Its live records, if it is idle but not yet abandoned.
+    recently_idle: Option<Box<Work>>,
+    /// The series of its key with the most superseded commits.
+    busiest: Option<Series>,
+    /// Its superseded records other than offsets. Most groups have none.
+    rebalances: Option<Box<Work>>,
+}
+
+/// A key with superseded commits.
+struct SupersededKey {
+    /// The hash of the key, encoded as record type 1.
+    hash: u64,
+    /// The index of its group in `activities`.
+    activity: usize,
+    /// The number of its topic in [`Collections`].
+    topic: usize,
+    series: Series,
+}
+
+/// The superseded commits of one key. The greater of two has more commits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Series {
+    commits: u64,
+    first_ms: i64,
+    last_ms: i64,
+}
+
+/// The part of the log that a record is in.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Zone {
+    #[default]
+    Cleanable,
+    Blocked,
+    Active,
+}
+
+struct CommitPass<'a> {
+    scan: &'a mut Scan,
+    cursor: Cursor<'a>,
+    /// The log offsets of the committed and pending offsets that are still to come.
+    live: Peekable<vec::IntoIter<Offset>>,
+    /// The index of each group in `activities`.
+    groups: HashMap<Box<[u8]>, usize>,
+    activities: Vec<Activity>,
+    superseded_keys: HashTable<SupersededKey>,
+    hasher: DefaultHashBuilder,
+    /// Space for encoding a key.
+    encoded: Vec<u8>,
+    /// Whether the fast path may be used, which relies on the load's validation.
+    takes_runs: bool,
+    run: CommitRun,
+    /// The latest record of each key that describes a group.
+    metadata: HashMap<Box<[u8]>, (Work, Zone)>,
+    /// The live records that the cleaner cannot read.
+    uncleanable_keys: u64,
+    /// The last offset of the last batch that was counted.
+    counted_batch: Option<Offset>,
+    load_check: LoadCheck,
+    collections: Collections,
+}
+
+/// Superseded commits that follow each other in a batch, for one group. Nearly all records of a log that is not
+/// compacted are in such runs.
+#[derive(Default)]
+struct CommitRun {
+    /// The first offset that is live or in another batch; `None` without a run.
+    end: Option<Offset>,
+    zone: Zone,
+    activity: usize,
+    /// The work of the first record, whose size and kind the others share.
+    first: Work,
+    /// The number of records after the first.
+    records: u64,
+    collections: u64,
+}
+
+/// Counts the collections that Kafka 4.x creates for transactional commits (OffsetMetadataManager).
+#[derive(Default)]
+struct Collections {
+    /// The base offset of the current batch.
+    batch: Option<Offset>,
+    /// A number for each topic.
+    topics: HashMap<Box<[u8]>, usize>,
+    /// By that number, the last batch that had the topic.
+    last_batches: Vec<Option<Offset>>,
+}
+
+impl Collections {
+    /// One collection for the producer's pending offsets, one for the group in those, and one for the group in the index of
+    /// open transactions.
+    const PER_BATCH: u64 = 3;
+    /// The topic has a collection in both of the group's.
+    const PER_TOPIC: u64 = 2;
+    /// The set of producers that have a pending offset for the partition.
+    const PER_RECORD: u64 = 1;
+
+    fn number(&mut self, topic: &[u8]) -> usize {
+        if let Some(number) = self.topics.get(topic) {
+            return *number;
+        }
+        self.topics.insert(topic.into(), self.last_batches.len());
+        self.last_batches.push(None);
+        self.last_batches.len() - 1
+    }
+
+    /// Treats each batch as a transaction, which is how clients send their offsets.
+    fn count(&mut self, batch: Offset, topic: &[u8]) -> u64 {
+        let is_new = self.batch.replace(batch) != Some(batch);
+        let topic = self.number(topic);
+        u64::from(is_new) * Self::PER_BATCH + self.count_further(topic)
+    }
+
+    /// Counts the collections for a further record of the current batch.
+    #[inline(always)]
+    fn count_further(&mut self, topic: usize) -> u64 {
+        let is_new = std::mem::replace(&mut self.last_batches[topic], self.batch) != self.batch;
+        Self::PER_RECORD + u64::from(is_new) * Self::PER_TOPIC
+    }
+}
+
+/// Fills in `latest`, `history` and `commits` of the scan. `is_validated` says that the load has skipped nothing.
+pub(crate) fn read(
+    scan: &mut Scan,
+    map: &OffsetMap,
+    log: &IdHistory<'_>,
+    layout: &Layout<'_>,
+    context: &Context<'_>,
+    is_validated: bool,
+) -> Result<(), Error> {
+    find_open(scan, map, layout, context);
+
+    // The map gives each group's live records, and says whether the group is idle.
+    let mut live = Vec::new();
+    let mut groups = HashMap::new();
+    let mut activities = Vec::new();
+    for group in map.groups() {
+        let pending = group.pending.iter().map(|pending| &pending.offset);
+        live.extend(group.offsets.iter().chain(pending).map(|offset| offset.log_offset));
+        let offsets = group.offsets.len() as u64;
+        scan.commits.offsets += offsets;
+        scan.commits.pending += group.pending.len() as u64;
+        scan.latest.work.groups += u64::from(group.group_type.is_some());
+
+        let idle = idle_since(&group).and_then(|ms| age(ms, context.now_ms));
+        let pattern = idle.filter(|idle| *idle >= ABANDONED_AFTER).map(|_| {
+            let index = scan.latest.groups.index(group.id.as_bytes());
+            scan.latest.groups.all[usize::from(index)].ids += 1;
+            scan.latest.expired.groups += 1;
+            index
+        });
+
+        let is_idle = idle >= Some(IDLE_AFTER);
+        if is_idle {
+            let bytes =
+                group.offsets.iter().map(|offset| group.id.len() + offset.topic.len() + TOMBSTONE_BYTES);
+            scan.commits.deletion_bytes_max = scan.commits.deletion_bytes_max.max(bytes.sum());
+        }
+
+        let recently_idle =
+            (is_idle && pattern.is_none()).then(|| Box::new(Work { groups: 1, ..Work::default() }));
+        groups.insert(group.id.into_bytes().into(), activities.len());
+        activities.push(Activity {
+            commits: group.commits,
+            offsets,
+            pattern,
+            recently_idle,
+            ..Activity::default()
+        });
+    }
+    scan.latest.groups.finish();
+    live.sort_unstable();
+
+    let cursor;
+    (cursor, scan.history) = Cursor::new(layout);
+    let mut pass = CommitPass {
+        scan,
+        cursor,
+        live: live.into_iter().peekable(),
+        groups,
+        activities,
+        superseded_keys: HashTable::new(),
+        encoded: Vec::new(),
+        hasher: DefaultHashBuilder::default(),
+        takes_runs: is_validated,
+        run: CommitRun::default(),
+        metadata: HashMap::new(),
+        uncleanable_keys: 0,
+        counted_batch: None,
+        load_check: LoadCheck::default(),
+        collections: Collections::default(),
+    };
+
+    log.each_record_of(
+        |batch| batch.base_offset() < layout.end,
+        #[inline(always)]
+        |batch, record, _, position| {
+            pass.cursor.advance(record.offset, record.timestamp, position, &mut pass.scan.history);
+            if pass.extend_run(record).is_none() {
+                pass.add(batch, record);
+            }
+            Ok::<_, Error>(())
+        },
+    )?;
+    pass.finish();
+    Ok(())
+}
+
+fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Context<'_>) {
+    let open = map.open_transactions().iter().take(IDS_MAX).map(|open| {
+        let age = age(open.first_timestamp_ms, context.now_ms).unwrap_or_default();
+        let owner = context.owners.get(&open.producer_id.0);
+        let overdue = match owner {
+            Some(owner) => owner.deadline.is_missed(context.now_ms, i64::MAX),
+            None => age > context.transaction_timeout_max,
+        };
+        OpenCommit {
+            partition: scan.partition,
+            producer_id: open.producer_id.0,
+            first_offset: open.first_offset.0,
+            age_ms: age.as_millis() as u64,
+            overdue,
+            blocks_cleaner: overdue || owner.is_some() && age > BLOCKING_AFTER,
+        }
+    });
+    scan.commits.open = open.collect();
+
+    // The cleaner works on whole segments.
+    scan.commits.blocked_segment = scan.commits.open.iter().find(|open| open.blocks_cleaner).map(|open| {
+        layout
+            .segments
+            .partition_point(|segment| segment.base_offset.0 <= open.first_offset)
+            .saturating_sub(1)
+    });
+}
+
+impl CommitPass<'_> {
+    /// The fast path, with the effect of [`add`](Self::add). The load has validated the value, and the first record of the run
+    /// has created the group, so `load_check` has nothing to do.
+    #[inline(always)]
+    fn extend_run(&mut self, record: &Record<'_>) -> Option<()> {
+        let run = &mut self.run;
+        let value = record.value.filter(|_| Some(record.offset) < run.end)?;
+        let hash = self.hasher.hash_one(record.key?);
+        let key =
+            self.superseded_keys.find_mut(hash, |key| key.hash == hash && key.activity == run.activity)?;
+        key.series.add(record.timestamp);
+        run.records += 1;
+        if run.first.transactional_records > 0 {
+            run.collections += self.collections.count_further(key.topic);
+        }
+        self.scan.commits.is_kafka4 |= matches!(value, [0, KAFKA_4_COMMIT_VERSION, ..]);
+        Some(())
+    }
+
+    fn end_run(&mut self) {
+        if self.run.end.take().is_some() {
+            let CommitRun { first, records, collections, zone, .. } = self.run;
+            self.scan.commits.collections += collections;
+            *superseded(self.scan, zone) += Work {
+                records,
+                bytes: records * first.bytes,
+                transactional_records: records * first.transactional_records,
+                collections,
+                ..Work::default()
+            };
+        }
+    }
+
+    /// Adds a superseded commit to the series of its key.
+    fn add_to_series(&mut self, key: OffsetKey<'_>, activity: usize, ms: i64) {
+        self.encoded.clear();
+        key.encode(&mut self.encoded).expect("names that were parsed fit a key");
+        let hash = self.hasher.hash_one(&self.encoded[..]);
+        let new = || SupersededKey {
+            hash,
+            activity,
+            topic: self.collections.number(key.topic),
+            series: Series { commits: 0, first_ms: ms, last_ms: ms },
+        };
+        let entry = self.superseded_keys.entry(hash, |other| other.hash == hash, |other| other.hash);
+        entry.or_insert_with(new).into_mut().series.add(ms);
+    }
+
+    #[inline(never)]
+    fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>) {
+        self.end_run();
+        let zone = match self.scan.commits.blocked_segment {
+            _ if self.cursor.is_in_active => Zone::Active,
+            Some(blocked) if self.cursor.segment >= blocked => Zone::Blocked,
+            _ => Zone::Cleanable,
+        };
+
+        // A running broker's cleaner may have removed records since the load.
+        while self.live.next_if(|offset| *offset < record.offset).is_some() {}
+        let is_live = self.live.next_if_eq(&record.offset).is_some();
+        // A batch stays as long as one of its records, so it counts with the first live one if it has any.
+        let last = batch.last_offset();
+        let has_live_later = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
+        let counts_batch = !has_live_later && self.counted_batch.replace(last) != Some(last);
+
+        let key = record.key.unwrap_or_default();
+        let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
+        let collections = match parsed {
+            Some(Key::Offset(key)) if batch.is_transactional() => {
+                self.collections.count(batch.base_offset(), key.topic)
+            }
+            _ => 0,
+        };
+        self.scan.commits.collections += collections;
+        let work = Work {
+            records: 1,
+            bytes: batch.size() as u64 / u64::from(batch.records_count().unsigned_abs()).max(1),
+            batches: counts_batch.into(),
+            transactional_records: (batch.is_transactional() && !batch.is_control()).into(),
+            markers: batch.is_control().into(),
+            collections,
+            ..Work::default()
+        };
+        let live_work = Work { ids: 1, id_bytes: key.len() as u64, ..work };
+
+        // Only the first record that Kafka cannot load is reported.
+        if !batch.is_control()
+            && self.scan.commits.load_failure.is_none()
+            && let Err(failure) = self.load_check.apply(record.key, record.value)
+        {
+            self.scan.commits.load_failure =
+                Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
+        }
+
+        // The map does not know the records that describe groups, so the pass keeps the latest of each key itself.
+        if let Some(Key::Group { record_type, group, .. }) = parsed {
+            self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
+            let previous = match record.value {
+                Some(_) => self.metadata.insert(key.into(), (live_work, zone)),
+                None => self.metadata.remove(key),
+            };
+            if let Some((work, zone)) = previous {
+                let work = Work { ids: 0, id_bytes: 0, ..work };
+                *superseded(self.scan, zone) += work;
+                if let Some(index) = self.groups.get(group) {
+                    **self.activities[*index].rebalances.get_or_insert_default() += work;
+                }
+            }
+        }
+
+        match (parsed, record.value) {
+            (Some(Key::Offset(names)), Some(value)) => {
+                self.scan.commits.is_kafka4 |= value.starts_with(&[0, KAFKA_4_COMMIT_VERSION]);
+                let activity = self.groups.get(names.group).copied();
+                if is_live {
+                    self.uncleanable_keys += u64::from(zone != Zone::Cleanable);
+                    return add_live(self.scan, live_work, activity.map(|index| &mut self.activities[index]));
+                }
+                *superseded(self.scan, zone) += work;
+                let Some(activity) = activity else { return };
+                self.add_to_series(names, activity, record.timestamp);
+                let end = self.live.peek().map_or(last.next(), |live| last.next().min(*live));
+                let end = self.takes_runs.then_some(end);
+                self.run = CommitRun { end, zone, activity, first: work, records: 0, collections: 0 };
+            }
+            (Some(Key::Group { .. }), Some(_)) => {}
+            (_, value) if value.is_none() || batch.is_control() => self.scan.history.tombstones += work,
+            // A load skips a record of an unknown type, and the cleaner may keep it.
+            _ => self.scan.latest.work += work,
+        }
+    }
+
+    fn finish(mut self) {
+        self.end_run();
+        let Self { scan, groups, mut activities, superseded_keys, metadata, mut uncleanable_keys, .. } = self;
+
+        // The group records that nothing has superseded are live.
+        for (key, (work, zone)) in metadata {
+            let Ok(Key::Group { group, .. }) = Key::parse(&key) else { continue };
+            uncleanable_keys += u64::from(zone != Zone::Cleanable);
+            add_live(scan, work, groups.get(group).map(|index| &mut activities[*index]));
+        }
+        scan.history.keep_cleanable(uncleanable_keys);
+
+        for SupersededKey { activity, series, .. } in superseded_keys {
+            scan.commits.excess_records += series.excess();
+            let busiest = &mut activities[activity].busiest;
+            *busiest = Some(series).max(*busiest);
+        }
+
+        let groups = groups.iter().map(|(id, index)| (id, &activities[*index]));
+        for (id, activity) in groups.clone() {
+            add_rebalances(&mut scan.commits, id, activity);
+        }
+        for (id, activity) in groups.filter(|(_, activity)| activity.commits > 0) {
+            let Activity { commits, offsets, busiest, .. } = *activity;
+            let interval_ms = busiest.as_ref().and_then(Series::interval_ms);
+            let partition = scan.partition;
+            let group = String::from_utf8_lossy(id);
+            if let Some(work) = &activity.recently_idle {
+                scan.commits.recently_idle.add(&group, **work);
+            }
+            let stays_ahead = |other: &BusyGroup| (other.commits, &*group) > (commits, &other.group);
+            let busy = || BusyGroup { partition, group: group.to_string(), commits, offsets, interval_ms };
+            rank(&mut scan.commits.busiest, stays_ahead, busy);
+        }
+    }
+}
+
+impl Series {
+    #[inline(always)]
+    fn add(&mut self, ms: i64) {
+        self.commits += 1;
+        self.last_ms = ms;
+    }
+
+    fn interval_ms(&self) -> Option<f64> {
+        let period_ms = self.last_ms.saturating_sub(self.first_ms).max(0);
+        (self.commits >= COMMITS_MIN).then(|| period_ms as f64 / (self.commits - 1) as f64)
+    }
+
+    /// The commits that the usual interval would have saved, if they are frequent.
+    fn excess(&self) -> u64 {
+        let frequent = self.interval_ms().filter(|ms| *ms < FREQUENT_MS);
+        frequent.map_or(0, |ms| (self.commits as f64 * (1.0 - ms / USUAL_MS)) as u64)
+    }
+}
+
+fn superseded(scan: &mut Scan, zone: Zone) -> &mut Work {
+    let History { cleanable, active, .. } = &mut scan.history;
+    match zone {
+        Zone::Cleanable => cleanable,
+        Zone::Blocked => &mut scan.commits.blocked,
+        Zone::Active => active,
+    }
+}
+
+fn add_rebalances(commits: &mut Commits, id: &[u8], activity: &Activity) {
+    let Some(&work) = activity.rebalances.as_deref().filter(|work| work.records >= REBALANCE_RECORDS_MIN)
+    else {
+        return;
+    };
+    commits.rebalances += work;
+    let group = String::from_utf8_lossy(id);
+    let stays_ahead = |other: &RebalancingGroup| (other.bytes, &*group) > (work.bytes, &other.group);
+    let new = || RebalancingGroup { group: group.to_string(), records: work.records, bytes: work.bytes };
+    rank(&mut commits.rebalancing, stays_ahead, new);
+}
+
+fn add_live(scan: &mut Scan, work: Work, activity: Option<&mut Activity>) {
+    scan.latest.work += work;
+    let Some(activity) = activity else { return };
+    if let Some(live) = &mut activity.recently_idle {
+        **live += work;
+    }
+    if let Some(index) = activity.pattern {
+        scan.latest.expired += work;
+        scan.latest.groups.all[usize::from(index)].idle += work;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use redrive::io::FileSystem;
+    use redrive::log_dir::LogDir;
+    use redrive::replay::Cancel;
+    use redrive_tests::corpus::offsets_cases;
+
+    use super::*;
+
+    #[test]
+    fn runs_in_a_brokers_log_give_the_statistics_of_single_records() {
+        let cancel = &Cancel::new();
+        let hour = Duration::from_secs(3600);
+        let context = Context {
+            now_ms: 1_900_000_000_000,
+            id_expiration: hour,
+            transaction_timeout_max: hour,
+            owners: &Default::default(),
+            cancel,
+        };
+        let mut superseded = 0;
+        for case in offsets_cases() {
+            let dir = LogDir::open(Arc::new(FileSystem), &case.data_dirs[0]).unwrap();
+            let loaded = redrive::replay(&case.data_dirs[0]).unwrap().run_offsets().unwrap();
+            for outcome in &loaded.partitions {
+                let partition = dir
+                    .partitions()
+                    .iter()
+                    .find(|partition| partition.topic_partition == outcome.topic_partition);
+                let (log, _) = dir.listing(partition.unwrap()).unwrap();
+                let (map, stats) = outcome.result.as_ref().unwrap();
+                let layout = Layout {
+                    segments: &log.segments,
+                    closed_bytes: log.bytes() / 2,
+                    end: stats.log_end_offset,
+                };
+                let [with_runs, without] = [true, false].map(|takes_runs| {
+                    let mut scan = Scan::default();
+                    read(&mut scan, map, &IdHistory::new(&FileSystem, &log), &layout, &context, takes_runs)
+                        .unwrap();
+                    superseded += scan.history.active.records;
+                    format!("{:#?} {:#?} {:#?}", scan.commits, scan.history, scan.latest.work)
+                });
+                assert_eq!(with_runs, without, "{}", outcome.topic_partition);
+            }
+        }
+        assert!(superseded > 100, "{superseded}");
+    }
+}
