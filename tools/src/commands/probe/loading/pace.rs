@@ -2,21 +2,20 @@
 //!
 //! The first loads of a JVM are several times slower than the later ones, because its code is not compiled yet and the rest
 //! of the broker is starting too. So the newest loads count most, and the range narrows only as loads finish.
+//!
+//! The constants are fitted to restarts of Kafka 4.4 on two busy cores, with 50 partitions of either coordinator.
 
 use serde::Serialize;
 
-/// The first load of a JVM can take this many times as long as later ones of its size.
-const FIRST_LOAD_SLOWDOWN: f64 = 8.0;
-/// Later loads can take this many times as long as a single one suggests.
-const SINGLE_LOAD_SPEEDUP: f64 = 2.5;
-/// With full evidence, the range is the measured pace divided by the first number and multiplied by the second. It leans
-/// to the fast side because a JVM keeps getting faster.
-const NARROWEST_RANGE: (f64, f64) = (1.9, 1.45);
+/// The range after a single load, as multiples of the expected pace.
+const WIDEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 4.0, high_seconds: 4.0 };
+/// The range with full evidence. What remains is mostly the change in the machine's other work.
+const NARROWEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 1.85, high_seconds: 1.5 };
 /// Full evidence is this many finished loads of similar size, which are at least this share of the work.
-const ENOUGH_LOADS: f64 = 5.0;
-const ENOUGH_SHARE: f64 = 0.08;
+const ENOUGH_LOADS: f64 = 4.0;
+const ENOUGH_SHARE: f64 = 0.07;
 /// The measured pace is that of the newest loads that make up this share of the finished work.
-const RECENT_SHARE: f64 = 0.6;
+const RECENT_SHARE: f64 = 0.5;
 
 /// An estimated time with its range.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -66,23 +65,24 @@ pub(crate) struct Sample {
 
 /// The time per unit of size for the loads that are left, whose total size is `size_left`.
 ///
-/// `samples` are in the order of loading. `assumed` is the pace before any load has finished; without it and without a
-/// sample, the result is `None`.
-pub(crate) fn pace(samples: &[Sample], size_left: f64, assumed: Option<TimeRange>) -> Option<TimeRange> {
+/// `samples` are the last of the `loads` that have finished, oldest first. `assumed` is the pace before any has finished;
+/// without it and without a sample, the result is `None`.
+pub(crate) fn pace(
+    samples: &[Sample],
+    loads: usize,
+    size_left: f64,
+    assumed: Option<TimeRange>,
+) -> Option<TimeRange> {
     let Some(measured) = recent_pace(samples) else { return assumed };
+    // The rest takes about half as long per partition as the first load, two thirds as long as the second, and so on.
+    let expected = measured * loads as f64 / (loads as f64 + 1.0);
 
-    let mut widest = TimeRange {
-        seconds: measured,
-        low_seconds: measured / FIRST_LOAD_SLOWDOWN,
-        high_seconds: measured * SINGLE_LOAD_SPEEDUP,
-    };
+    let narrowest = NARROWEST.map(|factor| factor * expected);
+    let mut widest = WIDEST.map(|factor| factor * expected);
     if let Some(assumed) = assumed {
         widest = widest.including(assumed);
-        widest.seconds = (measured * assumed.seconds).sqrt();
+        widest.seconds = (expected * assumed.seconds).sqrt();
     }
-    let (faster, slower) = NARROWEST_RANGE;
-    let narrowest =
-        TimeRange { seconds: measured, low_seconds: measured / faster, high_seconds: measured * slower };
 
     // The errors are factors, so the two ranges are mixed on a logarithmic scale.
     let weight = evidence(samples, size_left);

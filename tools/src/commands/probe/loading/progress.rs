@@ -152,14 +152,16 @@ impl OpenLoad {
             let spent = self.current_seconds.min((1.0 - SHARE_LEFT_MIN) * pace * largest);
             pace * size_left - spent
         };
-        let expected = pace(&samples, size_left, assumed)?;
+        // A partition that is pending again has still warmed the JVM up.
+        let loads = self.ready.len().max(samples.len());
+        let expected = pace(&samples, loads, size_left, assumed)?;
         let mut left = expected.map(time_left);
 
         // A partition that is overdue may be an exception, or the first of many slow ones. The range covers both.
         let overdue_factor = self.current_seconds / (expected.high_seconds * largest);
         if overdue_factor > 1.0 {
             samples.push(Sample { size: largest, seconds: self.current_seconds });
-            left = pace(&samples, size_left, assumed)?.map(time_left).including(left);
+            left = pace(&samples, loads + 1, size_left, assumed)?.map(time_left).including(left);
             left.high_seconds += self.current_seconds;
         }
         let is_stalled = overdue_factor > STALLED_FACTOR && self.current_seconds > STALLED_SECONDS;

@@ -1,7 +1,7 @@
 //! The action for each cause: its steps and commands, its preconditions, and when it takes effect.
 //!
-//! Every action is applied to a real broker by the deep tests. None lowers `segment.bytes`; see
-//! [`Settings::oversized_append`].
+//! Every action is applied to a real broker by the deep tests. None lowers `segment.bytes`, because Kafka refuses a batch
+//! of tombstones or a follower's fetch that exceeds a segment; see [`Settings::oversized_append`].
 
 use std::time::Duration;
 

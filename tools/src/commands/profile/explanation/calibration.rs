@@ -213,7 +213,8 @@ impl Calibration {
             |load: &Comparison| Sample { size: load.modelled_seconds, seconds: load.observed_seconds };
         let samples: Vec<_> = loads.iter().map(sample).collect();
         let unobserved_seconds = (window_seconds - total.modelled_seconds).max(0.0);
-        let rest = pace(&samples, unobserved_seconds, Some(UNCALIBRATED)).unwrap_or(UNCALIBRATED);
+        let rest =
+            pace(&samples, samples.len(), unobserved_seconds, Some(UNCALIBRATED)).unwrap_or(UNCALIBRATED);
         let rest = rest.including(TimeRange::around(rest.seconds, range));
         let share = (total.modelled_seconds / window_seconds).min(1.0);
         let scale =

@@ -338,6 +338,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes a compaction pass.
     fn stalled_cleaner(&self) -> Option<Candidate> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { scan.history.cleanable } else { Work::default() };
@@ -379,6 +380,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes a compaction pass.
     fn restricted_cleaner(&self) -> Option<Candidate> {
         let (title, setting, action) = match self.restriction()? {
             Restriction::Policy(policy) => (
@@ -419,6 +421,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that the expired ids are gone.
     fn small_segments(&self) -> Option<Candidate> {
         let (segment, append, setting) = self.advisor.settings.oversized_append()?;
         Some(Candidate {
@@ -434,6 +437,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that the tombstones and markers are gone.
     fn tombstones(&self) -> Option<Candidate> {
         let tombstones = self.total(|scan| scan.history.tombstones);
         let all = self.total(|scan| scan.work);
@@ -470,6 +474,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes a `segment.ms` of 10 minutes, or of 1 if that saves clearly more.
     fn active_segment(&self) -> Option<Candidate> {
         let records = self.superseded(|scan| scan.history.active)?;
         let bytes = |scan: &Scan| scan.active_bytes.unwrap_or(scan.history.active.bytes);
@@ -489,6 +494,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// Finds large groups of idle ids. Their share of the window assumes that they are gone.
     fn explosion(&self) -> Option<Candidate> {
         let large: Vec<_> = self.groups.iter().filter(|group| group.idle.ids >= EXPLOSION_IDS).collect();
         let patterns: HashSet<_> = large.iter().map(|group| &group.pattern).collect();
@@ -523,6 +529,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// Finds ids that Kafka should have expired. Their share of the window assumes that they are gone.
     fn expired(&self) -> Option<Candidate> {
         let ids = self.total(|scan| scan.latest.expired).ids;
         (ids > 0).then(|| Candidate {
@@ -540,6 +547,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that each skewed partition shrinks to the median.
     fn skew(&self) -> Option<Candidate> {
         let mut scans: Vec<_> = self.scans.iter().collect();
         let seconds = |work| self.brokers.model.loader.seconds(work);
@@ -570,6 +578,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that each wide record lists [`NARROW`] partitions.
     fn wide(&self) -> Option<Candidate> {
         let all = self.scans.iter().flat_map(|scan| [&scan.latest.wide, &scan.history.wide]);
         let (width, id) = all.clone().map(|wide| &wide.widest).max().filter(|(width, _)| *width > 0)?;
@@ -588,6 +597,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes an abort, a roll and a compaction pass.
     fn blocked_cleaner(&self) -> Option<Candidate> {
         let overdue =
             self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.blocks_cleaner);
@@ -629,6 +639,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that the groups commit every 5 s.
     fn frequent_commits(&self) -> Option<Candidate> {
         let busy = self.scans.iter().flat_map(|scan| &scan.commits.busiest);
         let frequent =
@@ -665,6 +676,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that the records of past rebalances are gone.
     fn frequent_rebalances(&self) -> Option<Candidate> {
         let largest = top(self.scans.iter().flat_map(|scan| &scan.commits.rebalancing), |group| group.bytes);
         let groups = largest.iter().take(3).map(|group| {
@@ -693,6 +705,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that the groups are deleted.
     fn abandoned_groups(&self) -> Option<Candidate> {
         let abandoned = self.total(|scan| scan.latest.expired);
         let removed = |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.latest.expired };
@@ -716,6 +729,7 @@ impl Diagnosis<'_> {
         })
     }
 
+    /// This cause's share of the window assumes that the application keeps one `group.id`, and that its groups are deleted a day later.
     fn group_explosion(&self) -> Option<Candidate> {
         let large = Families::large(self.scans.iter().map(|scan| &scan.commits.recently_idle), EXPLOSION_IDS);
         let ranked = large.ranked();
@@ -746,6 +760,7 @@ impl Diagnosis<'_> {
         self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes))
     }
 
+    /// This cause's share of the window assumes a heap that is large enough.
     fn heap(&self) -> Option<Candidate> {
         let heap = self.brokers.model.heap?;
         let fullest = self.estimate.fullest()?;
