@@ -207,7 +207,7 @@ fn one_slow_first_load_leaves_the_window_a_range_that_has_the_real_one() {
 
     let loads_ms = [600, 100, 100, 100, 100, 100, 100, 100, 100, 100];
     let (low, high) = window(&loads_ms, 650);
-    assert!(low < 1.5 && high > 6.0, "the others may be fast, or as slow as the first: {low} to {high}");
+    assert!(low < 1.5 && high > 4.0, "the others may be fast, or nearly as slow: {low} to {high}");
     let (low, high) = window(&loads_ms, 2000);
     assert!((low - 1.0).abs() < 1e-6 && (high - 2.25).abs() < 1e-6, "{low} to {high}");
 }

@@ -22,8 +22,8 @@ use crate::output::text::now_ms;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How often the waiting thread looks at the answers.
 const TICK: Duration = Duration::from_millis(5);
-/// How long a load is timed before its first report.
-const TIMING_PERIOD: Duration = Duration::from_millis(1400);
+/// How long a load is timed before its first report, which should come within two seconds of the command.
+const TIMING_PERIOD: Duration = Duration::from_millis(1200);
 /// How long to wait for a silent broker if no other one is loading.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
@@ -67,8 +67,6 @@ impl<'a> Survey<'a> {
         chosen: Option<&[Coordinator]>,
         console: &mut Console,
     ) -> Result<Self, Failure> {
-        let started = Instant::now();
-        let started_ms = now_ms().unsigned_abs();
         let mut bootstrap = Bootstrap::new(client, chosen.unwrap_or(&Coordinator::ALL));
         let topology = client.retry_and_warn(console, || match chosen {
             Some(_) => bootstrap.topology(),
@@ -77,6 +75,8 @@ impl<'a> Survey<'a> {
         })?;
 
         let answers = Answers { awaited: topology.brokers.keys().copied().collect(), ..Answers::default() };
+        let started = Instant::now();
+        let started_ms = now_ms().unsigned_abs();
         Ok(Self { client, topology, started, started_ms, answers: Mutex::new(answers) })
     }
 
