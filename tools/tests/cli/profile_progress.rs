@@ -198,7 +198,8 @@ fn no_time_left_is_given_without_a_finished_load_or_without_the_elections() {
 #[test]
 fn one_slow_first_load_leaves_the_window_a_range_that_has_the_real_one() {
     let dir = scratch_dir().unwrap();
-    let generate = format!("generate distinct --ids=20000 --partitions=10 --now={START_MS} --out=data");
+    let generate =
+        format!("generate distinct --ids=20000 --gaps=0 --partitions=10 --now={START_MS} --out=data");
     finish(command().current_dir(dir.path()).args(generate.split(' '))).expect(0);
     let window = |loads_ms: &[i64], after_ms| {
         let log = broker_log(loads_ms, 2000, after_ms);
@@ -238,6 +239,13 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
             parts.map(|part| text.find(part).unwrap_or_else(|| panic!("no {part} in {text}"))).is_sorted()
         );
     }
+
+    let during_load = profile(dir, &broker_log(&[100; 10], 300, 500), 500, "data").expect(0);
+    assert!(
+        during_load.stderr.contains(LOADING),
+        "it is said before the logs are read: {}",
+        during_load.stderr
+    );
 
     let found = profile(dir, "", 0, "data --max-window=1ms --format=json --runs=0").expect(1).json();
     let steps = found["findings"][0]["steps"].as_array().unwrap();

@@ -87,6 +87,7 @@ pub(crate) fn run_with(
     } else {
         profiler.find_logged_loads(&profiler.running_brokers.clone());
         if has_input {
+            profiler.announce_logged_loads(console);
             reports = profiler.measure(&args.directories, None, console)?;
         }
     }
@@ -153,6 +154,18 @@ impl Profiler<'_> {
             "copying the logs to find the causes, which adds to the work of the loading broker; Ctrl-C stops",
         );
         Ok(())
+    }
+
+    /// Mentions the broker logs' loads in progress before the directories are read, which takes long on a busy machine.
+    fn announce_logged_loads(&self, console: &mut Console) {
+        let situation = self.situation(None, &[None, None]);
+        if !situation.loads().is_empty() {
+            situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
+            console.say(
+                Style::Warning,
+                "reading the logs to find the causes, which slows a load on this machine; Ctrl-C stops",
+            );
+        }
     }
 
     /// Profiles each selected log in the directories. With a `client`, they are the copy of its cluster.

@@ -71,9 +71,13 @@ pub(crate) fn write(
         first.steps.clear();
     }
     let free = ROWS.saturating_sub(fixed + rows(&first.steps));
-    if explanations > free {
+    // During a load, the evidence names the application to look at, and the detail of a passing verdict can wait.
+    let prefers_evidence = !profile.situation.loads().is_empty() && !profile.verdict.is_bad();
+    let needed = if prefers_evidence { rows(&first.evidence) } else { explanations };
+    if needed > free {
         first.evidence.clear();
     }
+    let free = free - rows(&first.evidence);
     // Nothing else on the screen says which groups may have skipped records.
     let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
     if rows(&detail) > free && !has_early_answers {

@@ -15,6 +15,8 @@ use crate::output::wrap::Wrap;
 
 /// The number of loads that the terminal shows. The JSON output and the HTML report have all.
 const LOADS_SHOWN_MAX: usize = 2;
+/// Figures from a broker log are dated if the profile has taken this long since it was read.
+const STALE_MS: i64 = 5000;
 
 /// The evidence about the present.
 pub(crate) struct Evidence<'a> {
@@ -80,6 +82,11 @@ impl Evidence<'_> {
         if let Some(logged) = self.logged.iter().find(|logged| logged.recent_ms.is_none() && !is_live) {
             let last_line = utc(logged.last_line_ms);
             sentences.push(format!("This is as of {last_line}, when the broker log ends."));
+        }
+        let delay_ms = self.now_ms.saturating_sub(self.read_ms);
+        if !is_live && delay_ms >= STALE_MS {
+            sentences
+                .push(format!("That was {} ago, when the broker log was read.", time(delay_ms as f64 / 1e3)));
         }
         if !is_live && self.logged.iter().any(|logged| logged.load.has_unknown_queue) {
             sentences.push("More partitions may be queued: add the log file with the elections.".to_owned());
@@ -162,7 +169,7 @@ impl Situation {
         self.lines(paint, wrap).iter().try_for_each(|line| writeln!(out, "{line}"))
     }
 
-    /// The same as messages for standard error, for when standard output has JSON.
+    /// The same as messages for standard error, for when standard output is not ready or has JSON.
     pub(crate) fn messages(&self) -> Vec<String> {
         let loads = self.loads().iter().map(|load| format!("{}. {}", load.headline(), figures(load)));
         let advice =

@@ -184,7 +184,8 @@ impl Section {
         let has_fault =
             report.as_ref().is_some_and(Report::has_fault) || lasting_lockout.is_some() && !lacks_heap;
         let lacks_an_end = !gaps.is_empty() || !open.windows.is_empty();
-        let is_open_ended = level == Tone::Bad || lacks_an_end;
+        // An estimate has a range for the rest of a load in progress, but an observed window is only a lower bound.
+        let is_open_ended = level == Tone::Bad || !gaps.is_empty() || lacks_an_end && report.is_none();
         let is_inconclusive = !lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
 
         let past = closed.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds)).filter(|_| report.is_some());
