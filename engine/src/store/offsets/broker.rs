@@ -1,4 +1,5 @@
-//! Kafka's offset requests.
+//! The methods of [`Broker`] for Kafka's offset requests, such as OffsetCommit and OffsetFetch. Each finds the group's
+//! partition of `__consumer_offsets`, and passes the request to its [`GroupPartition`].
 
 use std::sync::Arc;
 
@@ -64,6 +65,7 @@ impl Broker {
         if !self.has_offsets() {
             return Ok(());
         }
+
         let GroupPartition(shard) = self.load(group, false).await?;
         shard.acknowledged().await?;
         let mut is_stable = Ok(true);

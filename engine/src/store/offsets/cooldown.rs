@@ -1,14 +1,15 @@
-//! Keeps work that is always due from taking a whole core.
+//! Pauses a background job in proportion to its running time, so that a job that is always due does not take a whole
+//! core.
 
 use std::time::{Duration, Instant};
 
 use crate::machine::sync::Mutex;
 use crate::scheduler::Due;
 
-/// Work that is always due takes one part in this many of a core.
+/// A job starts at most once in this multiple of its running time, and so takes at most this fraction of a core.
 const COOLDOWN_FACTOR: u32 = 8;
 
-/// A pause after some work.
+/// The end of the current pause, if one was started.
 #[derive(Default)]
 pub(super) struct Cooldown(Mutex<Option<Instant>>);
 
@@ -25,7 +26,7 @@ impl Cooldown {
         *self.0.lock() = Some(Instant::now() + pause);
     }
 
-    /// [`Due::Now`] if the pause is over.
+    /// When the pause ends. It is [`Due::Now`] if the pause is over.
     pub(super) fn end(&self) -> Due {
         match *self.0.lock() {
             Some(end) if Instant::now() < end => Due::At(end),

@@ -1,8 +1,12 @@
-//! Loads one partition and keeps it current, as leader and as follower.
+//! Loads one partition of `__consumer_offsets` into memory and keeps it current, as leader and as follower.
 //!
-//! The state is the result of the records below an offset. It is extended only by records whose offsets follow without a
-//! gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or a change of the
-//! log start offset, the partition is loaded again. Once a block of its checkpoint is found damaged, it is replayed.
+//! The state is the result of all records below some offset. It is extended only by records whose offsets follow
+//! without a gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or
+//! a change of the log start offset, the partition is loaded again.
+//!
+//! A load resumes from the partition's checkpoint and applies the records after it, the *tail*. Without a usable
+//! checkpoint it replays the whole log. A checkpoint's blocks are read on demand, so damage may show late, and then
+//! also causes a replay.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -34,42 +38,46 @@ const REPLAYED_BYTES_PER_STATE_BYTE: u64 = 16;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
 const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
 
-/// Reading a block for each of this many batches takes a fraction of a second on any disk.
+/// A tail of up to this many batches may read one checkpoint block for each. That takes a fraction of a second on any
+/// disk.
 const FEW_BATCHES: u64 = 256;
 const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 
+/// One partition, with its state and the pauses of its background jobs.
 pub(super) struct Followed {
     pub(super) partition: Partition,
-    /// `None` until a load has succeeded. Held during a load.
+    /// `None` until a load has succeeded. The lock is held during a load.
     pub(super) state: Mutex<Option<Applied>>,
-    /// Started if the log has lost the batch that a checkpoint would end with.
+    /// Delays the next checkpoint, after the log had lost the batch that a checkpoint would end with.
     pub(super) checkpointing: Cooldown,
-    /// A follower that copies a compacted log meets a gap in every append.
+    /// Limits repeated loads. A follower that copies a compacted log meets a gap in every append.
     pub(super) loading: Cooldown,
     pub(super) merging: Cooldown,
 }
 
+/// The result of applying all records below `next`.
 pub(super) struct Applied {
     pub(super) groups: Groups,
     pub(super) log_start_offset: Offset,
-    /// The next offset to apply. A checkpoint can put it above a high watermark that a restart has set back.
+    /// The next offset to apply. After a restart has set the high watermark back, a checkpoint can put this offset
+    /// above it.
     pub(super) next: Offset,
     /// A version of the log that has all applied records.
     pub(super) version: LogVersion,
     /// The partition's latest role.
     role: Role,
-    /// The log end offset when the role was last seen as a follower's or as new. A leader applies its own records after it,
-    /// however many, and keeps its state.
+    /// The end of the records that came from another leader. A long backlog below this offset may be loaded instead of
+    /// applied. A leader's own records, above it, are always applied, however many there are.
     inherited_end: Offset,
     /// When the state was loaded or last extended.
     pub(super) changed_ms: i64,
-    /// False if replay refuses the log, so that a load is no faster than following.
+    /// False if replay refuses the log. A load is then no faster than applying the records.
     can_replay: bool,
     /// The segment in which the checkpoint file ends, if this state has read or written one.
     pub(super) anchor: Option<Anchor>,
-    /// That file, unless it may have been replaced since.
+    /// The checkpoint file, unless it may have been replaced since.
     pub(super) file: Option<Updatable>,
-    /// The size of the batches that were applied after that checkpoint.
+    /// The size of the batches that were applied after the checkpoint.
     pub(super) tail_bytes: u64,
     /// The number of those batches, without markers.
     pub(super) tail_batches: u64,
@@ -99,8 +107,8 @@ impl Followed {
         &self.partition.0.context
     }
 
-    /// Locks the state at the high watermark, and loads it if necessary. A follower may have truncated the log during the
-    /// call, which only the next call finds.
+    /// Locks the state and brings it up to the high watermark, with a load if necessary. If a follower truncates the
+    /// log during the call, only the next call notices.
     pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
         let mut state = self.state.lock();
         let mut is_checkpoint_damaged = false;
@@ -108,9 +116,10 @@ impl Followed {
             && !applied.catch_up(&self.partition)?
         {
             is_checkpoint_damaged = applied.groups.is_damaged();
-            // Freed first, so that the load needs no second map.
+            // Free the old state first, so that the load does not need memory for two.
             *state = None;
         }
+
         match MutexGuard::try_map(state, Option::as_mut) {
             Ok(applied) => Ok(applied),
             Err(state) => {
@@ -129,14 +138,15 @@ impl Followed {
     ) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
         loop {
             let applied = self.current()?;
-            // After a failure, the next round replays the log, and that state needs no reads.
+            // A failed read marks the checkpoint as damaged. The next round then replays the log, and a replayed state
+            // needs no reads.
             if wanted.iter().all(|part| applied.groups.read(*part)) {
                 return Ok(applied);
             }
         }
     }
 
-    /// Like [`current`](Self::current), but gives up where that would load or fail.
+    /// Like [`current`](Self::current), but returns `None` instead of loading or failing.
     pub(super) fn warm(&self) -> Option<MappedMutexGuard<'_, Applied>> {
         self.caught_up(self.state.lock())
     }
@@ -146,6 +156,7 @@ impl Followed {
         self.state.try_lock().is_some_and(|state| self.caught_up(state).is_some())
     }
 
+    /// Like [`warm`](Self::warm), for a caller that already holds the lock.
     pub(super) fn caught_up<'a>(
         &self,
         state: MutexGuard<'a, Option<Applied>>,
@@ -154,6 +165,7 @@ impl Followed {
         matches!(applied.catch_up(&self.partition), Ok(true)).then_some(applied)
     }
 
+    /// Converts an error for the store's caller.
     pub(super) fn explain(&self, error: ReadError) -> StoreError {
         match error {
             ReadError::Log(error) if error.is_transient() => StoreError::Storage(Arc::new(error)),
@@ -166,7 +178,8 @@ impl Followed {
 }
 
 impl Applied {
-    /// The state before the first record. It must be created before the log is read, to notice every later truncation.
+    /// The state before the first record. Create it before reading the log, so that its version shows every later
+    /// truncation.
     fn empty(partition: &Partition) -> Self {
         let role = partition.role();
         let view = settled_view(partition.log());
@@ -201,11 +214,13 @@ impl Applied {
             }
             Self::replay(partition)
         })?;
+
         let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
         tracing::info!(partition = %name, from_checkpoint, elapsed_ms, "loaded committed offsets");
         Ok(applied)
     }
 
+    /// Loads from the checkpoint, and applies the tail.
     fn resume(partition: &Partition) -> Result<Self, Mismatch> {
         if !partition.0.context.settings.has_checkpoints() {
             return Err(Mismatch::Absent);
@@ -213,13 +228,16 @@ impl Applied {
         let empty = Self::empty(partition);
         let log = partition.log();
         let checkpoint = OffsetsCheckpoint::read(log, &|end, bytes| is_replay_faster(log, end, bytes))?;
-        // Each batch of the tail may need another block, and many of those are read faster in order.
+
+        // Each batch of the tail may need another block of the checkpoint. For a long tail, reading all blocks in order
+        // is faster.
         let seeks_max = FEW_BATCHES.max(checkpoint.file.map_or(0, |file| file.len) / BYTES_PER_SEEK);
         if has_more_batches(&log.view(), checkpoint.end_offset, seeks_max)?
             && !checkpoint.groups.read(Wanted::All)
         {
             return Err(DAMAGED);
         }
+
         let mut applied = Self {
             groups: Groups::new(Arc::new(checkpoint.groups), checkpoint.live_bytes, checkpoint.pending),
             next: checkpoint.end_offset,
@@ -243,13 +261,15 @@ impl Applied {
         if end <= applied.next {
             return Ok(applied);
         }
+
         match load_offsets(log, Some(end)).map(GroupedMap::new) {
             Ok(map) => {
                 let live_bytes = map.live_bytes();
                 let pending = map.pending();
                 applied.groups = Groups::new(Arc::new(map), live_bytes, pending);
             }
-            // Replay refuses a key without a record type, as Kafka does. Following the log is slower, and skips it.
+            // Like Kafka, replay refuses a key without a record type. Applying the records one by one is slower, but
+            // skips such a key.
             Err(error) if is_bad_key(&error) => {
                 tracing::warn!(%error, "reading the offsets record by record");
                 applied.can_replay = false;
@@ -266,40 +286,47 @@ impl Applied {
         if self.groups.is_damaged() {
             return Ok(false);
         }
+
         let log = partition.log();
         let role = partition.role();
         if role != self.role || role.leader_epoch.is_none() {
             self.role = role;
             self.inherited_end = log.log_end_offset();
         }
+
         if log.change_since(&self.version, self.next) != LogChange::Appended {
             let version = settled_view(log).version();
-            // Records that compaction has removed above the applied ones show as a gap.
+            // Compaction may have removed records that are not applied yet. `apply` notices that as a gap.
             if !version.change_since(&self.version, self.next).keeps_state() {
                 return Ok(false);
             }
             self.version = version;
         }
+
         let offsets = log.offsets();
         if self.next >= offsets.high_watermark {
             return Ok(true);
         }
+
         if self.can_replay
             && self.next < self.inherited_end
             && is_replay_faster(log, self.next, self.groups.committed.below.bytes() as u64)
         {
             return Ok(false);
         }
+
         self.changed_ms = partition.0.context.now_ms();
         self.apply(log.view(), false)
     }
 
-    /// Returns whether it has reached the view's high watermark, and not stopped at a gap or a damaged block.
+    /// Applies records up to the view's high watermark. Returns false if it has stopped early, at a gap or a damaged
+    /// block.
     fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, ReadError> {
         let high_watermark = view.offsets().high_watermark;
         let limits = view.limits.clone();
         let options = ConsumeOptions { control_records: true, limits, ..ConsumeOptions::default() };
         let mut records = view.into_records(self.next, Isolation::ReadUncommitted).options(options);
+
         while let Some(record) = records.next()? {
             let at = record.offset;
             if at != self.next && !allows_gaps {
@@ -319,7 +346,8 @@ impl Applied {
     }
 }
 
-/// A log that has failed or was closed truncates no more, so any view of it is settled.
+/// A view in which no truncation is under way. A log that has failed or was closed cannot truncate any more, so any
+/// view of it will do.
 fn settled_view(log: &Log) -> LogView {
     log.settled_view().unwrap_or_else(|_| log.view())
 }
@@ -343,7 +371,7 @@ fn has_more_batches(view: &LogView, from: Offset, count: u64) -> Result<bool, Er
     Ok(batches > count)
 }
 
-/// The high watermark, or the start of the batch that it divides.
+/// The offset up to which whole batches can be read: the high watermark, or the start of the batch that it divides.
 fn readable_end(view: &LogView) -> Result<Offset, Error> {
     let offsets = view.offsets();
     let end = offsets.high_watermark;

@@ -1,4 +1,5 @@
-//! Reads and writes of one loaded partition.
+//! [`GroupPartition`]: the reads and writes that a group coordinator makes on one loaded partition of
+//! `__consumer_offsets`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use crate::store::topic::partition::{Ack, Partition};
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 
-/// The most that a record takes besides its key and value.
+/// The most bytes that a record takes besides its key and value.
 const RECORD_OVERHEAD: usize = 24;
-/// A deletion in all groups lets other requests run after this many.
+/// A deletion in all groups releases the lock after this many groups, so that other requests can run.
 const GROUPS_PER_LOCK: Threshold<usize> = Threshold::new(128, &[1]);
 
 /// A record's key, and its value unless it is a tombstone.
@@ -99,6 +100,7 @@ impl GroupPartition {
         };
         let state = self.0.lock_with(&wanted)?;
         let groups = &state.groups;
+
         let fetched = |name: TopicPartition, commit: Option<OffsetCommit>| {
             if require_stable && groups.is_pending(group, &name) {
                 return (name, FetchedOffset::Unstable);
@@ -176,7 +178,8 @@ impl GroupPartition {
         let groups = match indexed {
             Some(groups) => groups,
             None => {
-                // The index may still count the many groups of an earlier topic with this name. The listing completes a new one.
+                // The index may have given up on this topic because an earlier topic of the same name had many groups.
+                // Start a new index, which the listing completes.
                 self.0.lock()?.groups.restart_topic_index();
                 self.0.listing()?.ids_for(topic)
             }
@@ -213,6 +216,7 @@ impl GroupPartition {
         if self.0.committing.lock().get(group).is_some_and(|last| *last >= state.next) {
             return Ok(false);
         }
+
         let groups = &state.groups;
         let committed = groups.offsets(group);
         let expired = committed
@@ -227,7 +231,8 @@ impl GroupPartition {
         self.append(keys.into_iter().map(|key| Ok((key?, None))), None, false)
     }
 
-    /// Returns the acknowledgement of the last batch. Unless `is_atomic`, it writes as many as it needs.
+    /// Appends records, and returns the acknowledgement of the last batch. With `is_atomic` they must fit in one batch.
+    /// Otherwise as many batches are written as they need.
     fn append(
         &self,
         records: impl IntoIterator<Item = Encoded>,
@@ -237,8 +242,9 @@ impl GroupPartition {
         let partition = self.partition();
         let limit = partition.0.batch_bytes_max.load(Ordering::Relaxed);
         let timestamp = partition.0.context.now_ms();
+
         let write = |mut batch: BatchBuilder| {
-            // Kafka's base sequence is always 0, also without a producer.
+            // Kafka writes the base sequence 0, even without a producer.
             let producer = transaction.map_or(ProducerIdAndEpoch::NONE, |transaction| transaction.producer);
             batch.producer(producer.producer_id, producer.producer_epoch, 0);
             if transaction.is_some() {
@@ -249,6 +255,7 @@ impl GroupPartition {
             self.0.check()?;
             partition.append_from(AppendOrigin::Coordinator, &mut batch, guard)
         };
+
         let mut batch = None;
         let mut bytes = HEADER_LEN;
         for record in records {
@@ -263,6 +270,7 @@ impl GroupPartition {
                 drop(batch.take().map(write).transpose()?);
                 bytes = HEADER_LEN + size;
             }
+
             let record = NewRecord { timestamp, key: Some(&key), value: value.as_deref(), headers: &[] };
             batch
                 .get_or_insert_with(|| BatchBuilder::new(Offset(0)))
@@ -273,6 +281,7 @@ impl GroupPartition {
     }
 }
 
+/// Selects all of a group's data for a read.
 fn whole(group: &str) -> Wanted<'_> {
     Wanted::Group(group.as_bytes())
 }

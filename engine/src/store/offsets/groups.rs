@@ -1,4 +1,7 @@
-//! The groups of one partition, and how each record changes them (Kafka's OffsetMetadataManager).
+//! The consumer groups of one partition of `__consumer_offsets`, and how each record changes them (Kafka's
+//! `OffsetMetadataManager`).
+//!
+//! An offset that is committed in a transaction is *pending* until the transaction's marker commits or discards it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
@@ -22,9 +25,9 @@ use crate::types::{ProducerId, TopicPartition};
 
 /// The size of an offset's key without its two names.
 const KEY_BYTES: usize = 10;
-/// A lookup of a committed offset takes about as long as passing this many of its group.
+/// Looking up one committed offset takes about as long as scanning this many offsets of its group.
 const SCANNED_PER_LOOKUP: usize = 16;
-/// A transaction with fewer offsets of a group looks each one up.
+/// A transaction that commits fewer offsets than this for a group always looks each one up.
 const SCANNING_ENTRIES_MIN: Threshold<usize> = Threshold::new(4, &[1]);
 
 /// The result of an offset fetch for one partition.
@@ -40,7 +43,8 @@ pub enum FetchedOffset {
 
 type Entries = BTreeMap<TopicPartition, StoredOffset>;
 
-/// A group exists while it has metadata or an offset. A query needs a successful [`read`](Self::read) of its part.
+/// The state of all groups. A group exists while it has metadata or an offset. Before a query, call
+/// [`read`](Self::read) for the part that it needs.
 pub(super) struct Groups {
     pub(super) committed: Layer,
     /// The index of `committed` by topic.
@@ -49,7 +53,7 @@ pub(super) struct Groups {
     live_bytes: u64,
     /// The offsets of open transactions, by group. No map in it is empty.
     pending: HashMap<String, BTreeMap<ProducerId, Entries>>,
-    /// About their memory.
+    /// The estimated memory of the pending offsets.
     pending_bytes: u64,
     /// The groups in each open transaction.
     transactions: HashMap<ProducerId, BTreeSet<String>>,
@@ -63,12 +67,13 @@ pub(super) struct GroupListing {
 }
 
 impl GroupListing {
-    /// Reads all groups. Call it before `ids` or `groups`. `None` if the checkpoint is damaged.
+    /// Reads all groups from the checkpoint. Call it before `ids` or `groups`. Returns `None` if the checkpoint is
+    /// damaged.
     pub(super) fn read(self) -> Option<Self> {
         self.committed.read(Wanted::All).then_some(self)
     }
 
-    /// Sorted. Some of them may no longer exist.
+    /// The ids of all groups. Some of these groups may no longer exist.
     pub(super) fn ids(&self) -> BTreeSet<String> {
         let committed = self.committed.ids().into_iter().map(|id| decode_utf8(id).into_owned());
         committed.chain(self.pending.iter().cloned()).cold_collect()
@@ -111,7 +116,7 @@ impl Groups {
         groups
     }
 
-    /// Returns false if the checkpoint is damaged there.
+    /// Reads a part of the checkpoint into memory. Returns false if that part is damaged.
     #[must_use]
     pub(super) fn read(&self, wanted: Wanted<'_>) -> bool {
         self.committed.read(wanted)
@@ -130,7 +135,8 @@ impl Groups {
         }
     }
 
-    /// The groups that may have a committed or pending offset for a topic. `None` if that takes a [listing](Self::listing).
+    /// The groups that may have a committed or pending offset for a topic. Returns `None` if only a
+    /// [listing](Self::listing) can tell.
     pub(super) fn ids_for(&self, topic: &str) -> Option<BTreeSet<String>> {
         let mut ids = self.by_topic.get(topic)?;
         ids.extend(self.pending.keys().cloned());
@@ -146,7 +152,7 @@ impl Groups {
         Some(Arc::clone(&self.by_topic))
     }
 
-    /// Returns a group's metadata if the group exists.
+    /// Returns `None` if the group does not exist, and otherwise its metadata, if it has any.
     pub(super) fn find(&self, group: &str) -> Option<Option<ClassicGroup>> {
         find(&self.committed, group, !self.is_stable(group))
     }
@@ -198,7 +204,7 @@ impl Groups {
         self.live_bytes
     }
 
-    /// About the memory of all offsets. It does not depend on how they were loaded, or on when they were merged.
+    /// The estimated memory of all offsets. It does not depend on how they were loaded, or on when they were merged.
     pub(super) fn offset_bytes(&self) -> usize {
         (self.live_bytes + self.pending_bytes) as usize
     }
@@ -215,14 +221,17 @@ impl Groups {
             }
             return Ok(());
         }
+
         let stored = record.key.unwrap_or_default();
         if is_untyped(stored) {
             return Ok(());
         }
         let key = Key::parse(stored)?;
-        // Values are decoded later, and must not fail then. Others are not kept, but a load would refuse a malformed one.
+        // Validate the record now. Offsets are decoded later, when that must not fail. Other values are not kept, but a
+        // load would refuse a malformed one.
         check_offsets_record(key, stored, record.value)
             .map_err(|(part, fault)| format!("{part}: {fault}"))?;
+
         match key {
             Key::Offset(key) => {
                 let group = decode_utf8(key.group);
@@ -257,13 +266,15 @@ impl Groups {
         }
     }
 
-    /// Has the effect of [`commit`](Self::commit) for each entry. Unless their group is much larger, one pass over it replaces the lookups.
+    /// Has the effect of [`commit`](Self::commit) for each entry. Unless the group is much larger than `entries`, it
+    /// scans the group once instead of looking up each entry.
     fn commit_all(&mut self, group: &str, mut entries: Entries) {
         let id = group.as_bytes();
         let scanned_max = entries.len().saturating_mul(SCANNED_PER_LOOKUP);
         if entries.len() < SCANNING_ENTRIES_MIN.get() || !self.committed.has_at_most(id, scanned_max) {
             return entries.into_iter().for_each(|(name, offset)| self.commit(group, name, offset));
         }
+
         if !self.read(Wanted::Group(id)) {
             return;
         }
@@ -278,6 +289,7 @@ impl Groups {
         self.committed.set_offsets(id, entries);
     }
 
+    /// Adds a pending offset.
     fn hold(&mut self, producer: ProducerId, group: &str, name: TopicPartition, offset: StoredOffset) {
         let producers = match self.pending.get_mut(group) {
             Some(producers) => producers,
@@ -287,6 +299,7 @@ impl Groups {
         if entries.is_empty() {
             self.transactions.entry(producer).or_default().insert(group.to_owned());
         }
+
         let added_bytes = pending_bytes(&name, &offset);
         let key_bytes = added_bytes - offset.value.len() as u64;
         self.pending_bytes += added_bytes;
@@ -294,6 +307,7 @@ impl Groups {
             entries.insert(name, offset).map_or(0, |old| key_bytes + old.value.len() as u64);
     }
 
+    /// Applies a tombstone, which deletes both the pending and the committed offsets of a partition.
     fn remove(&mut self, group: &str, name: TopicPartition) {
         if let Some(producers) = self.pending.get_mut(group) {
             producers.retain(|_, entries| {
@@ -304,6 +318,7 @@ impl Groups {
                 self.pending.remove(group);
             }
         }
+
         if self.read(Wanted::Offset(group.as_bytes(), &name))
             && let Some(old) = self.committed.get(group.as_bytes(), &name)
         {
@@ -313,9 +328,10 @@ impl Groups {
         }
     }
 
+    /// Applies a marker, which commits or discards a transaction's pending offsets.
     fn complete(&mut self, producer: ProducerId, is_committed: bool) {
         for group in self.transactions.remove(&producer).unwrap_or_default() {
-            // Tombstones may have removed its offsets.
+            // Tombstones may have removed all pending offsets of the group.
             let Some(producers) = self.pending.get_mut(&group) else { continue };
             let entries = producers.remove(&producer).unwrap_or_default();
             if producers.is_empty() {
@@ -330,7 +346,8 @@ impl Groups {
     }
 }
 
-/// Accounts for a new offset, and returns true, unless the old one has a later record. That happens only when a transaction commits.
+/// Updates the index and the size for a new offset, and returns true. Returns false instead if the old offset comes
+/// from a later record, which can happen only when a transaction commits.
 fn count_commit(
     by_topic: &TopicGroups,
     live_bytes: &mut u64,

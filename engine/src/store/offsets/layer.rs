@@ -1,4 +1,7 @@
-//! The changes of committed offsets and groups, above an immutable state.
+//! Holds the recent changes to committed offsets and groups, above an immutable state.
+//!
+//! A query looks at the changes first, and then at the state below. So applying a record never modifies the large
+//! state. A [merge](super::merge) later folds the changes into it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
@@ -11,17 +14,17 @@ use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, StoredOffset, Wan
 use crate::throttle::Pacer;
 use crate::types::TopicPartition;
 
-/// About the memory of a changed group and of a changed offset, without their strings.
+/// The estimated memory of a changed group, and of a changed offset, without their strings.
 const GROUP_BYTES: usize = 900;
 pub(super) const OFFSET_BYTES: usize = 150;
 
-/// A clone is a snapshot, and takes constant time. While one exists, a change copies the table of groups, and the
-/// changes of its own group.
+/// A clone is a snapshot, and takes constant time. While a clone exists, the next change copies the map of groups, and
+/// the changes of the group that it affects.
 #[derive(Clone)]
 pub(super) struct Layer {
     pub(super) below: Arc<dyn Mergeable>,
     groups: Arc<HashMap<Arc<[u8]>, Arc<ChangedGroup>>>,
-    /// About the memory of `groups`.
+    /// The estimated memory of `groups`.
     changed_bytes: usize,
     /// The number of offsets in `groups`.
     changed_offsets: usize,
@@ -29,7 +32,7 @@ pub(super) struct Layer {
 
 #[derive(Clone, Default)]
 struct ChangedGroup {
-    /// `Some(None)` hides the metadata below.
+    /// `None` if the metadata is unchanged. `Some(None)` hides the metadata below.
     metadata: Option<Option<Vec<u8>>>,
     /// `None` hides the offset below.
     offsets: BTreeMap<TopicPartition, Option<StoredOffset>>,
@@ -44,7 +47,8 @@ impl Layer {
         self.changed_bytes
     }
 
-    /// Moves the changes below, and returns the state there. The caller can replace it with an equal one.
+    /// Makes the whole layer the immutable state below a new, empty layer, and returns that state. The caller can later
+    /// replace it with a merged state of equal content.
     pub(super) fn freeze(&mut self) -> Arc<dyn Mergeable> {
         *self = Self::above(Arc::new(self.clone()));
         Arc::clone(&self.below)
@@ -68,7 +72,7 @@ impl Layer {
         for (name, offset) in &offsets {
             self.changed_bytes += OFFSET_BYTES + name.topic.len() + offset.value.len();
         }
-        // A map is built from sorted keys without a search for each.
+        // Collecting sorted keys builds the map without a search for each.
         let offsets = offsets.into_iter().map(|(name, offset)| (name, Some(offset))).collect();
         self.change(group, |changed| changed.offsets = offsets);
     }
@@ -126,6 +130,8 @@ impl CommittedGroups for Layer {
     fn offsets(&self, group: &[u8]) -> SortedOffsets<'_> {
         let below = self.below.offsets(group);
         let Some(changed) = self.groups.get(group) else { return below };
+
+        // Merge the two sorted sequences. A change replaces or hides the offset below it.
         let mut below = below.peekable();
         let mut changes = changed.offsets.iter().peekable();
         Box::new(iter::from_fn(move || {
@@ -166,7 +172,7 @@ impl Mergeable for Layer {
     }
 
     fn unwritten_bytes(&self) -> usize {
-        // Each changed group is assumed to be in another leaf.
+        // Assume that each changed group is in a different leaf of the tree.
         let replaced = self.below.unwritten_bytes() + self.groups.len() * BLOCK_BYTES.get();
         replaced.min(self.below.bytes()).max(self.changed_offsets * PACKED_OFFSET_BYTES)
     }

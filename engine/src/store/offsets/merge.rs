@@ -1,12 +1,15 @@
-//! Merges a partition's changes into the state below them, and writes the result as its checkpoint.
+//! Merges the recent changes of a partition of `__consumer_offsets` into the immutable state below them, and writes the
+//! result as the partition's checkpoint.
 //!
-//! 1. Under the partition's lock, the changes are frozen, and later ones go to a new layer.
-//! 2. Without the lock, they are merged into a copy of the blocks that they change.
-//! 3. Under the lock, the merged state replaces the frozen one, unless a load has.
+//! 1. Under the partition's lock, the changes are frozen, and later changes go to a new layer.
+//! 2. Without the lock, the frozen changes are merged into copies of the blocks that they affect.
+//! 3. Under the lock, the merged state replaces the frozen state, unless a load has replaced it already.
 //! 4. The checkpoint is written, if one is due.
 //!
-//! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time. In the background,
-//! steps 2 and 4 are throttled, and end when the store stops or the topic is deleted.
+//! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time. In the
+//! background, steps 2 and 4 are throttled, and end when the store stops or the topic is deleted.
+//!
+//! The *tail* is the part of the log after the checkpoint, which the next load has to apply.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -26,30 +29,33 @@ use crate::store::topic::catalog::TopicState;
 use crate::threshold::Threshold;
 use crate::throttle::{Pacer, UNPACED};
 
-/// Changes are merged once they take this much memory, and this fraction of that of the state below them. Soon after
-/// a merge, they may take as much as that state.
+/// Changes are merged once they take this much memory, and also the state's size divided by [`CHANGED_FRACTION`]. Soon
+/// after a merge, they may instead grow to the state's whole size.
 const CHANGED_BYTES_MIN: u64 = 1 << 20;
 const CHANGED_FRACTION: u64 = 4;
-/// A checkpoint takes a sync, so a running store waits for this multiple of the minimum.
+/// A checkpoint costs a sync, so a running store waits until the tail has this multiple of
+/// `redrive.checkpoint.min.bytes`.
 const CHECKPOINT_STEP: u64 = 4;
-/// A state of this size waits only for the minimum. Most records of its tail change another offset, which makes them slower to apply.
+/// A state of this size gets a checkpoint without that multiple. Most records of its tail change different offsets,
+/// which makes them slower to apply.
 const LARGE_STATE_BYTES: Threshold<usize> = Threshold::new(32 << 20, &[300]);
-/// A load prefers a replay to a checkpoint whose tail is more than about this fraction of the log.
+/// A load replays the log instead of using a checkpoint whose tail is larger than about the log's size divided by this.
 const USABLE_TAIL_FRACTION: u64 = 16;
-/// An update of this size is written however short its log is.
+/// A checkpoint update of up to this size counts as cheap, however short the log is.
 const SMALL_UPDATE_BYTES: Threshold<u64> = Threshold::new(2 << 20, &[0]);
 /// A log without a new record for this long is idle.
 const IDLE_MS: Threshold<u64> = Threshold::new(10_000, &[0, 200]);
-/// The pause after the log had lost the batch that a checkpoint would end with.
+/// The pause before another attempt, if the log has lost the batch that a checkpoint would end with.
 const UNANCHORED_PAUSE: Duration = Duration::from_secs(10);
 
 impl Followed {
-    /// When the changes are to be merged, unless more come.
+    /// When the changes are due to be merged, if no further changes come.
     pub(super) fn merge_due(&self, applied: &Applied) -> Option<Due> {
         let committed = &applied.groups.committed;
         let bytes_min = self.context().settings.standby.checkpoint_bytes_min.min(CHANGED_BYTES_MIN);
         let changed_bytes = committed.changed_bytes() as u64;
         let below_bytes = committed.below.bytes() as u64;
+
         if changed_bytes > bytes_min.max(below_bytes) {
             Some(Due::Now)
         } else if changed_bytes > bytes_min.max(below_bytes / CHANGED_FRACTION) {
@@ -60,7 +66,7 @@ impl Followed {
         }
     }
 
-    /// When a checkpoint is to be written, unless more records come.
+    /// When a checkpoint is due, if no further records come.
     pub(super) fn checkpoint_due(&self, applied: &Applied, occasion: Occasion) -> Option<Due> {
         let context = self.context();
         if !context.settings.has_checkpoints()
@@ -69,10 +75,12 @@ impl Followed {
         {
             return None;
         }
+
         let bytes_min = context.settings.standby.checkpoint_bytes_min;
         if occasion == Occasion::Closing {
             return self.payoff(applied).due(occasion, bytes_min);
         }
+
         let is_large = applied.groups.committed.below.bytes() >= LARGE_STATE_BYTES.get();
         let step = if is_large { 1 } else { CHECKPOINT_STEP };
         match self.payoff(applied).due(occasion, bytes_min.saturating_mul(step))? {
@@ -81,30 +89,36 @@ impl Followed {
         }
     }
 
+    /// Weighs the bytes that a new checkpoint would save the next load against the bytes that it would write.
     fn payoff(&self, applied: &Applied) -> Payoff {
         let log = self.partition.log();
         if !applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view())) {
             return Payoff { saved_bytes: log.size(), cost_bytes: 0, discount: None };
         }
+
         let saved_bytes = applied.tail_bytes;
         let update_bytes = applied.groups.committed.unwritten_bytes() as u64;
         let usable_tail_bytes = log.size() / USABLE_TAIL_FRACTION;
-        // Replacements of the file can write as much again as the updates.
+        // An update is appended to the file, which is rewritten whenever it has grown too much. That can double the
+        // bytes written.
         let cost_bytes = if saved_bytes >= applied.tail_batches * BLOCK_BYTES.get() as u64 {
             // Commits of this size replace much of each block that they change, so waiting would save few writes.
             update_bytes
         } else if update_bytes <= SMALL_UPDATE_BYTES.get().max(usable_tail_bytes) {
             2 * update_bytes
         } else {
-            // At that rate, a larger update would be too old for most loads. So it waits until the log is idle.
+            // A large update would be paid for only by a tail too long for most loads to use. So it waits until the log
+            // is idle.
             u64::MAX
         };
+
         let is_idle = self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS.get();
         let from = if is_idle {
             Due::Now
         } else {
             Due::WallClock(applied.changed_ms.saturating_add_unsigned(IDLE_MS.get()))
         };
+
         Payoff { saved_bytes, cost_bytes, discount: Some(Discount { cost_bytes: usable_tail_bytes, from }) }
     }
 
@@ -121,7 +135,7 @@ impl Followed {
         None
     }
 
-    /// The pacer of the background jobs.
+    /// A function that throttles a background job, and cancels it when the store stops or the topic is deleted.
     fn pacer(&self, topic: &TopicState) -> impl Fn(u64) -> ControlFlow<()> {
         let throttle = &self.context().checkpoint_throttle;
         let is_cancelled = || {
@@ -132,7 +146,8 @@ impl Followed {
         move |bytes| throttle.pace(bytes, &is_cancelled)
     }
 
-    /// Steps 1 to 3. `None` if the merge was cancelled, or the state came from a checkpoint that turns out to be damaged.
+    /// Takes steps 1 to 3. Returns `None` if the merge was cancelled, or if the state came from a checkpoint that turns
+    /// out to be damaged.
     fn merge_changes(
         &self,
         mut applied: MappedMutexGuard<'_, Applied>,
@@ -142,19 +157,22 @@ impl Followed {
         drop(applied);
         tracing::debug!(partition = %self.partition.topic_partition(), "merging committed offsets");
         let tree = self.merging.after(|| frozen.merged(pace)).ok().map(Arc::new);
+
         if let Some(tree) = &tree
             && let Some(mut applied) = self.lock_if_above(&*frozen)
         {
             applied.groups.committed.below = tree.clone();
         }
-        // The follow job sees any damage, and schedules a replay. And the changes that came during the merge were compared with
-        // the frozen state, which is larger.
+        // Run the follow job again, for two reasons. It notices any damage, and schedules a replay. And it decides
+        // again whether a merge is due, because during this merge it compared new changes with the frozen state, which
+        // is larger.
         self.partition.follow_soon();
         // The old state is freed here, outside the lock.
         tree
     }
 
-    /// Reads the whole tree. Then builds the index by topic again if that is due, and `tree` is still below the changes.
+    /// Reads the whole tree into memory. Then rebuilds the index by topic, if that is due and `tree` is still the state
+    /// below the changes.
     fn rebuild_topic_index(&self, tree: &GroupTree, pace: Pacer<'_>) {
         if tree.clone().fully_loaded(pace).is_err() {
             return self.partition.follow_soon();
@@ -168,20 +186,23 @@ impl Followed {
 
     /// Merges the changes and writes a checkpoint if that is due now, and otherwise returns when it will be.
     pub(super) fn checkpoint(&self, topic: &TopicState, occasion: Occasion) -> Result<Option<Due>, Error> {
-        // A follower that has fallen behind loads now, so that its next start does not.
+        // When closing, a follower that has fallen behind loads now, so that its next start does not have to.
         let may_load = occasion == Occasion::Closing
             && self.context().settings.has_checkpoints()
             && self.state.lock().is_some();
+
         let applied = if may_load { self.current().ok() } else { self.warm() };
         let Some(applied) = applied else { return Ok(None) };
         match self.checkpoint_due(&applied, occasion) {
             Some(Due::Now) => {}
             later => return Ok(later),
         }
+
         let pacer = self.pacer(topic);
         let pace = if occasion == Occasion::Closing { UNPACED } else { &pacer };
         match self.write_checkpoint(topic, applied, occasion, pace) {
-            // Only damage ends an unpaced write, and no later job would replace the file. The second attempt starts with a replay.
+            // An unthrottled write is cancelled only by a damaged checkpoint, and no later job would replace that file.
+            // So try again, which starts with a replay.
             Err(Error::Cancelled) if may_load => self.checkpoint(topic, occasion),
             Err(Error::Cancelled) => {
                 self.partition.follow_soon();
@@ -205,7 +226,8 @@ impl Followed {
         let pending = applied.groups.all_pending();
         let earlier = applied.anchor.clone();
         let merged = self.merge_changes(applied, pace).ok_or(Error::Cancelled)?;
-        // The cost was an estimate, which is too low for scattered changes of a large group.
+        // Check again whether the checkpoint is due. Its cost was an estimate, which is too low for scattered changes
+        // in a large group.
         if self
             .lock_if_above(&*merged)
             .is_some_and(|applied| self.checkpoint_due(&applied, occasion) != Some(Due::Now))
@@ -215,7 +237,8 @@ impl Followed {
 
         let log = self.partition.log();
         let anchor = Anchor::new(log, end_offset, earlier.as_ref(), pace)?;
-        // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
+        // Check for a truncation only after reading the anchor, which could otherwise describe other records at the
+        // same offsets.
         if log.change_since(&version, end_offset) == LogChange::MustReload {
             tracing::debug!(partition = %log.topic_partition(), "the log was truncated while its offsets were merged");
             return Ok(());
@@ -224,6 +247,7 @@ impl Followed {
             self.checkpointing.start(UNANCHORED_PAUSE);
             return Ok(());
         };
+
         let groups = GroupTree::clone(&merged);
         let checkpoint =
             OffsetsCheckpoint { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending };
@@ -234,13 +258,16 @@ impl Followed {
         }
         let written = checkpoint.write(log, pace);
         drop(files);
-        // A failed write may have replaced the file too, and a concurrent load may have opened the old one.
+
+        // Forget the old file, even after a failed write, which may have replaced it too. A concurrent load may have
+        // opened it since.
         if !matches!(written, Err(Error::Cancelled))
             && let Some(applied) = &mut *self.state.lock()
         {
             applied.file = None;
         }
         let (tree, file, placement) = written?;
+
         let tree = Arc::new(tree);
         if let Some(mut applied) = self.lock_if_above(&*merged) {
             applied.groups.committed.below = tree.clone();
@@ -249,14 +276,15 @@ impl Followed {
             applied.tail_bytes -= tail_bytes;
             applied.tail_batches -= tail_batches;
         }
-        // Frequent updates leave no work for the merge job. A replacement has visited every block already, so it can afford another pass.
+        // Frequent checkpoints leave the merge job nothing to do, so it never rebuilds the index by topic. Do that here
+        // after a whole file was written, which has visited every block anyway.
         if occasion == Occasion::Running && placement == Placement::All {
             self.rebuild_topic_index(&tree, pace);
         }
         Ok(())
     }
 
-    /// Locks the state if it still consists of changes above `below`.
+    /// Locks the state, if its immutable part is still `below`.
     fn lock_if_above(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, Applied>> {
         let applied = MutexGuard::try_map(self.state.lock(), Option::as_mut).ok()?;
         std::ptr::addr_eq(Arc::as_ptr(&applied.groups.committed.below), below).then_some(applied)

@@ -1,4 +1,7 @@
-//! The positions of named readers: Kafka's committed offsets, with the reader as the group.
+//! Positions, with which a store's own readers remember where to resume.
+//!
+//! A position is stored as one of Kafka's committed offsets, with the reader's name as the group. It is set in a
+//! transaction, so that it moves atomically with the records that the reader has produced.
 
 use std::sync::Arc;
 
@@ -41,7 +44,8 @@ impl Transaction {
         if next < 0 {
             return Err(StoreError::InvalidConfig(format!("position {next} is negative; use 0 or more")));
         }
-        // The id keeps a topic that is created again from inheriting the position.
+
+        // Store the topic id, so that a new topic of the same name does not inherit the position.
         let topic_id = topic.id().map(|id| id.0);
         let commit = OffsetCommit { topic_id, ..OffsetCommit::new(next, engine.context().now_ms()) };
         let mut key = Vec::new();
@@ -50,6 +54,7 @@ impl Transaction {
             .encode(&mut key)
             .and_then(|()| commit.encode(&mut value))
             .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
+
         let partition = Offsets::partition(engine.catalog(), reader, true)?;
         self.push_position(Position {
             gate: Arc::clone(&topic.state.position_commits),
@@ -85,6 +90,7 @@ impl Store {
                 Err(_) if self.0.context().is_closed() => return Err(StoreError::Closed),
                 Err(_) => break self.replayed_position(reader, &name[0])?,
             }
+
             let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();
             let seen = offsets.map(|offsets| (offsets.offsets().high_watermark, offsets));
             match broker.fetch_offsets(reader, Some(&name), may_wait).await?.pop() {
@@ -92,17 +98,20 @@ impl Store {
                 Some((_, FetchedOffset::Unstable)) => {
                     let Some((end, offsets)) = seen else { continue };
                     let now = offsets.offsets();
-                    // With no transaction open, the offset is from an idempotent producer, and no marker will come.
+                    // If no transaction is open, the pending offset is from an idempotent producer, and no marker will
+                    // ever come.
                     may_wait = now.high_watermark != end || now.last_stable_offset != end;
                     if may_wait {
-                        // Any marker may end the transaction. Those that set the reader's other positions do not matter.
+                        // Ask again after any new record. Waiting until no transaction is open would also wait for
+                        // those that set the reader's other positions.
                         offsets.wait_for(end, ReadUncommitted).await?;
                     }
                 }
                 _ => break None,
             }
         };
-        // The answer may be about a later topic with the same name.
+
+        // Fail if the topic was deleted, because the answer may then be about a later topic with the same name.
         topic.partition(partition)?;
         let is_of_topic =
             |commit: &OffsetCommit| commit.topic_id.zip(topic.id()).is_none_or(|(a, b)| a == b.0);
@@ -110,7 +119,7 @@ impl Store {
         Ok(commit.filter(is_of_topic).map(|commit| commit.offset).filter(|offset| *offset >= 0))
     }
 
-    /// For a store that is read-only or has failed.
+    /// Reads a position in a store that is read-only or has failed, and so serves no requests.
     fn replayed_position(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
         if self.0.catalog().topic(CONSUMER_OFFSETS_TOPIC).is_none() {
             return Ok(None);

@@ -1,4 +1,7 @@
-//! The partitions of `__consumer_offsets` in a store, and the jobs that keep them current.
+//! Keeps track of a store's partitions of `__consumer_offsets`, and runs the background jobs that keep them current.
+//!
+//! Every partition has an in-memory state that follows its log. A partition that this store leads also has a *shard*,
+//! which serves requests for as long as that leadership lasts.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -22,7 +25,8 @@ use crate::types::TopicPartition;
 
 /// Kafka's default for `offsets.topic.num.partitions`.
 const KAFKA_PARTITIONS: i32 = 50;
-/// A request holds the state for less than this, and a load usually for longer.
+/// How long the follow job waits for a partition's state. A request holds it for less than this, and a load usually for
+/// longer.
 const LOCK_WAIT: Duration = Duration::from_millis(5);
 
 impl TopicConfig {
@@ -37,7 +41,7 @@ impl TopicConfig {
 pub(crate) struct Offsets {
     /// The partitions that this store leads, by number.
     shards: Mutex<BTreeMap<i32, Arc<Shard>>>,
-    /// All partitions, by serial number. Taken after `shards`.
+    /// All partitions, by serial number. This lock is taken after `shards`.
     followed: Mutex<BTreeMap<usize, Arc<Followed>>>,
 }
 
@@ -54,7 +58,8 @@ impl Offsets {
 
     // ---- jobs ----
 
-    /// Applies a partition's new records, which bounds those that a request has to apply, and schedules the long work.
+    /// Applies a partition's new records, so that a request finds few left to apply. Then schedules any long work that
+    /// is due.
     pub(crate) fn follow(&self, partition: &Partition) {
         let number = partition.topic_partition().partition;
         let mut shards = self.shards.lock();
@@ -63,15 +68,18 @@ impl Offsets {
             shards.remove(&number);
         }
         drop(shards);
+
         if partition.leader_epoch().is_some() && !shard.as_ref().is_some_and(|shard| shard.is_loaded()) {
-            // The load follows the partition when it has succeeded.
+            // A leader's load job does this itself, once it has succeeded.
             return;
         }
+
         let followed = self.followed(partition);
         let Some(state) = followed.state.try_lock_for(LOCK_WAIT) else { return partition.follow_soon() };
         let Some(applied) = followed.caught_up(state) else {
             return partition.schedule(Work::RebuildOffsets, followed.loading.end());
         };
+
         if let Some(shard) = shard {
             shard.committing.lock().retain(|_, last| *last >= applied.next);
         }
@@ -88,7 +96,8 @@ impl Offsets {
         self.shard(partition).ok()?.load()
     }
 
-    /// Loads a partition before a request needs it. A request does not wait for this, but loads by itself.
+    /// Loads a partition again before a request needs it. A request does not wait for this job to start, but loads by
+    /// itself.
     pub(crate) fn rebuild(&self, partition: &Partition) -> Result<Option<Due>> {
         let followed = self.followed(partition);
         if let due @ Due::At(_) = followed.loading.end() {
@@ -115,13 +124,14 @@ impl Offsets {
     /// Frees the state of a store that has stopped.
     pub(crate) fn stop(&self, context: &Context) {
         self.shards.lock().clear();
-        // The positions of a read-only store are still read.
+        // A read-only store keeps its state, because its positions can still be read.
         if !matches!(context.check(), Err(StoreError::ReadOnly)) || context.is_closed() {
             self.followed.lock().clear();
         }
     }
 
-    /// Frees the partitions, if their topic was deleted. The caller keeps it from being created again.
+    /// Frees the partitions if their topic was deleted. The caller must keep the topic from being created again during
+    /// the call.
     pub(crate) fn forget_deleted(&self, catalog: &Catalog) {
         if catalog.topic(CONSUMER_OFFSETS_TOPIC).is_none() {
             self.shards.lock().clear();
@@ -149,6 +159,7 @@ impl Offsets {
         self.shards.lock().retain(|_, shard| !shard.has_failed());
     }
 
+    /// The shards of all partitions that this store leads.
     pub(super) fn led(&self, catalog: &Catalog) -> Vec<Arc<Shard>> {
         let Some(topic) = catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return Vec::new() };
         let partitions = topic.partitions.read().clone();
@@ -176,7 +187,8 @@ impl Offsets {
 
     fn followed(&self, partition: &Partition) -> Arc<Followed> {
         let mut all = self.followed.lock();
-        // A job may still have a partition whose topic was deleted. Its entry would keep the files open.
+        // A job may still hold a partition whose topic was deleted. Do not register it, because that would keep its
+        // files open.
         if partition.is_deleted() {
             return Arc::new(Followed::new(partition));
         }
@@ -184,10 +196,12 @@ impl Offsets {
     }
 }
 
+/// The number of partitions over which groups are hashed.
 fn partition_count(topic: Option<&TopicState>) -> i32 {
     let Some(topic) = topic else { return 1 };
     let count = topic.config.read().partitions;
-    // Gaps mean that this is one broker's share of a cluster.
+    // If partition numbers are missing, this directory is one broker's share of a cluster, which probably has Kafka's
+    // default.
     if topic.partitions.read().len() == count as usize { count } else { count.max(KAFKA_PARTITIONS) }
 }
 
@@ -199,11 +213,12 @@ fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
         Some(topic) if topic.is_count_fixed.load(Ordering::Acquire) => return Ok(()),
         Some(topic) if !is_unfinished(&topic) => topic,
         found => {
-            // Without `segment.bytes`, so that it is compacted by its dead data.
+            // Leave `segment.bytes` unset, so that the topic is compacted as soon as most of it is superseded.
             let config = TopicConfig::partitions(partition_count(found.as_deref())).compacted();
             catalog.configure(CONSUMER_OFFSETS_TOPIC, config, false)?
         }
     };
+
     let _directory = catalog.directory()?;
     topic.is_count_fixed.store(true, Ordering::Release);
     Ok(())

@@ -1,4 +1,7 @@
-//! One partition during one leadership, in which its log only grows or is compacted.
+//! Serves one partition of `__consumer_offsets` during one leadership.
+//!
+//! While a store leads a partition, its log is never truncated. So a read is valid if the leadership is the same before
+//! and after it. A new leadership gets a new shard, which shares the loaded state with the old one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,18 +18,19 @@ use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Partition, Role};
 use crate::types::{Offset, TopicPartition};
 
-/// The time after which a load that an I/O error has failed is repeated.
+/// The time after which a load is repeated if it has failed with an I/O error.
 const RETRY_MS: i64 = 10_000;
 
 pub(super) struct Shard {
     pub(super) partition: Partition,
     pub(super) role: Role,
     followed: Arc<Followed>,
-    /// The result of the first load, which a warm follower has done before it was elected.
+    /// The result of the first load. A follower that was up to date has done that load before it was elected.
     loaded: OnceLock<Result<()>>,
     /// The Unix time in ms at which an I/O error failed that load.
     failed_ms: OnceLock<i64>,
-    /// The last offset of each group's recent commits, including all that are not applied yet. Taken after the state.
+    /// The log offset of each group's latest commit, for at least the commits that are not applied yet. This lock is
+    /// taken after that of the state.
     pub(super) committing: Mutex<HashMap<String, Offset>>,
 }
 
@@ -69,8 +73,10 @@ impl Shard {
         matches!(self.loaded.get(), Some(Err(_)))
     }
 
+    /// Waits for the first load.
     pub(super) async fn loaded(&self) -> Result<()> {
-        // The thread that loads may be busy with another partition.
+        // If the state is already current, do not wait for the load job, whose thread may be busy with another
+        // partition.
         if self.loaded.get().is_none() && self.followed.is_warm_now() {
             self.finish_load(Ok(()));
         }
@@ -98,18 +104,19 @@ impl Shard {
         applied.map_err(|error| self.followed.explain(error))
     }
 
-    /// All groups at the high watermark. Other requests can run while the checkpoint is read.
+    /// All groups at the high watermark. The checkpoint is read without the lock, so other requests can run.
     pub(super) fn listing(&self) -> Result<GroupListing> {
         loop {
             let listing = self.lock()?.groups.listing();
-            // After a failure, the next lock replays the log.
+            // If the read fails, the next round's `lock` replays the log.
             if let Some(listing) = listing.read() {
                 return Ok(listing);
             }
         }
     }
 
-    /// Runs the first load, and returns when it must be repeated. After it, each request loads by itself if necessary.
+    /// Runs the first load, and returns when to repeat it if it has failed. After the first load, each request loads by
+    /// itself if necessary.
     pub(super) fn load(&self) -> Option<Due> {
         let context = self.followed.context();
         if self.loaded.get().is_none() {

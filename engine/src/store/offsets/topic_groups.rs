@@ -1,7 +1,8 @@
-//! The groups that have committed offsets for each topic, so that deleting a topic does not visit the groups of all others.
+//! An index from each topic to the groups that have committed offsets for it. With it, deleting a topic need not visit
+//! every group.
 //!
-//! A load does not build this index. It has the offsets that were added since, until the first merge or deletion adds the others.
-//! After many deletions, a merge builds it again.
+//! A load does not build the index. At first it has only the offsets that were added since the load, and the first
+//! merge or topic deletion *completes* it with the older offsets. After many deletions, a merge builds it again.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,12 +11,13 @@ use crate::replay::CommittedGroups;
 use crate::threshold::Threshold;
 use crate::transaction_log::decode_utf8;
 
-/// A topic with more groups gets no list, which bounds the memory. Its deletion visits all groups.
+/// A topic with more groups than this gets no list, which bounds the memory. Deleting such a topic visits all groups.
 const LISTED_GROUPS_MAX: Threshold<usize> = Threshold::new(32, &[1]);
 
 type GroupIds = BTreeSet<Box<[u8]>>;
 
-/// It may name groups whose offsets are gone. The lock lets a scan add groups while requests go on.
+/// The index may name groups whose offsets are gone. It has its own lock, so that a scan can add groups while requests
+/// continue.
 #[derive(Default)]
 pub(super) struct TopicGroups(Mutex<Index>);
 
@@ -39,7 +41,7 @@ impl TopicGroups {
         self.0.lock().is_complete
     }
 
-    /// Returns `None` if only a visit to all groups can tell.
+    /// The groups that may have offsets for a topic. Returns `None` if only a visit to all groups can tell.
     pub(super) fn get(&self, topic: &str) -> Option<BTreeSet<String>> {
         let index = self.0.lock();
         if !index.is_complete {
@@ -72,7 +74,8 @@ impl TopicGroups {
         !index.is_complete || index.deletions > index.topics.len() / 2
     }
 
-    /// Adds a state that is no older than the index, and was read whole.
+    /// Completes the index with all offsets of `committed`. That state must be no older than the index, and must have
+    /// been read whole.
     pub(super) fn complete(&self, committed: &dyn CommittedGroups) {
         for group in committed.ids() {
             let mut previous = None;

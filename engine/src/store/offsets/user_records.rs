@@ -1,8 +1,9 @@
 //! Checks the records that users write to `__consumer_offsets` themselves.
 //!
 //! Such writes are allowed, because a program may keep Kafka's offsets, or data of its own, in that topic. A key that
-//! does not start with one of Kafka's record types is no group's, and its record is skipped when the topic is read. Any
-//! other record must be readable, or no position in its partition would be.
+//! does not start with one of Kafka's record types belongs to no group, and its record is skipped when the topic is
+//! read. Every other record must be well-formed, because a single malformed record would make all offsets in its
+//! partition unreadable.
 
 use crate::batch::{BatchFrame, Decompressor, Limits};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key};
@@ -25,14 +26,17 @@ pub(crate) fn check_record(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(
     Err(StoreError::invalid_name(CONSUMER_OFFSETS_TOPIC, reason))
 }
 
-/// A batch that cannot be read passes, because the log rejects it with the reason.
+/// Checks each record of a batch. A batch that cannot be parsed passes here, because the log then rejects it with a
+/// better reason.
 pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
     let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
-    // Kafka holds back the offsets of every batch with a producer id until a marker, which this one never gets.
+    // Kafka keeps the offsets of every batch with a producer id pending until a marker. A batch outside a transaction
+    // never gets one.
     let stays_pending = frame.producer_id().is_some() && !frame.is_transactional();
     let Ok(batch) = frame.verify() else { return Ok(()) };
     let mut decompressor = Decompressor::new();
     let Ok(records) = batch.records(&mut decompressor, limits) else { return Ok(()) };
+
     for record in records.map_while(Result::ok) {
         check_record(record.key, record.value)?;
         let is_offset = matches!(record.key.map(Key::parse), Some(Ok(Key::Offset(_))));

@@ -1,4 +1,5 @@
-//! The memory limit of a table.
+//! Enforces a table's memory limit. Each of its parts, such as the index of one partition, holds a share of one common
+//! budget.
 
 use std::sync::atomic::Ordering;
 
@@ -28,7 +29,8 @@ impl Budget {
         self.limit.map(|limit| limit.saturating_sub(self.used()))
     }
 
-    /// Changes a part's share from `held` to `wanted`, or changes nothing. `keys` is for the error, and runs only then.
+    /// Changes a part's share from `held` to `wanted`. If that exceeds the limit, it fails and changes nothing. `keys`
+    /// counts the keys for the error message, and is called only then.
     pub(super) fn resize(
         &self,
         held: &mut u64,

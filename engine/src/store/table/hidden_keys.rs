@@ -1,18 +1,22 @@
-//! The keys whose live records in some partitions do not count.
+//! The set of keys that counting and iterating must not take from every partition.
+//!
+//! If a key is in several partitions of a table, only its newest record counts. Its live records in the other
+//! partitions are *hidden*.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// A key with live records that do not count.
+/// Which live records of one key are hidden.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hidden {
-    /// The partition whose record counts. `None` if a tombstone decides.
+    /// The partition whose record counts. It is `None` if the newest record is a tombstone.
     pub(super) except: Option<i32>,
-    /// The number of live records that do not count.
+    /// The number of hidden records.
     pub(super) count: u32,
 }
 
-/// A map that snapshots share. A clone copies only the changes that were made while an earlier clone existed.
+/// A map that snapshots share cheaply. While `base` is shared, changes go to a small second map, which is all that a
+/// clone copies.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HiddenKeys {
     base: Arc<HashMap<Box<[u8]>, Hidden>>,
@@ -29,17 +33,19 @@ impl HiddenKeys {
         }
     }
 
-    /// All keys, some of them twice, and some that were removed.
+    /// All keys. The result may repeat a key, and may include keys that were removed.
     pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.base.keys().chain(self.changes.keys()).map(|key| &**key)
     }
 
     pub(super) fn set(&mut self, key: Box<[u8]>, hidden: Option<Hidden>) {
-        // At the square root, copying the changes for each clone has cost about as much as copying the base once.
+        // Once the changes number the square root of the base, copying them for each clone has cost about as much as
+        // copying the base once.
         if Arc::strong_count(&self.base) > 1 && self.changes.len() < self.base.len().isqrt() {
             self.changes.insert(key, hidden);
             return;
         }
+
         let base = Arc::make_mut(&mut self.base);
         for (key, hidden) in std::mem::take(&mut self.changes).into_iter().chain([(key, hidden)]) {
             match hidden {

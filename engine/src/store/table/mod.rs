@@ -1,7 +1,9 @@
-//! The latest committed value of each key of a topic.
+//! Tables, which give the latest committed value of each key of a topic.
 //!
-//! Writers know nothing of tables. A read first compares the log with the snapshot that it has, and scans what is new, so
-//! it sees every commit that has returned. Work that grows with the keys runs in the background.
+//! Writers know nothing of tables. A read first compares the log with the table's snapshot of it, and scans any new
+//! records, so it sees every commit that has returned. Work that grows with the number of keys runs in the background.
+//!
+//! Start with `table`, and follow a read through `state` to `partition`.
 //!
 //! | file | job |
 //! |---|---|
@@ -9,10 +11,10 @@
 //! | `upkeep` | merges, rebuilds and checkpoints its index |
 //! | `budget` | the memory limit |
 //! | `shared_keys` | decides between partitions that have the same key |
-//! | `hidden_keys` | holds those decisions for counting and iterating |
+//! | `hidden_keys` | holds the results of `shared_keys`, for counting and iterating |
 //! | `state` | one table, with all its partitions |
 //! | `skip` | tells which partitions cannot have a key |
-//! | `tombstones` | finds those that compaction must keep |
+//! | `tombstones` | finds the tombstones that compaction must keep |
 //! | `reader` | tells a transaction whether a key has changed |
 //! | `registry` | the open tables of a store |
 //! | `table`, `snapshot`, `options` | the public types |

@@ -1,4 +1,4 @@
-//! Options for a table.
+//! [`TableOptions`]: a table's memory limit, cache, threads and checkpoints.
 
 /// Options for [`Topic::table_with`](crate::Topic::table_with). They are not stored.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,11 @@
-//! Keeps the snapshot of one partition current. These steps run under its `progress` lock, where readers wait for them.
+//! Keeps a table's index of one partition up to date with the log.
+//!
+//! Readers get an immutable version of the index. *Catching up* scans the new records, adds them as a layer, and
+//! publishes a new version. If the log has changed in another way, the partition is loaded again. These steps run under
+//! the `progress` lock, where readers wait for them. Slower work is in [`upkeep`](super::upkeep).
+//!
+//! A version's *placement* says whether all its keys are in the partition that the default partitioner gives them. If
+//! they are, lookups of other keys can skip the partition.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -17,13 +24,14 @@ use crate::table::{Placement, RecentRecords};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Above this many layers, commits and reads alternate too fast to leave all merges to the background.
+/// Above this many layers, a reader merges some itself, because commits and reads alternate too fast for the
+/// background.
 const LAYERS_MAX: Threshold<usize> = Threshold::new(24, &[1, 3]);
 /// The most entries that a reader merges or checks, besides those of new records.
 const READER_ENTRIES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 6]);
-/// A lookup searches the records of this many new offsets in a list, before it adds a layer for them.
+/// A lookup searches up to this many new offsets in a plain list, instead of adding a layer for them.
 const RECENT_OFFSETS_MAX: Threshold<i64> = Threshold::new(512, &[0, 3]);
-/// While another thread is adding that layer, the list may grow to this multiple. Waiting would take longer.
+/// While another thread is catching up, the list may grow to this multiple, because waiting would take longer.
 const RECENT_GROWTH_MAX: i64 = 8;
 
 /// A partition at one moment.
@@ -31,16 +39,18 @@ const RECENT_GROWTH_MAX: i64 = 8;
 pub(super) struct Version {
     pub(super) number: i32,
     pub(super) snapshot: TableSnapshot,
-    /// Two versions with the same `loads` differ only by the records between their offsets, and by keys that the later has lost.
+    /// The number of loads so far. Two versions with the same number differ only by the records between their offsets,
+    /// and by keys that the later version has lost.
     pub(super) loads: u64,
-    /// With the same `rebuilds` and the same log start offset, the later has lost none.
+    /// The number of rebuilds since the load. If this and the log start offset are unchanged, a later version has lost
+    /// no keys.
     pub(super) rebuilds: u64,
-    /// `None` until its keys are checked.
+    /// `None` until the keys have been checked.
     pub(super) placement: Option<Placement>,
 }
 
 impl Version {
-    /// Checks the keys that have a record at or above an offset.
+    /// The placement of the keys that have a record at or above `from`.
     pub(super) fn placement_from(&self, from: Offset, partition_count: i32) -> Result<Placement> {
         let belongs_here = |key: &[u8]| partition_for(key, partition_count) == self.number;
         Ok(Placement { partition_count, is_default: self.snapshot.all_keys_from(from, belongs_here)? })
@@ -54,24 +64,27 @@ pub(super) struct TablePartition {
     pub(super) partition_count: AtomicI32,
     pub(super) settings: TableSettings,
     pub(super) budget: Arc<Budget>,
-    /// `None` before a load has succeeded. Replaced under `progress`, and read without a lock.
+    /// `None` until a load has succeeded. It is replaced under the `progress` lock, and read without a lock.
     pub(super) version: ArcSwapOption<Version>,
-    /// Held during a rebuild or a checkpoint. Taken before `progress`.
+    /// Held during a rebuild or a checkpoint. It is taken before `progress`.
     pub(super) maintaining: Mutex<()>,
     /// Held during a catch-up.
     pub(super) progress: Mutex<Progress>,
-    /// Whether the last catch-up failed. Only a read repeats it, because it may be long and fail again. Set under `progress`.
+    /// Whether the last catch-up failed. Only a read then repeats it, because it may take long and fail again. It is
+    /// set under `progress`.
     has_failed: AtomicBool,
 }
 
+/// The bookkeeping of a partition's index.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     loads: u64,
-    /// Its share of the budget.
+    /// The partition's share of the budget.
     memory_bytes: u64,
-    /// The bytes of the log that all its scans have read.
+    /// The bytes of the log that all scans have read.
     pub(super) scanned_bytes: u64,
-    /// The value of `scanned_bytes` up to which a checkpoint would spare the next load.
+    /// The part of `scanned_bytes` that the existing checkpoint covers. A new checkpoint would spare the next load the
+    /// rest.
     pub(super) checkpointed_bytes: u64,
     /// When a checkpoint of this index was last read or written.
     pub(super) checkpointed_at: Option<Instant>,
@@ -81,9 +94,10 @@ pub(super) struct Progress {
     pub(super) checkpoint_needs_rewrite: bool,
     /// Whether the last merge failed. Only the job for long merges repeats it, after a backoff.
     pub(super) has_merge_failed: bool,
-    /// Whether the next load must make the smallest index, which a checkpoint and its tail are not.
+    /// Whether the next load must make the smallest possible index. It then ignores the checkpoint, because that and
+    /// the later records make a larger index.
     pub(super) is_short_of_memory: bool,
-    /// Versions that the background frees, so that no reader has to unmap an index or a segment.
+    /// Old versions, kept for the background to free, so that no reader has to unmap an index or a segment.
     pub(super) retained: Vec<Arc<Version>>,
 }
 
@@ -94,7 +108,7 @@ impl Progress {
         }
     }
 
-    /// Notes that a checkpoint would spare all that the latest scan has read, because it has made a new index.
+    /// Resets the checkpoint's bookkeeping for a new index. No checkpoint covers what was scanned to make it.
     pub(super) fn start_index(&mut self, snapshot: &TableSnapshot) {
         self.checkpointed_bytes = self.scanned_bytes - snapshot.scanned_bytes();
         self.checkpointed_at = snapshot.checkpoint().is_used.then(Instant::now);
@@ -150,11 +164,12 @@ impl TablePartition {
         self.has_failed.store(has_failed, Ordering::Relaxed);
     }
 
-    /// The records that the log has gained since a version, if they are so few that a lookup does without a catch-up.
+    /// The records that the log has gained since `version`, if they are so few that a lookup can search them instead of
+    /// catching up.
     #[inline]
     pub(super) fn recent_records(&self, version: &Version) -> Option<Arc<RecentRecords>> {
         let offsets_max = match self.progress.is_locked() {
-            // Upkeep resumes only after a catch-up.
+            // After a failure, force a catch-up, because the background work resumes only after one has succeeded.
             _ if self.has_failed() => 0,
             true => RECENT_GROWTH_MAX * RECENT_OFFSETS_MAX.get(),
             false => RECENT_OFFSETS_MAX.get(),
@@ -162,7 +177,8 @@ impl TablePartition {
         version.snapshot.recent_records(self.partition.log(), offsets_max)
     }
 
-    /// The latest version and its [recent records](Self::recent_records), unless it is current.
+    /// The latest version and its [recent records](Self::recent_records). Returns `None` if that version is current, or
+    /// too far behind.
     pub(super) fn version_with_recent(&self) -> Option<(Arc<Version>, Arc<RecentRecords>)> {
         let log = self.partition.log();
         let version = self.version.load_full().filter(|version| !version.snapshot.is_current(log))?;
@@ -177,13 +193,15 @@ impl TablePartition {
         caught_up
     }
 
-    /// Like [`catch_up`](Self::catch_up), but where that would load the partition, it leaves it unloaded.
+    /// Like [`catch_up`](Self::catch_up), but if that would need a load, it leaves the partition unloaded and returns
+    /// `None`.
     pub(super) fn scan_tail(&self, progress: &mut Progress) -> Result<Option<Arc<Version>>> {
         let log = self.partition.log();
         let Some(old) = self.version.load_full() else { return Ok(None) };
         if old.snapshot.is_current(log) {
             return Ok(Some(old));
         }
+
         let Some(snapshot) = old.snapshot.follow(log)? else {
             self.unload(progress);
             return Ok(None);
@@ -192,6 +210,7 @@ impl TablePartition {
         if let Some(Placement { partition_count, is_default: true }) = old.placement {
             version.placement = Some(version.placement_from(old.snapshot.offset(), partition_count)?);
         }
+
         let scanned_bytes = version.snapshot.scanned_bytes();
         if version.snapshot.layer_count() > LAYERS_MAX.get()
             && let Some(merge) = version.snapshot.claim_due_layers(READER_ENTRIES_MAX.get())
@@ -210,6 +229,8 @@ impl TablePartition {
         progress.loads += 1;
         let mut version =
             Version { number: self.number(), snapshot, loads: progress.loads, rebuilds: 0, placement: None };
+
+        // Find the placement if that is cheap. Otherwise the background finds it later.
         let count = self.partition_count.load(Ordering::Relaxed);
         let checkpoint = version.snapshot.checkpoint();
         version.placement = match version.snapshot.checkpointed_placement() {
@@ -218,10 +239,12 @@ impl TablePartition {
                 Some(version.placement_from(checkpoint.end_offset, count)?)
             }
             Some(known) if known.partition_count == count => Some(known),
-            // A check would read the batches that the load has skipped, or keep the reader waiting.
+            // A check would read the batches that the checkpoint has let the load skip, or would keep the reader
+            // waiting too long.
             _ if checkpoint.is_used || version.snapshot.entries() > READER_ENTRIES_MAX.get() => None,
             _ => Some(version.placement_from(Offset(0), count)?),
         };
+
         let version = self.publish(progress, version, scanned_bytes)?;
         progress.start_index(&version.snapshot);
         progress.is_short_of_memory = false;
@@ -257,12 +280,13 @@ impl TablePartition {
         progress.retained.clear();
         self.budget.release(&mut progress.memory_bytes);
         if was_loaded {
-            // The background loads it again.
+            // Have the background load the partition again.
             self.partition.follow_soon();
         }
     }
 
-    /// Frees the index if a new load could need less memory than it does, or than catching it up would.
+    /// Frees the index, unless a new load would be no smaller: it is current, has one layer, and holds nothing that was
+    /// deleted.
     pub(super) fn unload_unless_smallest(&self) {
         let mut progress = self.progress.lock();
         let is_smallest = |version: &Arc<Version>| {

@@ -1,6 +1,7 @@
-//! Reads keys for a transaction, and tells later whether they have changed.
+//! Reads a table's keys for a transaction, and lets its commit find out whether they have changed since.
 //!
-//! A key's version is made of offsets, which compaction and a new index leave as they are.
+//! A read returns the key's version, which consists of log offsets. Compaction and a rebuild of the index keep offsets,
+//! so they cause no false conflict.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub(crate) struct TableReader(pub(super) Arc<TableState>);
 /// The records that a key had when it was read.
 #[derive(Debug)]
 pub(crate) struct KeyVersion {
-    /// One for each partition that had a record of the key.
+    /// An entry for each partition that had a record of the key.
     holders: Vec<PartitionVersion>,
     /// The partition whose value the key had. `None` if it had no value.
     value_partition: Option<i32>,
@@ -29,13 +30,14 @@ pub(crate) struct KeyVersion {
 #[derive(Debug)]
 struct PartitionVersion {
     partition: i32,
-    /// Whether its latest record had a value.
+    /// Whether the key's latest record there had a value.
     is_live: bool,
-    /// An offset after that record, and not after any later record of the key.
+    /// An offset above that record, such that any later record of the key is at or above it.
     end: Offset,
 }
 
-/// A key's latest record in one partition. It keeps the version, so that the value and the offsets are of the same moment.
+/// A key's latest record in one partition. It keeps the index version, so that the value and the offsets belong to the
+/// same moment.
 struct Found {
     version: Arc<Version>,
     /// The records that the log had gained since that version.
@@ -45,7 +47,7 @@ struct Found {
 }
 
 impl Found {
-    /// An offset after the record, and not after any later record of the key.
+    /// An offset above the record, such that any later record of the key is at or above it.
     fn end(&self, key: &[u8]) -> Result<Offset> {
         if let Some(recent) = &self.recent {
             return Ok(recent.end);
@@ -79,7 +81,8 @@ impl KeyVersion {
         self.holders.iter().any(|holder| holder.partition == partition && offset < holder.end)
     }
 
-    /// Tombstones are left out, because compaction removes them.
+    /// The partitions in which the key had a value. Tombstones are left out, because compaction may remove them, which
+    /// is no change.
     fn live_holders(&self) -> impl Iterator<Item = &PartitionVersion> {
         self.holders.iter().filter(|holder| holder.is_live)
     }
@@ -142,7 +145,7 @@ impl TableReader {
         StoreError::Conflict { topic: self.0.topic.name.clone(), key: key.to_vec() }
     }
 
-    /// Also returns whether the key has a record that `earlier` lacks.
+    /// Returns a key's value and version, and whether the key has a record that `earlier` lacks.
     fn read_since(
         &self,
         key: &[u8],
@@ -150,7 +153,7 @@ impl TableReader {
     ) -> Result<(Option<Region>, KeyVersion, bool)> {
         let partitions = self.0.all_partitions()?;
         let mut found = self.find(&partitions, key, true)?;
-        // Only records in an index can be ranked.
+        // If several partitions have the key, their records must be ranked, which is possible only for indexed records.
         if found.len() > 1 && found.iter().any(|found| found.recent.is_some()) {
             found = self.find(&partitions, key, false)?;
         }
@@ -161,7 +164,8 @@ impl TableReader {
             let partition = found.version.number;
             let end = found.end(key)?;
             holders.push(PartitionVersion { partition, is_live: found.value.is_some(), end });
-            // Even a tombstone for a key without a value counts: it could outrank what the transaction writes to another partition.
+            // Even a new tombstone for a key without a value is a change: it could outrank what the transaction writes
+            // to another partition.
             if let Some(earlier) = earlier {
                 is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == partition) {
                     Some(holder) => holder.end != end && found.is_at_or_after(key, holder.end)?,
@@ -176,7 +180,8 @@ impl TableReader {
         Ok((live.map(|(_, value)| value), KeyVersion { holders, value_partition }, is_rewritten))
     }
 
-    /// Looks a key up in each partition that may have it, in ascending order.
+    /// Looks a key up in each partition that may have it, in ascending order. With `may_use_recent`, a few new records
+    /// are searched instead of being indexed first.
     fn find(&self, partitions: &Partitions, key: &[u8], may_use_recent: bool) -> Result<Vec<Found>> {
         let mut found = Vec::new();
         partitions.for_key(key, |partition| {

@@ -1,4 +1,6 @@
-//! The open tables of a store.
+//! Keeps track of a store's open tables, and passes background jobs and events, such as compaction, on to them.
+//!
+//! It holds only weak references, so a table is freed with its user's last handle.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -30,6 +32,7 @@ impl Tables {
         let mut all = self.0.lock();
         let open = all.entry(topic.name.clone()).or_default();
         open.retain(|table| table.strong_count() > 0);
+
         let tables = Vec::from_iter(open.iter().filter_map(Weak::upgrade));
         let known = tables.iter().find(|table| Arc::ptr_eq(&table.topic, topic) && table.options == options);
         let table = known.cloned().unwrap_or_else(|| {
@@ -37,7 +40,9 @@ impl Tables {
             open.push(Arc::downgrade(&table));
             table
         });
-        // Released before `tables`, which may by now have the last reference to one, and then frees its indexes.
+
+        // Unlock before `tables` is dropped. It may hold the last reference to a table by now, and freeing an index
+        // takes long.
         drop(all);
         table
     }
@@ -64,12 +69,14 @@ impl Tables {
         move |log, now_ms| self.before_compaction(&catalog, log, now_ms)
     }
 
-    /// Prepares for a compaction pass at `now_ms`, whose range has been chosen.
+    /// Prepares for a compaction pass at `now_ms`, whose range has been chosen: brings the tables up to date, and tells
+    /// the log which tombstones to keep.
     fn before_compaction(&self, catalog: &Catalog, log: &Log, now_ms: i64) {
         let partition = log.topic_partition();
         let topic = catalog.topic(&partition.topic);
         let tables = Vec::from_iter(topic.iter().flat_map(|topic| self.of_topic(topic)));
         tables.iter().for_each(|table| table.before_compaction(partition.partition));
+
         let kept = match &topic {
             _ if is_internal(&partition.topic) => Ok(KeptTombstones::None),
             Some(topic) => kept_tombstones(topic, &tables, partition.partition, now_ms),
@@ -95,7 +102,8 @@ impl Tables {
         for topic in topics {
             let tables = Vec::from_iter(self.of_topic(&topic));
             if may_write && !tables.is_empty() {
-                // The job takes this lock again, and would wait behind a call that adds partitions.
+                // Copy the list, because the job takes this lock again, and would deadlock behind a call that adds
+                // partitions.
                 let partitions = topic.partitions.read().clone();
                 for partition in partitions.values() {
                     catalog
@@ -105,7 +113,7 @@ impl Tables {
                 }
             }
             tables.iter().for_each(|table| table.release());
-            // Waits for a checkpoint that a caller's thread began before the store stopped.
+            // Wait for a checkpoint that a caller's thread began before the store stopped.
             drop(topic.table_files.lock());
         }
     }
@@ -114,7 +122,8 @@ impl Tables {
         self.named(&topic.name).filter(move |table| Arc::ptr_eq(&table.topic, topic))
     }
 
-    /// Takes each table only when it is reached, so that the others can be freed during its work.
+    /// The open tables of a topic. Each is upgraded only when the iterator reaches it, so that the others can be freed
+    /// during its work.
     fn named(&self, topic: &str) -> impl Iterator<Item = Arc<TableState>> + use<> {
         let open = self.0.lock().get(topic).cloned().unwrap_or_default();
         open.into_iter().filter_map(|table| table.upgrade())

@@ -1,8 +1,12 @@
-//! Keys that are in several partitions, after partitions were added or because the writer chose so.
+//! Decides which record counts when a key is in several partitions of a table. That happens after partitions were
+//! added, or because a writer chose so.
 //!
-//! Each partition has a latest record for such a key, and the newest of those decides: see [`Newest`]. A lookup asks
-//! those that may have it. Counting and iterating need the keys whose live records are hidden by another partition's, so
-//! [`SharedKeys`] finds them by reading the partitions in order, and then keeps up by checking only the keys of new records.
+//! Each of those partitions has a latest record for the key, and the newest of them decides; see [`Newest`]. Its live
+//! records in the other partitions are *hidden*.
+//!
+//! A lookup simply asks each partition that may have the key. Counting and iterating need all keys that have hidden
+//! records. [`SharedKeys`] first finds those by reading the partitions in order, and then keeps up by checking only the
+//! keys of new records.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -22,15 +26,16 @@ use crate::types::Offset;
 
 /// The memory for a shared key besides its bytes: its slot in a map that may be half full, and its allocation.
 const ENTRY_BYTES: u64 = 64;
-/// The shared keys that are decided in one read of the partitions. Their copies are outside the budget. A large table has at most
-/// [`ROUNDS_MAX`] such reads.
+/// The number of shared keys that are decided in one round, which reads all partitions. It bounds the copies of the
+/// keys, which are outside the budget. A large table takes more keys per round, so that it needs at most [`ROUNDS_MAX`]
+/// rounds.
 const ROUND_KEYS: Threshold<usize> = Threshold::new(1 << 18, &[1]);
 const ROUNDS_MAX: usize = 8;
 /// Looking up and ranking one key takes about as long as reading this many entries in order.
 const ENTRIES_PER_CHECK: Threshold<usize> = Threshold::new(16, &[0]);
 
-/// Orders the records of one key in different partitions: the additions of partitions before the record, its timestamp, and whether
-/// it is in the default partition of that time.
+/// Orders the records of one key in different partitions. It has the number of times that partitions had been added
+/// before the record, the record's timestamp, and whether the record is in its key's default partition of that time.
 type Rank = (usize, i64, bool);
 
 /// What orders the records of different partitions, besides their timestamps.
@@ -41,16 +46,17 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    /// Offsets of two partitions can be compared only if partitions were added between them. Otherwise the timestamp decides.
-    /// In a tie, the partition that the key went to at that time was most likely written last, and after it the one that was added last.
+    /// Ranks a record. Offsets tell only whether partitions were added between two records. If none were, the timestamp
+    /// decides. In a tie, the key's default partition of that time was most likely written last. If that ties too, the
+    /// callers choose the higher partition.
     fn rank(&self, key: &[u8], partition: i32, record: &TableRecord) -> Rank {
         let additions = self.additions.count_before(partition, record.offset());
         let count = self.additions.partition_count_after(additions).unwrap_or(self.partition_count);
         (additions, record.consumed().timestamp, partition == partition_for(key, count))
     }
 
-    /// The value of a key and its partition. `found` has the versions with a record of the key in ascending order, each with the
-    /// value of that record.
+    /// The value of a key, and the partition that it comes from. `found` has the version of each partition with a
+    /// record of the key, in ascending order, together with that record's value.
     pub(super) fn live_value(
         &self,
         key: &[u8],
@@ -64,7 +70,8 @@ impl Ranking {
         Ok(live.map(|(partition, record)| (partition, record.value())))
     }
 
-    /// The record that decides a key among some versions in ascending order, and its partition, unless it is a tombstone.
+    /// The record that decides a key, and its partition. Returns `None` if that is a tombstone. `versions` must be in
+    /// ascending order.
     pub(super) fn live_record<'a>(
         &self,
         key: &[u8],
@@ -80,7 +87,8 @@ impl Ranking {
     }
 }
 
-/// Picks the record that decides a key, from the latest ones of its partitions in ascending order.
+/// Picks the record that decides a key. It is offered the key's latest record in each partition, in ascending order of
+/// the partitions.
 pub(super) struct Newest<'a> {
     key: &'a [u8],
     ranking: &'a Ranking,
@@ -113,7 +121,7 @@ struct Candidate {
     is_live: bool,
 }
 
-/// Like [`Newest`], but keeps no record, and also counts the live ones.
+/// Like [`Newest`], but keeps no record, and also counts the partitions in which the key is live.
 #[derive(Default)]
 struct Tally {
     /// The greatest candidate of the partitions before that of `latest`.
@@ -144,7 +152,7 @@ impl Tally {
     }
 }
 
-/// How far a partition is covered. No snapshot is kept, as it pins segments.
+/// How far the search for shared keys has read a partition. It keeps no snapshot, because that would pin segments.
 #[derive(Clone, Debug)]
 struct Covered {
     loads: u64,
@@ -168,20 +176,21 @@ impl Covered {
     }
 }
 
+/// The keys of a table that have hidden records, up to some version of each partition.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedKeys {
-    /// One for each partition. The ranking changes only with their number.
+    /// An entry for each partition. The ranking of records changes only when the number of partitions does.
     covered: Vec<Covered>,
-    /// Iterators share it.
+    /// The keys, shared with iterators.
     pub(super) hidden: Arc<HiddenKeys>,
-    /// The live records that do not count.
+    /// The number of hidden records.
     pub(super) hidden_count: usize,
     pub(super) memory_bytes: u64,
 }
 
 impl SharedKeys {
-    /// Brings it up to `versions`, which are no older than those of the last call. `reserve` gets its size as that
-    /// changes, and may refuse it.
+    /// Brings the keys up to `versions`, which must be no older than those of the last call. `reserve` is called
+    /// whenever their memory changes, and may refuse it.
     pub(super) fn update(
         mut self,
         versions: &[Arc<Version>],
@@ -195,12 +204,15 @@ impl SharedKeys {
             covered.iter().zip(versions).any(|(covered, version)| covered.may_have_lost_keys(version));
         let entries = || versions.iter().map(|version| version.snapshot.entries()).sum();
         let is_search_faster = may_have_lost_keys && self.hidden_count * ENTRIES_PER_CHECK.get() > entries();
+
         let default = Some(Placement { partition_count: ranking.partition_count, is_default: true });
         if versions.iter().all(|version| version.placement == default) {
+            // Every key is in its default partition, so none is shared.
             self = Self::default();
             reserve(&self)?;
         } else if has_same_loads && !is_search_faster {
-            // The loss of a record can reveal another, but hides none.
+            // Losing a record can reveal a hidden record, but cannot hide one. So only the keys with hidden records
+            // need another check.
             if may_have_lost_keys {
                 for key in Arc::clone(&self.hidden).keys() {
                     self.check(key, versions, ranking)?;
@@ -221,12 +233,13 @@ impl SharedKeys {
             reserve(&self)?;
             self.find_all(versions, ranking, reserve)?;
         }
+
         self.covered = Vec::from_iter(versions.iter().map(|version| Covered::of(version)));
         Ok(self)
     }
 
-    /// It looks up no key: asking every partition would multiply the cost by their number, and ranking a single record costs a search
-    /// for its batch.
+    /// Finds all shared keys by reading the partitions in order. It looks up no key: asking every partition would
+    /// multiply the cost by their number, and ranking a single record costs a search for its batch.
     fn find_all(
         &mut self,
         versions: &[Arc<Version>],
@@ -236,6 +249,7 @@ impl SharedKeys {
         if versions.iter().filter(|version| version.snapshot.entries() > 0).count() < 2 {
             return Ok(());
         }
+
         let hasher = RandomState::new();
         let shared = shared_hashes(versions, &hasher)?;
         for hashes in shared.chunks(ROUND_KEYS.get().max(shared.len().div_ceil(ROUNDS_MAX))) {
@@ -253,6 +267,7 @@ impl SharedKeys {
         for version in versions {
             holders += usize::from(version.snapshot.lookup(key)?.is_some());
         }
+
         let mut tally = Tally::default();
         if holders > 1 {
             for version in versions {
@@ -283,7 +298,7 @@ impl SharedKeys {
     }
 }
 
-/// The hashes that keys of several partitions have. It needs 8 bytes for each entry of the indexes.
+/// The key hashes that occur in several partitions. It needs 8 bytes of memory for each entry of the indexes.
 fn shared_hashes(versions: &[Arc<Version>], hasher: &RandomState) -> Result<Vec<u64>> {
     let mut all = Vec::with_capacity(versions.iter().map(|version| version.snapshot.entries()).sum());
     for Version { snapshot, .. } in versions.iter().map(|version| &**version) {
@@ -292,7 +307,7 @@ fn shared_hashes(versions: &[Arc<Version>], hasher: &RandomState) -> Result<Vec<
             hashes.push(hasher.hash_one(key));
             true
         })?;
-        // An updated key is in several layers.
+        // An updated key is in several layers of one index, but must count once.
         hashes.sort_unstable();
         hashes.dedup();
         all.append(&mut hashes);
@@ -312,6 +327,7 @@ fn tally_keys(
     for hash in hashes {
         wanted.insert_unique(*hash, *hash, |hash| *hash);
     }
+
     let mut tallies: Vec<(Box<[u8]>, Tally)> = Vec::with_capacity(hashes.len());
     let mut indexes: HashTable<usize> = HashTable::with_capacity(hashes.len());
     for Version { number, snapshot, .. } in versions.iter().map(|version| &**version) {

@@ -1,5 +1,9 @@
-//! Lets a lookup skip the partitions whose keys are all where the default partitioner puts them, except for that of its key.
-//! Likewise, a commit's check skips the partitions whose table can show every record.
+//! Lets a table skip partitions, so that its work does not grow with their number.
+//!
+//! If all keys of a partition are where the default partitioner puts them, a lookup of any other key skips that
+//! partition. Likewise, the check of a transaction's reads skips each partition whose records are all visible.
+//!
+//! Both results are cached with the log's *stamp*, which changes whenever the log's offsets do.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -10,14 +14,14 @@ use crate::machine::sync::{AtomicU64, Mutex};
 use crate::store::topic::partitioner::partition_for;
 use crate::table::Placement;
 
-/// How far the keys of one partition are known to belong there, for one partition count.
+/// The cached results for one partition. They hold for one partition count.
 pub(super) struct Skip {
     offsets: OffsetsWatch,
-    /// The log's offsets stamp when every visible key was last found in its default partition.
+    /// The log's stamp when all visible keys were last found to belong in this partition.
     stamp: AtomicU64,
-    /// The same when the log was last found [settled](Self::is_settled).
+    /// The log's stamp when it was last found [settled](Self::is_settled).
     settled_stamp: AtomicU64,
-    /// A table version, and the byte position up to which later keys were checked.
+    /// A version of the index, and the byte position in the log up to which the keys after that version were checked.
     checked: Mutex<(Weak<Version>, u64)>,
 }
 
@@ -34,7 +38,7 @@ impl Skip {
     /// Whether every key that was visible before this call is known to belong in the partition.
     #[inline]
     pub(super) fn can_skip(&self, partition: &TablePartition, partition_count: i32) -> bool {
-        // Read first, so that the check covers everything that was visible at this stamp.
+        // Read the stamp first, so that the check covers everything that was visible at that stamp.
         let stamp = self.offsets.stamp();
         if stamp != self.stamp.load(Ordering::Relaxed) {
             if !self.check(partition, partition_count) {
@@ -62,7 +66,8 @@ impl Skip {
         true
     }
 
-    /// It does not catch up: after a commit to all partitions, one lookup would have to do that for each.
+    /// Whether all visible keys belong in the partition. It reads new keys without indexing them. Otherwise, after a
+    /// commit to all partitions, a single lookup would have to catch up each of them.
     fn check(&self, partition: &TablePartition, partition_count: i32) -> bool {
         let log = partition.partition.log();
         let default = Some(Placement { partition_count, is_default: true });
@@ -73,6 +78,7 @@ impl Skip {
         if version.snapshot.is_current(log) {
             return true;
         }
+
         let mut checked = self.checked.lock();
         let from = (checked.0.as_ptr() == Arc::as_ptr(version)).then_some(checked.1);
         let belongs_here = |key: &[u8]| partition_for(key, partition_count) == version.number;

@@ -1,4 +1,4 @@
-//! Snapshots of a table's partition and of a whole table, and iteration.
+//! The public snapshots of a table, for one partition or for the whole topic, and the iterator over a table's records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,8 +21,9 @@ use crate::table::Placement;
 pub struct PartitionSnapshot(pub(super) Arc<Version>);
 
 impl PartitionSnapshot {
-    /// It has the committed records below this offset, and the rest of their transactions. To get every later change,
-    /// continue there with [`read_committed`](crate::Topic::read_committed), which repeats that rest.
+    /// The snapshot has the committed records below this offset, and the later records of the same transactions. To get
+    /// every later change, continue at this offset with [`read_committed`](crate::Topic::read_committed), which repeats
+    /// those later records.
     pub fn offset(&self) -> i64 {
         self.0.snapshot.offset().0
     }
@@ -106,7 +107,8 @@ impl TopicSnapshot {
     }
 
     pub(super) fn new(contents: Contents) -> Result<Self> {
-        // The file cache may close their files, and could not open them again once a later store has replaced them.
+        // Map the segments now. The file cache may close their files, and could not open them again once a later store
+        // has replaced them.
         contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;
         Ok(Self(Arc::new(contents)))
     }

@@ -1,4 +1,7 @@
-//! One table, with all its partitions.
+//! The state behind a table's handles: its partitions, and the reads and background work that concern all of them.
+//!
+//! A *version* is the immutable index of one partition at one moment. This file finds a current version for a read, and
+//! assembles the versions of all partitions into a consistent snapshot.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -32,7 +35,8 @@ use crate::types::TopicPartition;
 pub(super) struct Partitions {
     /// In ascending order.
     pub(super) list: Vec<Arc<TablePartition>>,
-    /// One for each. They are apart, so that skipping a partition touches little memory.
+    /// An entry for each partition. They are kept apart from `list`, so that skipping a partition touches little
+    /// memory.
     skips: Vec<Skip>,
     pub(super) ranking: Ranking,
 }
@@ -47,13 +51,13 @@ pub(super) struct TableState {
     partitions: ArcSwap<Partitions>,
     /// Held while `partitions` is replaced.
     changing: Mutex<()>,
-    /// With its share of the budget.
+    /// The keys that are in several partitions, and their share of the budget.
     shared_keys: Mutex<(SharedKeys, u64)>,
     /// The number of [`Handle`]s.
     handles: AtomicUsize,
 }
 
-/// All partitions, in ascending order.
+/// A version of every partition, in ascending order.
 #[derive(Debug)]
 pub(super) struct Contents {
     pub(super) versions: Vec<Arc<Version>>,
@@ -72,13 +76,14 @@ impl Contents {
         Ok(live_count - self.shared_keys.hidden_count)
     }
 
-    /// The same partitions at a later moment, for this reader alone. `None` if a log has lost records that they have yet to read.
+    /// Advances the partitions to a later moment, for this reader alone. Returns `None` if a log has lost records that
+    /// they had yet to read.
     fn at(mut self, Moment { views, may_hide_commit }: Moment) -> Result<Option<Self>> {
         for (version, view) in self.versions.iter_mut().zip(views) {
             let Some(later) = version_at(version, view, may_hide_commit)? else { return Ok(None) };
             *version = later;
         }
-        // Like an iterator's, its memory is outside the budget.
+        // As with an iterator, this memory is outside the budget.
         self.shared_keys = self.shared_keys.update(&self.versions, &self.ranking, |_| Ok(()))?;
         Ok(Some(self))
     }
@@ -99,6 +104,7 @@ fn version_at(
     {
         return Ok(Some(Arc::clone(version)));
     }
+
     let Some(mut snapshot) = old.follow_to(view)? else { return Ok(None) };
     if adds_commits {
         snapshot = snapshot.with_hidden_commits()?;
@@ -122,7 +128,8 @@ impl Partitions {
         unsettled.map(|(one, _)| one.partition.clone()).collect()
     }
 
-    /// Calls `visit` with each partition that may have a key, in ascending order. None of the topic's may be absent.
+    /// Calls `visit` with each partition that may have a key, in ascending order. The list must have all partitions of
+    /// the topic.
     #[inline]
     pub(super) fn for_key(
         &self,
@@ -171,11 +178,13 @@ impl TableState {
         self.add_partitions().map(Guard::from_inner)
     }
 
-    /// Like [`partitions`](Self::partitions), for an answer about the whole topic. A directory from a cluster may lack some.
+    /// Like [`partitions`](Self::partitions), but fails if one is missing, as it can be in a directory from a cluster.
+    /// An answer about the whole topic needs them all.
     #[inline]
     pub(super) fn all_partitions(&self) -> Result<Guard<Arc<Partitions>>> {
         let partitions = self.partitions()?;
-        // The partition count of such a topic is its highest number plus one, so only a gap can show.
+        // The partition count of such a topic is taken from its highest number, so only a gap in the numbers reveals a
+        // missing partition.
         if partitions.list.last().is_some_and(|last| last.number() as usize >= partitions.list.len()) {
             let gap = (0..).zip(&partitions.list).find(|(number, partition)| *number != partition.number());
             return Err(self.unknown(gap.map_or(0, |(number, _)| number)));
@@ -193,6 +202,7 @@ impl TableState {
         if wanted.is_empty() {
             return Err(self.unknown(0));
         }
+
         let known = self.partitions.load_full();
         let count = wanted.len();
         let mut list = Vec::with_capacity(count);
@@ -202,7 +212,7 @@ impl TableState {
             skips.push(Skip::new(partition.log()));
             if let Some(known) = known.get(number) {
                 known.partition_count.store(count as i32, Ordering::Relaxed);
-                // The placement of its keys must be checked again.
+                // With a new count, the partition must check again whether its keys belong in it.
                 partition.follow_soon();
                 list.push(Arc::clone(known));
             } else {
@@ -215,14 +225,15 @@ impl TableState {
                 )));
             }
         }
+
         let ranking = Ranking { partition_count: count as i32, additions };
         let partitions = Arc::new(Partitions { list, skips, ranking });
         self.partitions.store(Arc::clone(&partitions));
         Ok(partitions)
     }
 
-    /// Calls `read` with the current version of each partition that may have a key, in ascending order. `partitions` must be
-    /// [all](Self::all_partitions).
+    /// Calls `read` with the current version of each partition that may have a key, in ascending order. `partitions`
+    /// must come from [`all_partitions`](Self::all_partitions).
     #[inline]
     pub(super) fn for_key(
         &self,
@@ -262,12 +273,13 @@ impl TableState {
         {
             return read(version);
         }
-        // A load frees the old version first.
+        // Release the old version, so that a load can free it before building the new one.
         drop(version);
         read(&self.within_budget(|| partition.catch_up(&mut partition.progress.lock()))?)
     }
 
-    /// Exceeds the budget only if a new load would: updated keys are in several layers, also in the other partitions.
+    /// Runs `work`. If that exceeds the budget, frees every index that a new load would make smaller, and runs it
+    /// again. An index grows beyond its minimum because it has updated keys in several layers.
     fn within_budget<T>(&self, work: impl Fn() -> Result<T>) -> Result<T> {
         let result = work();
         if !result.as_ref().is_err_and(is_out_of_memory) {
@@ -307,9 +319,11 @@ impl TableState {
     /// Returns the partitions at one moment, with whole transactions if the store [knows them](Self::knows_whole_transactions).
     pub(super) fn contents(&self) -> Result<Contents> {
         self.context.check_process()?;
-        // Where this fails, only `snapshot_all` is refused, as in a replicated store.
+        // A failure is ignored here. It refuses only `snapshot_all`, and other reads continue as they do in a
+        // replicated store.
         let _ = self.wait_for_recovered_commits();
-        // It is repeated only if compaction, retention or new partitions came between the two steps.
+        // First catch up each partition, and then advance all of them to one moment. That is repeated only if
+        // compaction, retention or new partitions come between the two steps.
         loop {
             let contents = self.within_budget(|| self.current_contents())?;
             let count = contents.versions.len();
@@ -328,9 +342,9 @@ impl TableState {
         }
     }
 
-    /// Each partition as it is when its turn comes.
+    /// The current version of each partition. They are read one after another, so they need not belong to one moment.
     fn current_contents(&self) -> Result<Contents> {
-        // Locked first, so that each update gets later versions than the one before it.
+        // Lock first, so that each update of the shared keys gets later versions than the update before it.
         let mut guard = self.shared_keys.lock();
         let (shared_keys, held) = &mut *guard;
         let partitions = self.all_partitions()?;
@@ -341,7 +355,7 @@ impl TableState {
                 self.budget
                     .resize(held, keys.memory_bytes, &partitions.list[0].partition, || keys.hidden_count)
             };
-            // After an error it is empty, and the next update starts over.
+            // An error leaves the shared keys empty, so the next update starts over.
             let updated = std::mem::take(shared_keys).update(&versions, &partitions.ranking, reserve);
             *shared_keys = updated.inspect_err(|_| self.budget.release(held))?;
         }
@@ -377,8 +391,9 @@ impl TableState {
         }
     }
 
-    /// Reads all that a pass may replace, so that the index can follow the log afterwards. If it still has the segments from
-    /// before the last pass, it is rebuilt first: passes without a pause would otherwise free no disk space.
+    /// Indexes all records that a compaction pass may replace, so that the index can follow the log afterwards. If the
+    /// index still pins the segments from before the last pass, it is rebuilt first. Otherwise, back-to-back passes
+    /// would never free any disk space.
     pub(super) fn before_compaction(&self, number: i32) {
         if let Some(partition) = self.partitions.load_full().get(number) {
             partition.rebuild_if(TableSnapshot::has_old_segments);
@@ -417,8 +432,8 @@ impl TableState {
     }
 }
 
-/// A user's reference to a table. The last one writes its checkpoints: a background thread may hold the table until the store
-/// has stopped, when it is too late for that.
+/// A user's reference to a table. The last handle writes the table's checkpoints when it is dropped. The state's own
+/// drop would be too late, because a background thread may hold the state until the store has stopped.
 pub(super) struct Handle(Arc<TableState>);
 
 impl Handle {

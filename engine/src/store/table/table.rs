@@ -1,4 +1,4 @@
-//! The handle of a table.
+//! [`Table`], the public handle through which a topic is read as a map from keys to their latest values.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ use crate::store::topic::record::Record;
 ///
 /// # Keys in several partitions
 ///
-/// A key can be in two partitions, for example after partitions were added. It is still one key, and of its latest record
-/// in each partition, the newest decides, even if that is a tombstone. A [`snapshot`](Self::snapshot) shows one partition alone.
-/// The first of these rules that tells two records apart applies:
+/// A key can be in two partitions, for example after partitions were added. It is still one key. Each partition has a
+/// latest record for it, and the newest of those decides, even if that is a tombstone. A [`snapshot`](Self::snapshot)
+/// shows one partition alone. To compare two records, the first of these rules that tells them apart applies:
 ///
 /// 1. A record from after partitions were added is newer than a record from before, whatever the clock says. A record that is
 ///    appended during the addition may count as after. A replicated store skips this rule, because each replica adds
@@ -179,12 +179,14 @@ impl Table {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// An open transaction hides the later commits in its partition. If such a commit may show in another partition, the snapshot has
-    /// all hidden commits, although [`get`](Self::get) does not show them yet.
+    /// An open transaction hides the later commits in its partition. If such a commit may be visible in another
+    /// partition, the snapshot includes all hidden commits, although [`get`](Self::get) does not show them yet.
     ///
-    /// Cost: that of [`len`](Self::len), and it maps all segments. If commits keep becoming visible while it looks, it stops the
-    /// store's appends for one sync. With [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), if the topic has an open
-    /// transaction from before the restart, the first call waits until the coordinator has loaded and has completed the decided commits.
+    /// Cost: the same as [`len`](Self::len), and it maps all segments. If commits keep becoming visible during the
+    /// call, it stops the store's appends for one sync. With
+    /// [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), the topic may have an open transaction
+    /// from before the restart. The first call then waits until the coordinator has loaded, and has completed the
+    /// decided commits.
     ///
     /// # Errors
     /// Those of a [read](Table#errors); [`StoreError::InvalidConfig`] for several partitions in a
@@ -207,7 +209,8 @@ impl Table {
     /// Returns a partition as it is now, without copying it. This maps all segments of the partition.
     pub fn snapshot(&self, partition: i32) -> Result<PartitionSnapshot> {
         let version = self.state.version(partition)?;
-        // The file cache may close its files, and could not open them again once a later store has replaced them.
+        // Map the segments now. The file cache may close their files, and could not open them again once a later store
+        // has replaced them.
         version.snapshot.map_segments()?;
         Ok(PartitionSnapshot(version))
     }
@@ -215,10 +218,11 @@ impl Table {
     /// Durably writes each changed partition's index to its directory, so that the next load scans only later records.
     /// It writes nothing if [checkpoints](TableOptions::checkpoints) are off.
     ///
-    /// The store also writes a checkpoint by itself, once the log after the last one has `redrive.checkpoint.min.bytes`: after
-    /// a full load or a new index, and when the table or the store is closed. At other times it also waits until the log has
-    /// grown by 16 times the size of the index, or by twice that size if the last checkpoint is 10 s old. Only this call returns
-    /// a failure to write a checkpoint; the store logs the others and tries again.
+    /// The store also writes checkpoints by itself, but only once the log has grown by `redrive.checkpoint.min.bytes`
+    /// since the last one. It does so after a full load or a new index, and when the table or the store is closed. At
+    /// other times, the log must also have grown by 16 times the size of the index, or by twice that size if the last
+    /// checkpoint is 10 s old. Only this call returns a failure to write a checkpoint. The store logs its own failures,
+    /// and tries again.
     ///
     /// # Errors
     /// Those of a read; the error that stopped the store; a storage error, after which the older checkpoint is left.
@@ -234,7 +238,8 @@ impl Table {
     pub fn stats(&self) -> Result<TableStats> {
         let mut stats = TableStats::default();
         for partition in &self.state.partitions()?.list {
-            // Records without a key have no entries, so only a scan can tell how many of them the log has lost.
+            // Records without a key are not in the index, so only a new scan can tell how many of them the log has
+            // lost.
             partition.rebuild_if(|snapshot| {
                 snapshot.counts().keyless_records > 0
                     && (snapshot.deleted_offsets() > 0 || snapshot.has_old_segments())
@@ -269,6 +274,7 @@ impl Table {
             }
             Ok(())
         })?;
+
         // Ranking a record costs a search for its batch, so that is done only if there are two to compare.
         if holders > 1 {
             return Ok(self.newest(&partitions, key)?.map(|record| record.value()));

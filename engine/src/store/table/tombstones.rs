@@ -1,6 +1,7 @@
 //! Finds the tombstones that compaction must keep, because they may hide a value in another partition.
 //!
-//! Compaction sees one partition at a time, so that value stays, and would show again without the tombstone.
+//! Compaction sees one partition at a time. If it removed such a tombstone, the key's old value in the other partition
+//! would remain, and would appear in the table again.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::store::topic::catalog::TopicState;
 use crate::store::topic::partition::Partition;
 use crate::types::Offset;
 
-/// The tombstones to keep in a pass at `now_ms`. `tables` are the topic's open tables.
+/// The tombstones that a compaction pass at `now_ms` must keep in the partition `number`. `tables` are the topic's open
+/// tables.
 pub(super) fn kept_tombstones(
     topic: &TopicState,
     tables: &[Arc<TableState>],
@@ -28,16 +30,20 @@ pub(super) fn kept_tombstones(
     if count < 2 {
         return Ok(KeptTombstones::None);
     }
+
     let additions = match tables.first() {
         Some(table) => table.partitions()?.ranking.additions.clone(),
         None => Additions::default().with(partitions.values())?,
     };
-    // Without a table the search costs loads, so it is limited to the topics whose keys have had to move.
+    // Without an open table, the search has to load the partitions. So it is made only if partitions were added, which
+    // moves keys.
     if tables.is_empty() && additions.is_empty() {
         return Ok(KeptTombstones::None);
     }
+
     let Some(own) = partitions.remove(&number) else { return Ok(KeptTombstones::All) };
-    // An open transaction hides the values after it, and their keys may have moved since.
+    // An open transaction hides the values after it from the search. If partitions were added since, their keys may
+    // have moved here.
     let hides_older_values = |(other, partition): (&i32, &Partition)| {
         let offsets = partition.offsets();
         additions.count_before(*other, offsets.last_stable_offset)
@@ -46,6 +52,7 @@ pub(super) fn kept_tombstones(
     if partitions.iter().any(hides_older_values) {
         return Ok(KeptTombstones::All);
     }
+
     let snapshot_of = |partition: &Partition| -> Result<TableSnapshot> {
         partition.0.context.check()?;
         if let Some(table) = tables.first() {
@@ -56,7 +63,7 @@ pub(super) fn kept_tombstones(
     };
 
     let snapshot = snapshot_of(&own)?;
-    // Replaced segments lack the delete horizons that their pass has set.
+    // An index of segments that were replaced lacks the delete horizons that the last pass has set.
     if snapshot.has_old_segments() {
         return Ok(KeptTombstones::All);
     }

@@ -1,7 +1,8 @@
-//! The work on a partition's index that grows with its keys: merges, rebuilds and checkpoints.
+//! The background work on a table's index of one partition: merges of its layers, rebuilds and checkpoints. The time of
+//! this work grows with the number of keys, so readers must not wait for it.
 //!
-//! Each starts from one version, and runs without the `progress` lock while readers publish later ones. Its result is then
-//! applied to the latest version, or discarded if the partition was loaded again.
+//! Each job starts from one immutable version of the index, and runs without the `progress` lock, while readers publish
+//! later versions. Its result is then applied to the latest version, or discarded if the partition was loaded again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,8 @@ use crate::table::{Merge, Rebuilt};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The most entries of a merge that may delay following the logs.
+/// The most entries that the follow job merges itself. A larger merge would delay following the logs, and is left to
+/// another job.
 const SHORT_MERGE_ENTRIES_MAX: Threshold<usize> = Threshold::new(1 << 18, &[0, 10]);
 /// A checkpoint is about as large as the index. One is due when the log has grown by this many times that size.
 const CHECKPOINT_GROWTH: Threshold<u64> = Threshold::new(16, &[0]);
@@ -28,12 +30,13 @@ const LATE_CHECKPOINT_GROWTH: u64 = 2;
 const LATE_CHECKPOINT_MS: i64 = 10_000;
 
 impl TablePartition {
-    /// The short work: catches up, merges small layers, and schedules the long work that is due.
+    /// The follow job, which must be short: catches up, merges small layers, and schedules the long work that is due.
     pub(super) fn follow(&self) {
-        // Its holder is catching up, and may be loading the whole partition.
+        // Do not wait long for the lock. Its holder is catching up, and may be loading the whole partition.
         let Some(mut progress) = self.progress.try_lock_for(Duration::from_millis(5)) else {
             return self.partition.follow_soon();
         };
+
         let latest = self.catch_up_if_loaded(&mut progress);
         let is_outdated =
             |old: &mut Arc<Version>| !latest.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, old));
@@ -41,12 +44,14 @@ impl TablePartition {
         if let Some(latest) = latest {
             progress.retain(&latest);
         }
+
         if progress.has_merge_failed {
             drop(progress);
         } else {
-            // After a failure the merge stays due, and the long work deals with its error.
+            // After a failure the merge stays due, and the job for long merges handles its error.
             let _ = self.merge(progress, |snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
         }
+
         for old in outdated.into_iter().filter(|old| Arc::strong_count(old) > 1) {
             self.partition.0.context.free_later(old);
         }
@@ -63,6 +68,7 @@ impl TablePartition {
         let Some(version) = self.version.load_full() else {
             return self.partition.schedule(Work::RebuildTables, Due::Now);
         };
+
         let is_due = [
             (Work::RebuildTables, is_rebuild_due(&version.snapshot)),
             (Work::MergeTables, version.snapshot.claim_due_layers(usize::MAX).is_some()),
@@ -76,14 +82,17 @@ impl TablePartition {
         }
     }
 
-    /// Whether another thread is loading, rebuilding or checkpointing it. Waiting for that would hold up all other tables.
+    /// Whether another thread is loading, rebuilding or checkpointing the partition. A job that waited for it would
+    /// hold up all other tables.
     pub(super) fn is_being_indexed(&self) -> bool {
         self.maintaining.is_locked() || self.version.load().is_none() && self.progress.is_locked()
     }
 
-    /// Replaces an index that has old segments or a damaged checkpoint, or loads a partition that has none. Returns when to try again.
+    /// Replaces an index that pins old segments or has a damaged checkpoint, or loads a partition that has no index.
+    /// Returns when to try again.
     pub(super) fn rebuild_or_load(&self) -> Result<Option<Due>> {
-        // A pass replaces one group of segments after another, and one rebuild after it is enough.
+        // A compaction pass replaces one group of segments after another. Wait for its end, so that one rebuild is
+        // enough.
         let is_compacting = self.partition.log().compaction.is_running();
         if !is_compacting {
             self.rebuild_if(is_rebuild_due);
@@ -110,12 +119,13 @@ impl TablePartition {
         merged
     }
 
-    /// Returns the current version, unless that takes a load or has failed. A failed partition releases its replaced segments.
+    /// Catches up and returns the current version, unless that needs a load or has failed. After a failure, it frees an
+    /// index that pins replaced segments.
     fn catch_up_if_loaded(&self, progress: &mut Progress) -> Option<Arc<Version>> {
         if !self.has_failed() {
             match self.scan_tail(progress) {
                 Ok(version) => return version,
-                // A new load may fit, and the long work tries that.
+                // A new load may fit in the budget, and a long job will try that.
                 Err(error) if is_out_of_memory(&error) => {
                     self.unload(progress);
                     progress.is_short_of_memory = true;
@@ -139,7 +149,8 @@ impl TablePartition {
         self.version.load_full().filter(|_| !self.has_failed())
     }
 
-    /// Merges the layers that `claim` chooses, if any, and returns the version that it chose from with the new layer.
+    /// Merges the layers that `claim` chooses, if any, and publishes the result. Returns the version that the merge
+    /// started from, with the merged layer in place.
     fn merge(
         &self,
         progress: MutexGuard<'_, Progress>,
@@ -183,7 +194,7 @@ impl TablePartition {
             return;
         }
         let _maintaining = self.maintaining.lock();
-        // Another thread may have rebuilt it by now.
+        // Check again, because another thread may have rebuilt the index by now.
         if is_due()
             && let Err(error) = self.rebuild()
         {
@@ -195,11 +206,12 @@ impl TablePartition {
 
     fn rebuild(&self) -> Result<()> {
         let rebuilt = Rebuilt::load(self.partition.log(), &self.settings, self.budget.free())?;
+
         let mut progress = self.progress.lock();
         let Some(latest) = self.scan_tail(&mut progress)? else { return Ok(()) };
         let Some(snapshot) = latest.snapshot.with_index(&rebuilt)? else { return Ok(()) };
         let scanned_bytes = snapshot.scanned_bytes();
-        // The keys that belong elsewhere may be gone.
+        // If some keys were outside their default partition, they may be gone now, so have the placement checked again.
         let placement = latest.placement.filter(|placement| placement.is_default);
         let version = Version { snapshot, rebuilds: latest.rebuilds + 1, placement, ..*latest };
         let version = self.replace(&mut progress, &latest, version, scanned_bytes)?;
@@ -213,10 +225,11 @@ impl TablePartition {
         count > 1 && version.placement.is_none_or(|placement| placement.partition_count != count)
     }
 
-    /// Finds the [placement](Version::placement) of the keys, after a load or after partitions were added.
+    /// Finds out whether all keys are in their default partition, which is the version's
+    /// [placement](Version::placement). That is unknown after some loads, and after partitions were added.
     pub(super) fn check_placement(&self) -> Result<()> {
         let count = self.partition_count.load(Ordering::Relaxed);
-        // A load that is running may not find the placement.
+        // Wait for any load that is running, because it may end without knowing the placement.
         let progress = self.progress.lock();
         let first = self.version_to_maintain();
         drop(progress);
@@ -234,8 +247,8 @@ impl TablePartition {
         self.replace(&mut progress, &latest, version, 0).map(drop)
     }
 
-    /// Catches up, and writes a checkpoint if that saves the next load enough. Otherwise returns when it will. The caller
-    /// keeps the directory in place.
+    /// Catches up, and writes a checkpoint if that saves the next load enough time. Otherwise returns when it will be
+    /// due. The caller must keep the directory from being moved.
     pub(super) fn checkpoint(&self, occasion: Occasion) -> Result<Option<Due>> {
         let Some(file) = &self.settings.checkpoint else { return Ok(None) };
         if occasion == Occasion::Requested {
@@ -245,6 +258,7 @@ impl TablePartition {
         {
             self.rebuild_if(TableSnapshot::needs_new_index);
         }
+
         let _maintaining = self.maintaining.lock();
         let mut progress = self.progress.lock();
         // Do not load a table only to checkpoint it.
@@ -256,16 +270,20 @@ impl TablePartition {
         let scanned_bytes = progress.scanned_bytes;
         drop(progress);
 
-        // The file has one layer, and lookups gain from that merge too. If it fails, writing merges outside the budget.
+        // The file holds one layer, so merge all layers first, which also speeds up lookups. If that fails, the write
+        // does its own merge, outside the budget.
         let merged = self.merge(self.progress.lock(), TableSnapshot::claim_all_layers).ok().flatten();
-        // With old segments, its batches and the log's aborted transactions might not belong together.
+        // Do not write a version that has old segments, because its batches might not match the log's aborted
+        // transactions.
         let written =
             merged.as_ref().filter(|merged| !merged.snapshot.has_old_segments()).unwrap_or(&version);
+
         if !self.partition.0.context.options.durability.is_synced() {
-            // Otherwise a power loss could keep the checkpoint, and take the records that it points to.
+            // Otherwise a power loss could keep the checkpoint, but lose the records that it points to.
             self.partition.watch(self.partition.log().sync())?;
         }
         written.snapshot.write_checkpoint_with(file, written.placement)?;
+
         let mut progress = self.progress.lock();
         progress.checkpointed_bytes = progress.checkpointed_bytes.max(scanned_bytes);
         progress.checkpointed_at = Some(Instant::now());
@@ -285,13 +303,15 @@ impl TablePartition {
         self.payoff(progress, version).due(occasion, self.checkpoint_bytes_min())
     }
 
+    /// Weighs the bytes that a new checkpoint would save the next load against the bytes that it would write.
     fn payoff(&self, progress: &Progress, version: &Version) -> Payoff {
         let saved_bytes = progress.scanned_bytes - progress.checkpointed_bytes;
         let Some(checkpointed_at) = progress.checkpointed_at else {
             return Payoff { saved_bytes, cost_bytes: 0, discount: None };
         };
+
         let stored_count = progress.checkpointed_placement.map(|placement| placement.partition_count);
-        // Without the placement, the next start would read every key again.
+        // A checkpoint that lacks the placement is worth replacing, because the next start would read every key again.
         let lacks_placement =
             version.placement.is_some_and(|placement| Some(placement.partition_count) != stored_count);
         if lacks_placement || progress.checkpoint_needs_rewrite {
@@ -301,6 +321,7 @@ impl TablePartition {
                 discount: None,
             };
         }
+
         let index_bytes = version.snapshot.memory_bytes();
         let late_ms = self.partition.0.context.settings.checkpoint_interval_ms.clamp(0, LATE_CHECKPOINT_MS);
         let late_at = checkpointed_at + Duration::from_millis(late_ms.unsigned_abs());
@@ -310,6 +331,7 @@ impl TablePartition {
     }
 }
 
+/// Whether the index is outdated, or covers more deleted offsets than live ones.
 fn is_rebuild_due(snapshot: &TableSnapshot) -> bool {
     let live_offsets = snapshot.offset().0.abs_diff(snapshot.log_start_offset().0);
     snapshot.needs_new_index() || snapshot.deleted_offsets() > live_offsets
