@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::group_partition::{GroupPartition, OffsetsTransaction};
 use super::groups::FetchedOffset;
 use super::registry::Offsets;
-use super::shard::Shard;
+use super::shard::OffsetsShard;
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use crate::store::broker::Broker;
@@ -154,6 +154,6 @@ impl Broker {
     }
 }
 
-async fn loaded(shard: Arc<Shard>) -> Result<GroupPartition> {
+async fn loaded(shard: Arc<OffsetsShard>) -> Result<GroupPartition> {
     shard.loaded().await.map(|()| GroupPartition(shard))
 }

@@ -47,7 +47,7 @@ const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 pub(super) struct Followed {
     pub(super) partition: Partition,
     /// `None` until a load has succeeded. The lock is held during a load.
-    pub(super) state: Mutex<Option<Applied>>,
+    pub(super) state: Mutex<Option<AppliedLog>>,
     /// Delays the next checkpoint, after the log had lost the batch that a checkpoint would end with.
     pub(super) checkpointing: Cooldown,
     /// Limits repeated loads. A follower that copies a compacted log meets a gap in every append.
@@ -56,7 +56,7 @@ pub(super) struct Followed {
 }
 
 /// The result of applying all records below `next`.
-pub(super) struct Applied {
+pub(super) struct AppliedLog {
     pub(super) groups: Groups,
     pub(super) log_start_offset: Offset,
     /// The next offset to apply. After a restart has set the high watermark back, a checkpoint can put this offset
@@ -85,7 +85,7 @@ pub(super) struct Applied {
 
 /// Why a partition cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(super) enum FollowError {
     #[error(transparent)]
     Log(#[from] Error),
     #[error("offset {0}: {1}")]
@@ -109,7 +109,7 @@ impl Followed {
 
     /// Locks the state and brings it up to the high watermark, with a load if necessary. If a follower truncates the
     /// log during the call, only the next call notices.
-    pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
+    pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, AppliedLog>, FollowError> {
         let mut state = self.state.lock();
         let mut is_checkpoint_damaged = false;
         if let Some(applied) = &mut *state
@@ -123,7 +123,7 @@ impl Followed {
         match MutexGuard::try_map(state, Option::as_mut) {
             Ok(applied) => Ok(applied),
             Err(state) => {
-                let loaded = Applied::load(&self.partition, is_checkpoint_damaged)?;
+                let loaded = AppliedLog::load(&self.partition, is_checkpoint_damaged)?;
                 // The new state may need a checkpoint.
                 self.partition.follow_soon();
                 Ok(MutexGuard::map(state, |state| state.insert(loaded)))
@@ -135,7 +135,7 @@ impl Followed {
     pub(super) fn current_with(
         &self,
         wanted: &[Wanted<'_>],
-    ) -> Result<MappedMutexGuard<'_, Applied>, ReadError> {
+    ) -> Result<MappedMutexGuard<'_, AppliedLog>, FollowError> {
         loop {
             let applied = self.current()?;
             // A failed read marks the checkpoint as damaged. The next round then replays the log, and a replayed state
@@ -147,7 +147,7 @@ impl Followed {
     }
 
     /// Like [`current`](Self::current), but returns `None` instead of loading or failing.
-    pub(super) fn warm(&self) -> Option<MappedMutexGuard<'_, Applied>> {
+    pub(super) fn warm(&self) -> Option<MappedMutexGuard<'_, AppliedLog>> {
         self.caught_up(self.state.lock())
     }
 
@@ -159,16 +159,16 @@ impl Followed {
     /// Like [`warm`](Self::warm), for a caller that already holds the lock.
     pub(super) fn caught_up<'a>(
         &self,
-        state: MutexGuard<'a, Option<Applied>>,
-    ) -> Option<MappedMutexGuard<'a, Applied>> {
+        state: MutexGuard<'a, Option<AppliedLog>>,
+    ) -> Option<MappedMutexGuard<'a, AppliedLog>> {
         let mut applied = MutexGuard::try_map(state, Option::as_mut).ok()?;
         matches!(applied.catch_up(&self.partition), Ok(true)).then_some(applied)
     }
 
     /// Converts an error for the store's caller.
-    pub(super) fn explain(&self, error: ReadError) -> StoreError {
+    pub(super) fn explain(&self, error: FollowError) -> StoreError {
         match error {
-            ReadError::Log(error) if error.is_transient() => StoreError::Storage(Arc::new(error)),
+            FollowError::Log(error) if error.is_transient() => StoreError::Storage(Arc::new(error)),
             _ => {
                 let name = self.partition.topic_partition();
                 StoreError::Unavailable(format!("cannot read {name}: {error}; run `redrive verify`"))
@@ -177,7 +177,7 @@ impl Followed {
     }
 }
 
-impl Applied {
+impl AppliedLog {
     /// The state before the first record. Create it before reading the log, so that its version shows every later
     /// truncation.
     fn empty(partition: &Partition) -> Self {
@@ -200,7 +200,7 @@ impl Applied {
         }
     }
 
-    fn load(partition: &Partition, is_checkpoint_damaged: bool) -> Result<Self, ReadError> {
+    fn load(partition: &Partition, is_checkpoint_damaged: bool) -> Result<Self, FollowError> {
         let started = Instant::now();
         let name = partition.topic_partition();
         let resumed = match is_checkpoint_damaged {
@@ -253,7 +253,7 @@ impl Applied {
         }
     }
 
-    fn replay(partition: &Partition) -> Result<Self, ReadError> {
+    fn replay(partition: &Partition) -> Result<Self, FollowError> {
         let mut applied = Self::empty(partition);
         let log = partition.log();
         let view = log.view();
@@ -282,7 +282,7 @@ impl Applied {
     }
 
     /// Applies the records up to the high watermark. Returns false if the partition must be loaded instead.
-    fn catch_up(&mut self, partition: &Partition) -> Result<bool, ReadError> {
+    fn catch_up(&mut self, partition: &Partition) -> Result<bool, FollowError> {
         if self.groups.is_damaged() {
             return Ok(false);
         }
@@ -321,7 +321,7 @@ impl Applied {
 
     /// Applies records up to the view's high watermark. Returns false if it has stopped early, at a gap or a damaged
     /// block.
-    fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, ReadError> {
+    fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, FollowError> {
         let high_watermark = view.offsets().high_watermark;
         let limits = view.limits.clone();
         let options = ConsumeOptions { control_records: true, limits, ..ConsumeOptions::default() };
@@ -332,7 +332,7 @@ impl Applied {
             if at != self.next && !allows_gaps {
                 return Ok(false);
             }
-            self.groups.apply(&record).map_err(|error| ReadError::Record(at, error.to_string()))?;
+            self.groups.apply(&record).map_err(|error| FollowError::Record(at, error.to_string()))?;
             if self.groups.is_damaged() {
                 return Ok(false);
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::groups::FetchedOffset;
-use super::shard::Shard;
+use super::shard::OffsetsShard;
 use crate::batch::{BatchBuilder, HEADER_LEN, NewRecord};
 use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
 use crate::log::AppendError;
@@ -34,7 +34,7 @@ type Encoded = Result<(Vec<u8>, Option<Vec<u8>>), FormatError>;
 /// Every call fails with [`StoreError::NotLeader`] once the leadership in which it was obtained has ended, and with
 /// [`StoreError::Unavailable`] if the log is unreadable. Nothing expires unless [`expire`](Self::expire) is called.
 #[derive(Clone)]
-pub struct GroupPartition(pub(super) Arc<Shard>);
+pub struct GroupPartition(pub(super) Arc<OffsetsShard>);
 
 /// Permission to commit offsets in a transaction, from
 /// [`Broker::verify_offsets`](crate::store::Broker::verify_offsets).

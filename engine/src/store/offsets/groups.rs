@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
 use std::sync::Arc;
 
-use super::layer::{Layer, OFFSET_BYTES};
+use super::layer::{OFFSET_BYTES, OffsetsLayer};
 use super::topic_groups::TopicGroups;
 use super::tree::Mergeable;
 use super::user_records::is_untyped;
@@ -41,18 +41,18 @@ pub enum FetchedOffset {
     Unstable,
 }
 
-type Entries = BTreeMap<TopicPartition, StoredOffset>;
+type GroupOffsets = BTreeMap<TopicPartition, StoredOffset>;
 
 /// The state of all groups. A group exists while it has metadata or an offset. Before a query, call
 /// [`read`](Self::read) for the part that it needs.
 pub(super) struct Groups {
-    pub(super) committed: Layer,
+    pub(super) committed: OffsetsLayer,
     /// The index of `committed` by topic.
     by_topic: Arc<TopicGroups>,
     /// The size of the keys and values of the committed offsets.
     live_bytes: u64,
     /// The offsets of open transactions, by group. No map in it is empty.
-    pending: HashMap<String, BTreeMap<ProducerId, Entries>>,
+    pending: HashMap<String, BTreeMap<ProducerId, GroupOffsets>>,
     /// The estimated memory of the pending offsets.
     pending_bytes: u64,
     /// The groups in each open transaction.
@@ -61,7 +61,7 @@ pub(super) struct Groups {
 
 /// The groups at one moment, which can be listed without the partition's lock.
 pub(super) struct GroupListing {
-    committed: Layer,
+    committed: OffsetsLayer,
     by_topic: Arc<TopicGroups>,
     pending: BTreeSet<String>,
 }
@@ -104,7 +104,7 @@ impl Groups {
         let by_topic = if live_bytes == 0 { TopicGroups::of_nothing() } else { TopicGroups::default() };
         let mut groups = Self {
             by_topic: Arc::new(by_topic),
-            committed: Layer::above(committed),
+            committed: OffsetsLayer::above(committed),
             live_bytes,
             pending: HashMap::new(),
             pending_bytes: 0,
@@ -181,7 +181,7 @@ impl Groups {
         is_selected: &dyn Fn(&TopicPartition) -> bool,
     ) -> BTreeSet<TopicPartition> {
         let committed = self.committed.offsets(group.as_bytes()).map(|offset| offset.name());
-        let pending = self.pending_of(group).flat_map(Entries::keys).cloned();
+        let pending = self.pending_of(group).flat_map(GroupOffsets::keys).cloned();
         committed.chain(pending).filter(is_selected).cold_collect()
     }
 
@@ -209,7 +209,7 @@ impl Groups {
         (self.live_bytes + self.pending_bytes) as usize
     }
 
-    fn pending_of(&self, group: &str) -> impl Iterator<Item = &Entries> {
+    fn pending_of(&self, group: &str) -> impl Iterator<Item = &GroupOffsets> {
         self.pending.get(group).into_iter().flat_map(BTreeMap::values)
     }
 
@@ -268,7 +268,7 @@ impl Groups {
 
     /// Has the effect of [`commit`](Self::commit) for each entry. Unless the group is much larger than `entries`, it
     /// scans the group once instead of looking up each entry.
-    fn commit_all(&mut self, group: &str, mut entries: Entries) {
+    fn commit_all(&mut self, group: &str, mut entries: GroupOffsets) {
         let id = group.as_bytes();
         let scanned_max = entries.len().saturating_mul(SCANNED_PER_LOOKUP);
         if entries.len() < SCANNING_ENTRIES_MIN.get() || !self.committed.has_at_most(id, scanned_max) {
@@ -365,7 +365,7 @@ fn count_commit(
     true
 }
 
-fn find(committed: &Layer, group: &str, has_pending: bool) -> Option<Option<ClassicGroup>> {
+fn find(committed: &OffsetsLayer, group: &str, has_pending: bool) -> Option<Option<ClassicGroup>> {
     let metadata = committed.metadata(group.as_bytes()).and_then(|value| ClassicGroup::parse(&value).ok());
     let exists = metadata.is_some() || has_pending || committed.offsets(group.as_bytes()).next().is_some();
     exists.then_some(metadata)

@@ -21,7 +21,7 @@ pub(super) const OFFSET_BYTES: usize = 150;
 /// A clone is a snapshot, and takes constant time. While a clone exists, the next change copies the map of groups, and
 /// the changes of the group that it affects.
 #[derive(Clone)]
-pub(super) struct Layer {
+pub(super) struct OffsetsLayer {
     pub(super) below: Arc<dyn Mergeable>,
     groups: Arc<HashMap<Arc<[u8]>, Arc<ChangedGroup>>>,
     /// The estimated memory of `groups`.
@@ -38,7 +38,7 @@ struct ChangedGroup {
     offsets: BTreeMap<TopicPartition, Option<StoredOffset>>,
 }
 
-impl Layer {
+impl OffsetsLayer {
     pub(super) fn above(below: Arc<dyn Mergeable>) -> Self {
         Self { below, groups: Arc::default(), changed_bytes: 0, changed_offsets: 0 }
     }
@@ -93,7 +93,7 @@ impl Layer {
     }
 }
 
-impl CommittedGroups for Layer {
+impl CommittedGroups for OffsetsLayer {
     fn read(&self, wanted: Wanted<'_>) -> bool {
         self.below.read(wanted)
     }
@@ -155,7 +155,7 @@ impl CommittedGroups for Layer {
     }
 }
 
-impl Mergeable for Layer {
+impl Mergeable for OffsetsLayer {
     fn merged(&self, pace: Pacer<'_>) -> Result<GroupTree, Mismatch> {
         let mut groups = Vec::from_iter(&*self.groups);
         groups.cold_sort_by_key(|(id, _)| *id);

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
-use super::followed::{Applied, Followed};
+use super::followed::{AppliedLog, Followed};
 use super::tree::{GroupTree, Mergeable, OffsetsCheckpoint};
 use crate::checkpoint::{BLOCK_BYTES, Placement};
 use crate::error::Error;
@@ -50,7 +50,7 @@ const UNANCHORED_PAUSE: Duration = Duration::from_secs(10);
 
 impl Followed {
     /// When the changes are due to be merged, if no further changes come.
-    pub(super) fn merge_due(&self, applied: &Applied) -> Option<Due> {
+    pub(super) fn merge_due(&self, applied: &AppliedLog) -> Option<Due> {
         let committed = &applied.groups.committed;
         let bytes_min = self.context().settings.standby.checkpoint_bytes_min.min(CHANGED_BYTES_MIN);
         let changed_bytes = committed.changed_bytes() as u64;
@@ -67,7 +67,7 @@ impl Followed {
     }
 
     /// When a checkpoint is due, if no further records come.
-    pub(super) fn checkpoint_due(&self, applied: &Applied, occasion: Occasion) -> Option<Due> {
+    pub(super) fn checkpoint_due(&self, applied: &AppliedLog, occasion: Occasion) -> Option<Due> {
         let context = self.context();
         if !context.settings.has_checkpoints()
             || context.options.is_read_only
@@ -90,7 +90,7 @@ impl Followed {
     }
 
     /// Weighs the bytes that a new checkpoint would save the next load against the bytes that it would write.
-    fn payoff(&self, applied: &Applied) -> Payoff {
+    fn payoff(&self, applied: &AppliedLog) -> Payoff {
         let log = self.partition.log();
         if !applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view())) {
             return Payoff { saved_bytes: log.size(), cost_bytes: 0, discount: None };
@@ -150,7 +150,7 @@ impl Followed {
     /// out to be damaged.
     fn merge_changes(
         &self,
-        mut applied: MappedMutexGuard<'_, Applied>,
+        mut applied: MappedMutexGuard<'_, AppliedLog>,
         pace: Pacer<'_>,
     ) -> Option<Arc<GroupTree>> {
         let frozen = applied.groups.committed.freeze();
@@ -216,11 +216,11 @@ impl Followed {
     fn write_checkpoint(
         &self,
         topic: &TopicState,
-        applied: MappedMutexGuard<'_, Applied>,
+        applied: MappedMutexGuard<'_, AppliedLog>,
         occasion: Occasion,
         pace: Pacer<'_>,
     ) -> Result<(), Error> {
-        let Applied { log_start_offset, next: end_offset, file, tail_bytes, tail_batches, .. } = *applied;
+        let AppliedLog { log_start_offset, next: end_offset, file, tail_bytes, tail_batches, .. } = *applied;
         let version = applied.version.clone();
         let live_bytes = applied.groups.live_bytes();
         let pending = applied.groups.all_pending();
@@ -285,7 +285,7 @@ impl Followed {
     }
 
     /// Locks the state, if its immutable part is still `below`.
-    fn lock_if_above(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, Applied>> {
+    fn lock_if_above(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, AppliedLog>> {
         let applied = MutexGuard::try_map(self.state.lock(), Option::as_mut).ok()?;
         std::ptr::addr_eq(Arc::as_ptr(&applied.groups.committed.below), below).then_some(applied)
     }

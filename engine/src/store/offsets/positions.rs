@@ -10,7 +10,7 @@ use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
 use crate::read_committed::Isolation::ReadUncommitted;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
-use crate::store::producer::{Position, Transaction};
+use crate::store::producer::{PositionRecord, Transaction};
 use crate::store::store::Store;
 use crate::store::task::block_on;
 use crate::store::topic::Topic;
@@ -56,7 +56,7 @@ impl Transaction {
             .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
 
         let partition = Offsets::partition(engine.catalog(), reader, true)?;
-        self.push_position(Position {
+        self.push_position(PositionRecord {
             gate: Arc::clone(&topic.state.position_commits),
             partition,
             key,

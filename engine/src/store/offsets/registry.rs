@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::followed::Followed;
-use super::shard::Shard;
+use super::shard::OffsetsShard;
 use crate::machine::sync::Mutex;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
 use crate::replay::Wanted;
@@ -40,7 +40,7 @@ impl TopicConfig {
 #[derive(Default)]
 pub(crate) struct Offsets {
     /// The partitions that this store leads, by number.
-    shards: Mutex<BTreeMap<i32, Arc<Shard>>>,
+    shards: Mutex<BTreeMap<i32, Arc<OffsetsShard>>>,
     /// All partitions, by serial number. This lock is taken after `shards`.
     followed: Mutex<BTreeMap<usize, Arc<Followed>>>,
 }
@@ -160,20 +160,20 @@ impl Offsets {
     }
 
     /// The shards of all partitions that this store leads.
-    pub(super) fn led(&self, catalog: &Catalog) -> Vec<Arc<Shard>> {
+    pub(super) fn led(&self, catalog: &Catalog) -> Vec<Arc<OffsetsShard>> {
         let Some(topic) = catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return Vec::new() };
         let partitions = topic.partitions.read().clone();
         partitions.values().filter_map(|partition| self.shard(partition).ok()).collect()
     }
 
     /// Returns the shard of the current leadership, which may not be loaded yet.
-    pub(super) fn shard(&self, partition: &Partition) -> Result<Arc<Shard>> {
+    pub(super) fn shard(&self, partition: &Partition) -> Result<Arc<OffsetsShard>> {
         let mut shards = self.shards.lock();
         let name = partition.topic_partition();
         if let Some(shard) = shards.get(&name.partition).filter(|shard| shard.check().is_ok()) {
             return Ok(Arc::clone(shard));
         }
-        let shard = Arc::new(Shard::new(self.followed(partition)));
+        let shard = Arc::new(OffsetsShard::new(self.followed(partition)));
         shard.role.leader_epoch.ok_or_else(|| StoreError::NotLeader(name.clone()))?;
         shards.insert(name.partition, Arc::clone(&shard));
         partition.schedule(Work::LoadOffsets, Due::Now);

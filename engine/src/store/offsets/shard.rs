@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::MappedMutexGuard;
 
-use super::followed::{Applied, Followed, ReadError};
+use super::followed::{AppliedLog, FollowError, Followed};
 use super::groups::GroupListing;
 use crate::error::Error;
 use crate::machine::sync::{Mutex, OnceLock};
@@ -21,7 +21,7 @@ use crate::types::{Offset, TopicPartition};
 /// The time after which a load is repeated if it has failed with an I/O error.
 const RETRY_MS: i64 = 10_000;
 
-pub(super) struct Shard {
+pub(super) struct OffsetsShard {
     pub(super) partition: Partition,
     pub(super) role: Role,
     followed: Arc<Followed>,
@@ -34,7 +34,7 @@ pub(super) struct Shard {
     pub(super) committing: Mutex<HashMap<String, Offset>>,
 }
 
-impl Shard {
+impl OffsetsShard {
     pub(super) fn new(followed: Arc<Followed>) -> Self {
         Self {
             partition: followed.partition.clone(),
@@ -91,12 +91,12 @@ impl Shard {
     }
 
     /// Locks the state, and applies the records up to the high watermark.
-    pub(super) fn lock(&self) -> Result<MappedMutexGuard<'_, Applied>> {
+    pub(super) fn lock(&self) -> Result<MappedMutexGuard<'_, AppliedLog>> {
         self.lock_with(&[])
     }
 
     /// Like [`lock`](Self::lock), for a caller that queries these parts of the committed groups.
-    pub(super) fn lock_with(&self, wanted: &[Wanted<'_>]) -> Result<MappedMutexGuard<'_, Applied>> {
+    pub(super) fn lock_with(&self, wanted: &[Wanted<'_>]) -> Result<MappedMutexGuard<'_, AppliedLog>> {
         self.check()?;
         let applied = self.followed.current_with(wanted);
         // A follower may have truncated the log during the read.
@@ -122,8 +122,8 @@ impl Shard {
         if self.loaded.get().is_none() {
             let loaded = self.followed.current().map(drop);
             match &loaded {
-                Err(ReadError::Log(error)) if error.is_transient() => return Some(context.next_tick()),
-                Err(ReadError::Log(Error::Io { .. })) => _ = self.failed_ms.set(context.now_ms()),
+                Err(FollowError::Log(error)) if error.is_transient() => return Some(context.next_tick()),
+                Err(FollowError::Log(Error::Io { .. })) => _ = self.failed_ms.set(context.now_ms()),
                 _ => {}
             }
             let loaded = loaded.map_err(|error| self.followed.explain(error));

@@ -19,10 +19,10 @@ type GroupIds = BTreeSet<Box<[u8]>>;
 /// The index may name groups whose offsets are gone. It has its own lock, so that a scan can add groups while requests
 /// continue.
 #[derive(Default)]
-pub(super) struct TopicGroups(Mutex<Index>);
+pub(super) struct TopicGroups(Mutex<GroupsByTopic>);
 
 #[derive(Default)]
-struct Index {
+struct GroupsByTopic {
     /// The group ids for each topic name. `None` if there were too many.
     topics: HashMap<Box<[u8]>, Option<GroupIds>>,
     /// Whether the offsets from before the index was created were added.
@@ -34,7 +34,7 @@ struct Index {
 impl TopicGroups {
     /// The index of a state without offsets.
     pub(super) fn of_nothing() -> Self {
-        Self(Mutex::new(Index { is_complete: true, ..Index::default() }))
+        Self(Mutex::new(GroupsByTopic { is_complete: true, ..GroupsByTopic::default() }))
     }
 
     pub(super) fn is_complete(&self) -> bool {

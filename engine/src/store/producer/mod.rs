@@ -13,5 +13,5 @@ pub(super) mod roll_call;
 mod running;
 mod transact;
 
-pub(super) use producer::Position;
+pub(super) use producer::PositionRecord;
 pub use producer::{CommittedOffsets, Producer, Transaction};

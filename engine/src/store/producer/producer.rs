@@ -48,12 +48,12 @@ pub struct Transaction {
     pub(super) buffered: Buffered,
     /// The consumer offsets to commit. They are kept out of `buffered` until the commit, which drops those of deleted
     /// topics.
-    positions: Vec<Position>,
+    positions: Vec<PositionRecord>,
 }
 
 /// A consumer group's new offset in one partition, as a record for `__consumer_offsets`.
 #[derive(Debug)]
-pub(crate) struct Position {
+pub(crate) struct PositionRecord {
     /// The gate of the consumed topic, which orders this record against that topic's deletion.
     pub(crate) gate: Arc<CommitGate>,
     pub(crate) partition: Partition,
@@ -61,7 +61,7 @@ pub(crate) struct Position {
     pub(crate) value: Vec<u8>,
 }
 
-impl Position {
+impl PositionRecord {
     fn record(&self) -> NewRecord<'_> {
         NewRecord { key: Some(&self.key), value: Some(&self.value), ..NewRecord::default() }
     }
@@ -247,7 +247,7 @@ impl Transaction {
         self.buffered.bytes = 0;
     }
 
-    pub(crate) fn push_position(&mut self, position: Position) -> Result<()> {
+    pub(crate) fn push_position(&mut self, position: PositionRecord) -> Result<()> {
         let record = position.record();
         position.partition.check_writable()?;
         Write::new(position.partition.clone()).check_size(&record)?;

@@ -10,12 +10,12 @@ use crate::store::topic::partition::Partition;
 
 /// The memory that the parts of one table hold together.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct TableBudget {
     limit: Option<u64>,
     used: AtomicU64,
 }
 
-impl Budget {
+impl TableBudget {
     pub(super) fn new(limit: Option<u64>) -> Self {
         Self { limit, used: AtomicU64::new(0) }
     }

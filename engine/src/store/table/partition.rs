@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::budget::Budget;
+use super::budget::TableBudget;
 use super::options::TableOptions;
 use crate::checkpoint::Checkpoint;
 use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
@@ -63,13 +63,13 @@ pub(super) struct TablePartition {
     /// The topic's number of partitions.
     pub(super) partition_count: AtomicI32,
     pub(super) settings: TableSettings,
-    pub(super) budget: Arc<Budget>,
+    pub(super) budget: Arc<TableBudget>,
     /// `None` until a load has succeeded. It is replaced under the `progress` lock, and read without a lock.
     pub(super) version: ArcSwapOption<Version>,
     /// Held during a rebuild or a checkpoint. It is taken before `progress`.
     pub(super) maintaining: Mutex<()>,
     /// Held during a catch-up.
-    pub(super) progress: Mutex<Progress>,
+    pub(super) progress: Mutex<PartitionProgress>,
     /// Whether the last catch-up failed. Only a read then repeats it, because it may take long and fail again. It is
     /// set under `progress`.
     has_failed: AtomicBool,
@@ -77,7 +77,7 @@ pub(super) struct TablePartition {
 
 /// The bookkeeping of a partition's index.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct PartitionProgress {
     loads: u64,
     /// The partition's share of the budget.
     memory_bytes: u64,
@@ -101,7 +101,7 @@ pub(super) struct Progress {
     pub(super) retained: Vec<Arc<Version>>,
 }
 
-impl Progress {
+impl PartitionProgress {
     pub(super) fn retain(&mut self, version: &Arc<Version>) {
         if !self.retained.iter().any(|other| Arc::ptr_eq(other, version)) {
             self.retained.push(Arc::clone(version));
@@ -138,7 +138,7 @@ impl TablePartition {
         partition: Partition,
         count: usize,
         options: &TableOptions,
-        budget: Arc<Budget>,
+        budget: Arc<TableBudget>,
     ) -> Self {
         Self {
             settings: settings(&partition, count, options),
@@ -187,7 +187,7 @@ impl TablePartition {
     }
 
     /// Returns a version that has every record that was visible before this call.
-    pub(super) fn catch_up(&self, progress: &mut Progress) -> Result<Arc<Version>> {
+    pub(super) fn catch_up(&self, progress: &mut PartitionProgress) -> Result<Arc<Version>> {
         let caught_up = self.scan_tail(progress).transpose().unwrap_or_else(|| self.load(progress));
         self.set_failed(caught_up.is_err());
         caught_up
@@ -195,7 +195,7 @@ impl TablePartition {
 
     /// Like [`catch_up`](Self::catch_up), but if that would need a load, it leaves the partition unloaded and returns
     /// `None`.
-    pub(super) fn scan_tail(&self, progress: &mut Progress) -> Result<Option<Arc<Version>>> {
+    pub(super) fn scan_tail(&self, progress: &mut PartitionProgress) -> Result<Option<Arc<Version>>> {
         let log = self.partition.log();
         let Some(old) = self.version.load_full() else { return Ok(None) };
         if old.snapshot.is_current(log) {
@@ -221,7 +221,7 @@ impl TablePartition {
         self.publish(progress, version, scanned_bytes).map(Some)
     }
 
-    fn load(&self, progress: &mut Progress) -> Result<Arc<Version>> {
+    fn load(&self, progress: &mut PartitionProgress) -> Result<Arc<Version>> {
         let mut settings = self.settings.clone();
         settings.checkpoint.take_if(|_| progress.is_short_of_memory);
         let snapshot = TableSnapshot::start_following(self.partition.log(), &settings)?;
@@ -256,7 +256,7 @@ impl TablePartition {
     /// Makes a version the one that readers get, unless it exceeds the budget.
     pub(super) fn publish(
         &self,
-        progress: &mut Progress,
+        progress: &mut PartitionProgress,
         version: Version,
         scanned_bytes: u64,
     ) -> Result<Arc<Version>> {
@@ -275,7 +275,7 @@ impl TablePartition {
     }
 
     /// Frees the index at once, so that the next load does not need the memory for two.
-    pub(super) fn unload(&self, progress: &mut Progress) {
+    pub(super) fn unload(&self, progress: &mut PartitionProgress) {
         let was_loaded = self.version.swap(None).is_some();
         progress.retained.clear();
         self.budget.release(&mut progress.memory_bytes);

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::partition::Version;
-use super::state::{Partitions, TableState};
+use super::state::{TablePartitions, TableState};
 use crate::io::Region;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::moment::wait_for_whole_commits;
@@ -38,7 +38,7 @@ struct PartitionVersion {
 
 /// A key's latest record in one partition. It keeps the index version, so that the value and the offsets belong to the
 /// same moment.
-struct Found {
+struct FoundValue {
     version: Arc<Version>,
     /// The records that the log had gained since that version.
     recent: Option<Arc<RecentRecords>>,
@@ -46,7 +46,7 @@ struct Found {
     value: Option<Region>,
 }
 
-impl Found {
+impl FoundValue {
     /// An offset above the record, such that any later record of the key is at or above it.
     fn end(&self, key: &[u8]) -> Result<Offset> {
         if let Some(recent) = &self.recent {
@@ -182,7 +182,12 @@ impl TableReader {
 
     /// Looks a key up in each partition that may have it, in ascending order. With `may_use_recent`, a few new records
     /// are searched instead of being indexed first.
-    fn find(&self, partitions: &Partitions, key: &[u8], may_use_recent: bool) -> Result<Vec<Found>> {
+    fn find(
+        &self,
+        partitions: &TablePartitions,
+        key: &[u8],
+        may_use_recent: bool,
+    ) -> Result<Vec<FoundValue>> {
         let mut found = Vec::new();
         partitions.for_key(key, |partition| {
             let (version, recent) = match may_use_recent.then(|| partition.version_with_recent()).flatten() {
@@ -193,7 +198,7 @@ impl TableReader {
                 Some(recent) => version.snapshot.lookup_with(recent, key)?,
                 None => version.snapshot.lookup(key)?,
             };
-            found.extend(value.map(|value| Found { version, recent, value }));
+            found.extend(value.map(|value| FoundValue { version, recent, value }));
             Ok(())
         })?;
         Ok(found)

@@ -1,8 +1,8 @@
 //! Decides which record counts when a key is in several partitions of a table. That happens after partitions were
 //! added, or because a writer chose so.
 //!
-//! Each of those partitions has a latest record for the key, and the newest of them decides; see [`Newest`]. Its live
-//! records in the other partitions are *hidden*.
+//! Each of those partitions has a latest record for the key, and the newest of them decides; see [`NewestOfKey`]. Its
+//! live records in the other partitions are *hidden*.
 //!
 //! A lookup simply asks each partition that may have the key. Counting and iterating need all keys that have hidden
 //! records. [`SharedKeys`] first finds those by reading the partitions in order, and then keeps up by checking only the
@@ -36,7 +36,7 @@ const ENTRIES_PER_CHECK: Threshold<usize> = Threshold::new(16, &[0]);
 
 /// Orders the records of one key in different partitions. It has the number of times that partitions had been added
 /// before the record, the record's timestamp, and whether the record is in its key's default partition of that time.
-type Rank = (usize, i64, bool);
+type RecordRank = (usize, i64, bool);
 
 /// What orders the records of different partitions, besides their timestamps.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl Ranking {
     /// Ranks a record. Offsets tell only whether partitions were added between two records. If none were, the timestamp
     /// decides. In a tie, the key's default partition of that time was most likely written last. If that ties too, the
     /// callers choose the higher partition.
-    fn rank(&self, key: &[u8], partition: i32, record: &TableRecord) -> Rank {
+    fn rank(&self, key: &[u8], partition: i32, record: &TableRecord) -> RecordRank {
         let additions = self.additions.count_before(partition, record.offset());
         let count = self.additions.partition_count_after(additions).unwrap_or(self.partition_count);
         (additions, record.consumed().timestamp, partition == partition_for(key, count))
@@ -77,7 +77,7 @@ impl Ranking {
         key: &[u8],
         versions: impl Iterator<Item = &'a Arc<Version>>,
     ) -> Result<Option<(i32, TableRecord)>> {
-        let mut newest = Newest::new(key, self);
+        let mut newest = NewestOfKey::new(key, self);
         for version in versions {
             if let Some(record) = version.snapshot.latest_alone(key)? {
                 newest.offer(version.number, record);
@@ -89,13 +89,13 @@ impl Ranking {
 
 /// Picks the record that decides a key. It is offered the key's latest record in each partition, in ascending order of
 /// the partitions.
-pub(super) struct Newest<'a> {
+pub(super) struct NewestOfKey<'a> {
     key: &'a [u8],
     ranking: &'a Ranking,
     best: Option<(i32, TableRecord)>,
 }
 
-impl<'a> Newest<'a> {
+impl<'a> NewestOfKey<'a> {
     pub(super) fn new(key: &'a [u8], ranking: &'a Ranking) -> Self {
         Self { key, ranking, best: None }
     }
@@ -115,29 +115,29 @@ impl<'a> Newest<'a> {
 
 /// A key's latest record in one partition. The greatest decides the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
-    rank: Rank,
+struct RankedRecord {
+    rank: RecordRank,
     partition: i32,
     is_live: bool,
 }
 
-/// Like [`Newest`], but keeps no record, and also counts the partitions in which the key is live.
+/// Like [`NewestOfKey`], but keeps no record, and also counts the partitions in which the key is live.
 #[derive(Default)]
-struct Tally {
+struct KeyTally {
     /// The greatest candidate of the partitions before that of `latest`.
-    best: Option<Candidate>,
-    latest: Option<Candidate>,
+    best: Option<RankedRecord>,
+    latest: Option<RankedRecord>,
     /// The number of partitions whose candidate is live.
     live_count: u32,
 }
 
-impl Tally {
+impl KeyTally {
     /// Takes a key's records in the order of their partitions and offsets.
     fn add(&mut self, key: &[u8], partition: i32, record: &TableRecord, ranking: &Ranking) {
         let rank = ranking.rank(key, partition, record);
         let is_live = !record.is_tombstone();
         self.live_count += u32::from(is_live);
-        match self.latest.replace(Candidate { rank, partition, is_live }) {
+        match self.latest.replace(RankedRecord { rank, partition, is_live }) {
             Some(superseded) if superseded.partition == partition => {
                 self.live_count -= u32::from(superseded.is_live)
             }
@@ -154,14 +154,14 @@ impl Tally {
 
 /// How far the search for shared keys has read a partition. It keeps no snapshot, because that would pin segments.
 #[derive(Clone, Debug)]
-struct Covered {
+struct CoveredVersion {
     loads: u64,
     rebuilds: u64,
     log_start_offset: Offset,
     offset: Offset,
 }
 
-impl Covered {
+impl CoveredVersion {
     fn of(Version { loads, rebuilds, snapshot, .. }: &Version) -> Self {
         Self {
             loads: *loads,
@@ -180,7 +180,7 @@ impl Covered {
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedKeys {
     /// An entry for each partition. The ranking of records changes only when the number of partitions does.
-    covered: Vec<Covered>,
+    covered: Vec<CoveredVersion>,
     /// The keys, shared with iterators.
     pub(super) hidden: Arc<HiddenKeys>,
     /// The number of hidden records.
@@ -219,7 +219,7 @@ impl SharedKeys {
                 }
                 reserve(&self)?;
             }
-            for (Covered { offset, .. }, version) in covered.iter().zip(versions) {
+            for (CoveredVersion { offset, .. }, version) in covered.iter().zip(versions) {
                 if *offset == version.snapshot.offset() && !version.snapshot.has_records_from_its_offset() {
                     continue;
                 }
@@ -234,7 +234,7 @@ impl SharedKeys {
             self.find_all(versions, ranking, reserve)?;
         }
 
-        self.covered = Vec::from_iter(versions.iter().map(|version| Covered::of(version)));
+        self.covered = Vec::from_iter(versions.iter().map(|version| CoveredVersion::of(version)));
         Ok(self)
     }
 
@@ -268,7 +268,7 @@ impl SharedKeys {
             holders += usize::from(version.snapshot.lookup(key)?.is_some());
         }
 
-        let mut tally = Tally::default();
+        let mut tally = KeyTally::default();
         if holders > 1 {
             for version in versions {
                 if let Some(record) = version.snapshot.latest_alone(key)? {
@@ -322,13 +322,13 @@ fn tally_keys(
     ranking: &Ranking,
     hashes: &[u64],
     hasher: &RandomState,
-) -> Result<Vec<(Box<[u8]>, Tally)>> {
+) -> Result<Vec<(Box<[u8]>, KeyTally)>> {
     let mut wanted = HashTable::with_capacity(hashes.len());
     for hash in hashes {
         wanted.insert_unique(*hash, *hash, |hash| *hash);
     }
 
-    let mut tallies: Vec<(Box<[u8]>, Tally)> = Vec::with_capacity(hashes.len());
+    let mut tallies: Vec<(Box<[u8]>, KeyTally)> = Vec::with_capacity(hashes.len());
     let mut indexes: HashTable<usize> = HashTable::with_capacity(hashes.len());
     for Version { number, snapshot, .. } in versions.iter().map(|version| &**version) {
         for record in snapshot.changes(snapshot.log_start_offset())? {
@@ -343,7 +343,7 @@ fn tally_keys(
                 indexes.entry(hash, |index| key_at(index) == key, |index| hasher.hash_one(key_at(index)));
             let index = *entry.or_insert(tallies.len()).get();
             if index == tallies.len() {
-                tallies.push((key.into(), Tally::default()));
+                tallies.push((key.into(), KeyTally::default()));
             }
             tallies[index].1.add(key, *number, &record, ranking);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::hidden_keys::HiddenKeys;
 use super::partition::Version;
-use super::state::Contents;
+use super::state::SnapshotContents;
 use crate::io::Region;
 use crate::replay::{TableRecord, TableRecords};
 use crate::store::error::{Result, StoreError};
@@ -65,7 +65,7 @@ impl PartitionSnapshot {
 ///
 /// Like a [`PartitionSnapshot`], it never changes, and keeps the disk space of its segments until it is dropped.
 #[derive(Clone, Debug)]
-pub struct TopicSnapshot(Arc<Contents>);
+pub struct TopicSnapshot(Arc<SnapshotContents>);
 
 impl TopicSnapshot {
     /// Returns the latest value of a key.
@@ -106,7 +106,7 @@ impl TopicSnapshot {
         TableIter::new(self.0.versions.clone(), Arc::clone(&self.0.shared_keys.hidden))
     }
 
-    pub(super) fn new(contents: Contents) -> Result<Self> {
+    pub(super) fn new(contents: SnapshotContents) -> Result<Self> {
         // Map the segments now. The file cache may close their files, and could not open them again once a later store
         // has replaced them.
         contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;

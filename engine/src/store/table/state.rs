@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use arc_swap::Guard;
 
-use super::budget::{Budget, is_out_of_memory};
+use super::budget::{TableBudget, is_out_of_memory};
 use super::options::TableOptions;
 use super::partition::{TablePartition, Version};
 use super::shared_keys::{Ranking, SharedKeys};
@@ -32,7 +32,7 @@ use crate::types::TopicPartition;
 
 /// A topic's partitions at one moment.
 #[derive(Default)]
-pub(super) struct Partitions {
+pub(super) struct TablePartitions {
     /// In ascending order.
     pub(super) list: Vec<Arc<TablePartition>>,
     /// An entry for each partition. They are kept apart from `list`, so that skipping a partition touches little
@@ -46,9 +46,9 @@ pub(super) struct TableState {
     context: Arc<Context>,
     pub(super) topic: Arc<TopicState>,
     pub(super) options: TableOptions,
-    pub(super) budget: Arc<Budget>,
+    pub(super) budget: Arc<TableBudget>,
     /// Empty once the topic is deleted or the store is closed.
-    partitions: ArcSwap<Partitions>,
+    partitions: ArcSwap<TablePartitions>,
     /// Held while `partitions` is replaced.
     changing: Mutex<()>,
     /// The keys that are in several partitions, and their share of the budget.
@@ -59,14 +59,14 @@ pub(super) struct TableState {
 
 /// A version of every partition, in ascending order.
 #[derive(Debug)]
-pub(super) struct Contents {
+pub(super) struct SnapshotContents {
     pub(super) versions: Vec<Arc<Version>>,
     pub(super) ranking: Ranking,
     /// Up to date for `versions`.
     pub(super) shared_keys: SharedKeys,
 }
 
-impl Contents {
+impl SnapshotContents {
     /// The number of keys that have a value.
     pub(super) fn len(&self) -> Result<usize> {
         let mut live_count = 0;
@@ -116,7 +116,7 @@ fn version_at(
     Ok(Some(Arc::new(later)))
 }
 
-impl Partitions {
+impl TablePartitions {
     fn get(&self, number: i32) -> Option<&Arc<TablePartition>> {
         let index = self.list.binary_search_by_key(&number, |partition| partition.number());
         index.ok().map(|index| &self.list[index])
@@ -155,7 +155,7 @@ impl TableState {
         Self {
             context,
             topic,
-            budget: Arc::new(Budget::new(options.memory_bytes_max)),
+            budget: Arc::new(TableBudget::new(options.memory_bytes_max)),
             options,
             partitions: ArcSwap::default(),
             changing: Mutex::default(),
@@ -166,7 +166,7 @@ impl TableState {
 
     /// Returns the partitions that the topic has now, which is at least one.
     #[inline]
-    pub(super) fn partitions(&self) -> Result<Guard<Arc<Partitions>>> {
+    pub(super) fn partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
         self.context.check_process()?;
         let partitions = self.partitions.load();
         // A topic only gains partitions, until its deletion takes them all.
@@ -181,7 +181,7 @@ impl TableState {
     /// Like [`partitions`](Self::partitions), but fails if one is missing, as it can be in a directory from a cluster.
     /// An answer about the whole topic needs them all.
     #[inline]
-    pub(super) fn all_partitions(&self) -> Result<Guard<Arc<Partitions>>> {
+    pub(super) fn all_partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
         let partitions = self.partitions()?;
         // The partition count of such a topic is taken from its highest number, so only a gap in the numbers reveals a
         // missing partition.
@@ -193,7 +193,7 @@ impl TableState {
     }
 
     #[cold]
-    fn add_partitions(&self) -> Result<Arc<Partitions>> {
+    fn add_partitions(&self) -> Result<Arc<TablePartitions>> {
         let _changing = self.changing.lock();
         if self.context.is_closed() {
             return Err(StoreError::Closed);
@@ -227,7 +227,7 @@ impl TableState {
         }
 
         let ranking = Ranking { partition_count: count as i32, additions };
-        let partitions = Arc::new(Partitions { list, skips, ranking });
+        let partitions = Arc::new(TablePartitions { list, skips, ranking });
         self.partitions.store(Arc::clone(&partitions));
         Ok(partitions)
     }
@@ -237,7 +237,7 @@ impl TableState {
     #[inline]
     pub(super) fn for_key(
         &self,
-        partitions: &Partitions,
+        partitions: &TablePartitions,
         key: &[u8],
         mut read: impl FnMut(&Arc<Version>) -> Result<()>,
     ) -> Result<()> {
@@ -317,7 +317,7 @@ impl TableState {
     }
 
     /// Returns the partitions at one moment, with whole transactions if the store [knows them](Self::knows_whole_transactions).
-    pub(super) fn contents(&self) -> Result<Contents> {
+    pub(super) fn contents(&self) -> Result<SnapshotContents> {
         self.context.check_process()?;
         // A failure is ignored here. It refuses only `snapshot_all`, and other reads continue as they do in a
         // replicated store.
@@ -343,7 +343,7 @@ impl TableState {
     }
 
     /// The current version of each partition. They are read one after another, so they need not belong to one moment.
-    fn current_contents(&self) -> Result<Contents> {
+    fn current_contents(&self) -> Result<SnapshotContents> {
         // Lock first, so that each update of the shared keys gets later versions than the update before it.
         let mut guard = self.shared_keys.lock();
         let (shared_keys, held) = &mut *guard;
@@ -359,7 +359,11 @@ impl TableState {
             let updated = std::mem::take(shared_keys).update(&versions, &partitions.ranking, reserve);
             *shared_keys = updated.inspect_err(|_| self.budget.release(held))?;
         }
-        Ok(Contents { versions, ranking: partitions.ranking.clone(), shared_keys: shared_keys.clone() })
+        Ok(SnapshotContents {
+            versions,
+            ranking: partitions.ranking.clone(),
+            shared_keys: shared_keys.clone(),
+        })
     }
 
     /// The short background work on a partition.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::options::TableOptions;
 use super::reader::TableReader;
-use super::shared_keys::Newest;
+use super::shared_keys::NewestOfKey;
 use super::snapshot::{PartitionSnapshot, TableIter, TopicSnapshot, to_record};
-use super::state::{Handle, Partitions};
+use super::state::{Handle, TablePartitions};
 use crate::io::Region;
 use crate::replay::TableRecord;
 use crate::scheduler::Occasion;
@@ -282,8 +282,8 @@ impl Table {
         Ok(value)
     }
 
-    fn newest(&self, partitions: &Partitions, key: &[u8]) -> Result<Option<TableRecord>> {
-        let mut newest = Newest::new(key, &partitions.ranking);
+    fn newest(&self, partitions: &TablePartitions, key: &[u8]) -> Result<Option<TableRecord>> {
+        let mut newest = NewestOfKey::new(key, &partitions.ranking);
         self.state.for_key(partitions, key, |version| {
             if let Some(record) = version.snapshot.latest_alone(key)? {
                 newest.offer(version.number, record);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::MutexGuard;
 
 use super::budget::is_out_of_memory;
-use super::partition::{Progress, TablePartition, Version};
+use super::partition::{PartitionProgress, TablePartition, Version};
 use crate::replay::TableSnapshot;
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::error::Result;
@@ -121,7 +121,7 @@ impl TablePartition {
 
     /// Catches up and returns the current version, unless that needs a load or has failed. After a failure, it frees an
     /// index that pins replaced segments.
-    fn catch_up_if_loaded(&self, progress: &mut Progress) -> Option<Arc<Version>> {
+    fn catch_up_if_loaded(&self, progress: &mut PartitionProgress) -> Option<Arc<Version>> {
         if !self.has_failed() {
             match self.scan_tail(progress) {
                 Ok(version) => return version,
@@ -153,7 +153,7 @@ impl TablePartition {
     /// started from, with the merged layer in place.
     fn merge(
         &self,
-        progress: MutexGuard<'_, Progress>,
+        progress: MutexGuard<'_, PartitionProgress>,
         claim: impl FnOnce(&TableSnapshot) -> Option<Merge>,
     ) -> Result<Option<Version>> {
         let Some(first) = self.version_to_maintain() else { return Ok(None) };
@@ -174,7 +174,7 @@ impl TablePartition {
     /// Publishes the result of background work. Following the log then frees the `old` version, and finds what else is due.
     fn replace(
         &self,
-        progress: &mut Progress,
+        progress: &mut PartitionProgress,
         old: &Arc<Version>,
         new: Version,
         scanned_bytes: u64,
@@ -296,7 +296,12 @@ impl TablePartition {
         self.partition.0.context.settings.standby.checkpoint_bytes_min.max(1)
     }
 
-    fn checkpoint_due(&self, progress: &Progress, version: &Version, occasion: Occasion) -> Option<Due> {
+    fn checkpoint_due(
+        &self,
+        progress: &PartitionProgress,
+        version: &Version,
+        occasion: Occasion,
+    ) -> Option<Due> {
         if self.settings.checkpoint.is_none() || version.snapshot.needs_new_index() {
             return None;
         }
@@ -304,7 +309,7 @@ impl TablePartition {
     }
 
     /// Weighs the bytes that a new checkpoint would save the next load against the bytes that it would write.
-    fn payoff(&self, progress: &Progress, version: &Version) -> Payoff {
+    fn payoff(&self, progress: &PartitionProgress, version: &Version) -> Payoff {
         let saved_bytes = progress.scanned_bytes - progress.checkpointed_bytes;
         let Some(checkpointed_at) = progress.checkpointed_at else {
             return Payoff { saved_bytes, cost_bytes: 0, discount: None };
