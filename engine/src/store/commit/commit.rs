@@ -42,7 +42,7 @@ use super::batch::{BegunCommit, CommitBatch, CommitVerdict, NewCommit, RefusedCo
 use super::buffer::{Placed, Write, partition_set};
 use super::gate::Pass;
 use super::own_writes::Writes;
-use super::queue::{CallMode, CommitQueue};
+use super::queue::{CallMode, CommitQueue, ReadCheck};
 use super::reads::TransactionReads;
 use crate::coordinator::CoordinatorError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, InvalidProducerIdMapping,
@@ -163,8 +163,8 @@ pub(crate) async fn commit(
     // records in vain. The check also waits for the small commits that were queued before the claim.
     if let Some(unchecked) = reads.take_if(|_| writes.is_empty() || is_large) {
         match queue.check(unchecked, caller).await? {
-            Ok(checked) => reads = Some(checked),
-            Err(error) => return Ok(CommitOutcome::refused(error, producer)),
+            ReadCheck::Unchanged(checked) => reads = Some(checked),
+            ReadCheck::Failed(error) => return Ok(CommitOutcome::refused(error, producer)),
         }
     }
     if writes.is_empty() {

@@ -27,6 +27,14 @@ pub(crate) enum CallMode {
     Async,
 }
 
+/// The result of checking a transaction's reads.
+pub(crate) enum ReadCheck {
+    /// The reads still hold, and the caller gets them back.
+    Unchanged(Box<TransactionReads>),
+    /// A read is outdated, or could not be checked.
+    Failed(StoreError),
+}
+
 /// The queue through which all commits of a store pass.
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
@@ -96,8 +104,7 @@ impl CommitQueue {
         receiver.await.ok_or_else(|| stopped.get().unwrap_or(StoreError::Closed))
     }
 
-    /// Checks reads after all the commits that are queued now. The inner result has the reads if they still hold, or
-    /// else the conflict.
+    /// Checks reads after all the commits that are queued now.
     ///
     /// # Errors
     /// The store has stopped.
@@ -105,9 +112,10 @@ impl CommitQueue {
         self: &Arc<Self>,
         reads: Box<TransactionReads>,
         caller: CallMode,
-    ) -> Result<Result<Box<TransactionReads>>> {
+    ) -> Result<ReadCheck> {
         match self.submit(Submission::Check(reads), caller).await? {
-            CommitVerdict::Checked(reads, result) => Ok(result.map(|()| reads)),
+            CommitVerdict::Checked(reads, Ok(())) => Ok(ReadCheck::Unchanged(reads)),
+            CommitVerdict::Checked(_, Err(error)) => Ok(ReadCheck::Failed(error)),
             _ => unreachable!("a check takes no step"),
         }
     }

@@ -34,12 +34,13 @@ pub(super) struct Scope {
 /// the claim's holder waits for that commit.
 pub(super) struct Priority(Arc<PriorityLease>);
 
-/// The reason why a future did not get priority.
-pub(super) enum Missed {
+/// Whether a caller got priority, or why it did not.
+pub(super) enum PriorityOutcome {
+    Acquired(Priority),
     /// The future was not polled before its offer expired.
-    Offer,
+    MissedOffer,
     /// The future got no offer, because it did not answer a [roll call](super::roll_call).
-    RollCall,
+    MissedRollCall,
 }
 
 /// The state that a caller shares with the store's task that ends the lease on time. An offer is a short lease.
@@ -73,7 +74,7 @@ impl Priority {
         scope: &Scope,
         offer_time: Duration,
         lease: Duration,
-    ) -> Result<Result<Self, Missed>> {
+    ) -> Result<PriorityOutcome> {
         let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
         let attendance = Arc::new(queue.roll_call.join());
         let offer = Self::new(None);
@@ -103,9 +104,12 @@ impl Priority {
         });
 
         if unless(queue.roll_call.keep_answering(&attendance), receiver).await.flatten().is_none() {
-            return Ok(Err(Missed::RollCall));
+            return Ok(PriorityOutcome::MissedRollCall);
         }
-        Ok(offer.into_turn(holder).map(|running| Self::start(queue, running, lease)).ok_or(Missed::Offer))
+        match offer.into_turn(holder) {
+            Some(running) => Ok(PriorityOutcome::Acquired(Self::start(queue, running, lease))),
+            None => Ok(PriorityOutcome::MissedOffer),
+        }
     }
 
     /// Returns the turn for a commit, unless the lease has expired.

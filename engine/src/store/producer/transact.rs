@@ -6,7 +6,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::priority::{Missed, Priority, Scope};
+use super::priority::{Priority, PriorityOutcome, Scope};
 use super::producer::{Producer, Transaction};
 use crate::store::commit::Buffered;
 use crate::store::commit::check::is_outdated_for_good;
@@ -165,19 +165,26 @@ impl Producer {
             let scope = history.scope.get_or_insert_default();
             let topic_count = scope.topics.len();
             let lease = LEASE_MIN.max(history.longest_run * 4) * (1 << conflicts);
-            let priority = match caller {
-                CallMode::Blocking => Ok(Priority::acquire(queue, &self.holder, scope, lease).await?),
+            let outcome = match caller {
+                CallMode::Blocking => {
+                    PriorityOutcome::Acquired(Priority::acquire(queue, &self.holder, scope, lease).await?)
+                }
                 CallMode::Async => {
                     Priority::acquire_async(queue, &self.holder, scope, offer_time, lease).await?
                 }
             };
-            if let Err(Missed::Offer) = priority {
-                offer_time = OFFER_MAX.min(offer_time * 2);
-                missed_offers += 1;
-            }
+            let priority = match outcome {
+                PriorityOutcome::Acquired(priority) => Some(priority),
+                PriorityOutcome::MissedOffer => {
+                    offer_time = OFFER_MAX.min(offer_time * 2);
+                    missed_offers += 1;
+                    None
+                }
+                PriorityOutcome::MissedRollCall => None,
+            };
 
-            let has_priority = priority.is_ok();
-            let conflict = match self.attempt(&mut body, priority.ok(), &mut history, caller).await? {
+            let has_priority = priority.is_some();
+            let conflict = match self.attempt(&mut body, priority, &mut history, caller).await? {
                 AttemptEnd::Done(result) => return Ok(result),
                 AttemptEnd::Conflict(conflict) => conflict,
             };
