@@ -75,7 +75,9 @@ impl CountedLog<'_> {
         }
 
         let end_offset = offset + records.cast_signed();
-        let (base_offset, last_offset, size) = (Offset(offset), Offset(end_offset - 1), batch.len() as u32);
+        let base_offset = Offset(offset);
+        let last_offset = Offset(end_offset - 1);
+        let size = batch.len() as u32;
         self.log.append(batch, BatchFacts { size, base_offset, last_offset, max_timestamp: timestamp_ms })?;
         summary.bytes += batch.len() as u64;
         summary.batches += 1;

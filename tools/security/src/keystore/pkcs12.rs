@@ -63,7 +63,8 @@ fn check_mac(mac: &MacData, content: &[u8], password: &str) -> Result<(), StoreE
         content: &[u8],
         password: &[u8],
     ) -> bool {
-        let (salt, len) = (mac.mac_salt.as_bytes(), <D as Digest>::output_size());
+        let salt = mac.mac_salt.as_bytes();
+        let len = <D as Digest>::output_size();
         let key = derive_key::<D>(password, salt, Pkcs12KeyType::Mac, mac.iterations, len);
         let hmac = key.ok().and_then(|key| SimpleHmac::<D>::new_from_slice(&key).ok());
         hmac.is_some_and(|hmac| hmac.chain_update(content).verify_slice(mac.mac.digest.as_bytes()).is_ok())

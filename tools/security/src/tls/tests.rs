@@ -80,7 +80,8 @@ impl ClientCertVerifier for AsksForCa {
 fn broker(name: &str, asks_for_certificate: bool) -> ServerConfig {
     let key = PrivateKeyDer::from_pem_file(format!("{DIR}/{name}.key"));
     let key = key.or_else(|_| PrivateKeyDer::from_pem_file(format!("{DIR}/node.key"))).unwrap();
-    let (key, chain) = (signing_key(&key).unwrap().0, certificates(name));
+    let key = signing_key(&key).unwrap().0;
+    let chain = certificates(name);
     let key = restricted_to_pss(&*key, &Certificate::parse(&chain[0]).unwrap().key_algorithm().unwrap())
         .unwrap_or(key);
     let mut provider = provider();
@@ -103,7 +104,8 @@ fn handshake(settings: &str, broker: ServerConfig, host: &str) -> Result<String,
     let mut ends =
         [Connection::from(tls.connect(host)?), ServerConnection::new(broker.into()).unwrap().into()];
     for turn in 0..8 {
-        let (mut bytes, to) = (Vec::new(), 1 - turn % 2);
+        let mut bytes = Vec::new();
+        let to = 1 - turn % 2;
         while ends[turn % 2].wants_write() {
             ends[turn % 2].write_tls(&mut bytes).unwrap();
         }
