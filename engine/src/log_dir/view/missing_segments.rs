@@ -4,11 +4,13 @@
 //! |---|---|
 //! | the end of the log | a recovery point, high watermark, producer snapshot or leader epoch after the log end offset |
 //! | any segment | a non-empty index that has no `.log` file and whose base offset no other segment covers |
+//! | the end of a closed segment, or all of it | the last entry of one of its indexes is after its last batch |
 //! | the first segments | a leader epoch that starts before the first segment, unless the partition may be tiered |
 //! | a middle segment | the only offset gaps in the dirty range are between segments, or a snapshot at the first dirty offset |
 //!
 //! A gap alone proves nothing: compaction leaves gaps, and followers replicate them.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -20,8 +22,9 @@ use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, MissingRecords};
 use crate::io::storage::read_full_at;
 use crate::io::{Entry, Storage};
-use crate::log::{LeaderEpochEntry, LogListing, compacting_below};
+use crate::log::{LeaderEpochEntry, LogListing, SegmentInfo, compacting_below};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
+use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
@@ -30,14 +33,16 @@ use crate::types::Offset;
 const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];
 /// A compacted segment with fewer records may be contiguous by chance.
 const CONTIGUOUS_RECORDS_MIN: u64 = 8;
+/// A high watermark checkpoint that is this much newer than a log has seen the log's last truncation.
+const CHECKPOINT_NEWER_MS_MIN: i64 = 5000;
 
 impl LogDir {
     /// Returns a range of offsets that is absent from the partition although a checkpoint, an index, a producer snapshot
     /// or the leader epochs show that it existed. A bare copy of `.log` files has no such evidence. Corrupt batches and
     /// torn tails are not reported here.
     ///
-    /// Cost: two listings, and the batches after the last index entry of each uncompacted segment. Under a running
-    /// broker, a suspected loss is rechecked for about 0.3 s.
+    /// Cost: two listings, and the batches after the last index entry of each segment. Under a running broker, a
+    /// suspected loss is rechecked for about 0.3 s.
     ///
     /// # Errors
     /// As [`listing`](Self::listing).
@@ -75,8 +80,8 @@ impl LogDir {
         let partition =
             PartitionDir { topic_partition: log.topic_partition.clone(), path: log.directory.clone() };
         let entries = pinned.list(&partition.path).map_err(Error::io("list", &partition.path))?;
-        let evidence = Evidence { segment_ends, ..Evidence::read(self, &partition, &entries) };
-        match evidence.check(log, Some(end), has_gaps) {
+        let evidence = Evidence::read(self, &partition, &entries);
+        match evidence.check(&SegmentEnds::new(self, log, segment_ends), Some(end), has_gaps) {
             Ok(None) => Ok(None),
             // The log may have changed since the scan.
             _ => self.missing_records(&partition),
@@ -90,18 +95,50 @@ impl LogDir {
     ) -> Result<Option<MissingRecords>, Error> {
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
-        evidence.check(&log, None, true)
+        evidence.check(&SegmentEnds::new(self, &log, &[]), None, true)
     }
 
     fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
-        let end = evidence.end_before(&log, log.segments.len())?;
-        evidence.check(&log, end, true)
+        let ends = SegmentEnds::new(self, &log, &[]);
+        let end = ends.before(log.segments.len())?;
+        evidence.check(&ends, end, true)
     }
 }
 
+/// The end offsets of a log's segments. Each is read at most once.
+struct SegmentEnds<'a> {
+    storage: &'a dyn Storage,
+    log: &'a LogListing,
+    /// By segment. The value is `None` for a torn one.
+    known: Vec<OnceCell<Option<Offset>>>,
+}
+
+impl<'a> SegmentEnds<'a> {
+    /// `scanned` has the end offsets that a scan has already found, by segment.
+    fn new(dir: &'a LogDir, log: &'a LogListing, scanned: &[Option<Offset>]) -> Self {
+        let known = log.segments.iter().enumerate().map(|(number, segment)| match scanned.get(number) {
+            Some(Some(end)) => OnceCell::from(Some(*end)),
+            _ if segment.len == 0 => OnceCell::from(Some(segment.base_offset)),
+            _ => OnceCell::new(),
+        });
+        Self { storage: &**dir.storage(), log, known: known.collect() }
+    }
+
+    /// The end offset of the first `count` segments, or `None` if the last of them is torn.
+    fn before(&self, count: usize) -> Result<Option<Offset>, Error> {
+        let Some(last) = count.checked_sub(1) else { return Ok(Some(self.log.log_start_offset())) };
+        if let Some(end) = self.known[last].get() {
+            return Ok(*end);
+        }
+        let end = end_of(self.storage, &self.log.segments[last])?;
+        Ok(*self.known[last].get_or_init(|| (!end.is_torn()).then_some(end.offset)))
+    }
+}
+
+/// The files that refer to a partition's records.
 struct Evidence<'a> {
     dir: &'a LogDir,
     partition: &'a PartitionDir,
@@ -110,8 +147,6 @@ struct Evidence<'a> {
     epochs: Vec<LeaderEpochEntry>,
     /// The end of a compaction pass that has not reached the cleaner checkpoint, or 0.
     compacting_below: Offset,
-    /// The end offsets that a scan has found, by segment.
-    segment_ends: &'a [Option<Offset>],
 }
 
 impl<'a> Evidence<'a> {
@@ -120,31 +155,31 @@ impl<'a> Evidence<'a> {
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.cold_sort_by_key(|name| (name.offset, name.kind));
         let compacting_below = compacting_below(entries).unwrap_or_default();
-        Self {
-            dir,
-            partition,
-            files,
-            epochs: dir.leader_epochs(partition),
-            compacting_below,
-            segment_ends: &[],
-        }
+        Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below }
     }
 
+    /// Looks for each kind of loss. `end` is the log end offset, or `None` to leave the end of the log unchecked. `has_gaps`
+    /// is false if a scan has found no offset gap between two batches.
     fn check(
         &self,
-        log: &LogListing,
+        ends: &SegmentEnds<'_>,
         end: Option<Offset>,
         has_gaps: bool,
     ) -> Result<Option<MissingRecords>, Error> {
+        let log = ends.log;
         let mut found: Vec<_> = end.and_then(|end| self.lost_end(log, end)).into_iter().collect();
-        found.extend(self.orphan_index(log)?);
+        found.extend(self.orphan_index(ends)?);
+        found.extend(self.short_closed_segment(ends, has_gaps)?);
+        found.extend(end.and_then(|end| self.short_last_segment(log, end)));
+
         // A scan sees no gap before an empty last segment.
         let first = match log.segments.last() {
             _ if has_gaps => 1,
             Some(last) if last.len == 0 => log.segments.len() - 1,
             _ => log.segments.len(),
         };
-        found.extend(self.lost_middle(log, first.max(1))?);
+        found.extend(self.lost_middle(ends, first.max(1))?);
+
         // This comes last, because Kafka's retention can leave the same evidence, which should not hide a real loss.
         found.extend(self.lost_start(log));
         Ok(found.into_iter().min_by_key(|missing| missing.may_be_unflushed))
@@ -155,9 +190,10 @@ impl<'a> Evidence<'a> {
         if flushed > end {
             return Some(self.missing(log, end..flushed, self.dir.root().join(RECOVERY_POINTS)));
         }
-        // A running follower's checkpoint stays too high for several seconds after a truncation.
+
+        let high_watermark = self.dir.high_watermarks.get(&log.topic_partition);
         let high_watermark =
-            self.dir.high_watermarks.get(&log.topic_partition).filter(|_| !self.dir.is_held());
+            high_watermark.filter(|offset| *offset > end && self.is_high_watermark_current(log, end));
         let claims = [
             high_watermark.map(|offset| (offset, self.dir.root().join(HIGH_WATERMARKS))),
             self.live(SegmentFileKind::Snapshot).last().map(|name| (name.offset, self.path(name))),
@@ -167,11 +203,43 @@ impl<'a> Evidence<'a> {
         (offset > end).then(|| self.missing(log, end..offset, evidence))
     }
 
-    fn orphan_index(&self, log: &LogListing) -> Result<Option<MissingRecords>, Error> {
+    /// Whether the checkpointed high watermark describes the log as it is now. That of a running follower stays too high for
+    /// several seconds after a truncation.
+    fn is_high_watermark_current(&self, log: &LogListing, end: Offset) -> bool {
+        if !self.dir.is_held() {
+            return true;
+        }
+
+        // Only a broker is known to write its checkpoint at short intervals. A truncation renames the segments that it removes.
+        let is_brokers = self.dir.meta_properties().is_some();
+        let is_truncating =
+            self.files.iter().any(|name| name.state != SegmentFileState::Live && name.offset >= end);
+        if !is_brokers || is_truncating {
+            return false;
+        }
+
+        let Some(last) = log.segments.last() else { return true };
+        let modified_ms = |path: &Path| self.dir.storage().open(path).and_then(|file| file.modified_ms());
+        match (modified_ms(&self.dir.root().join(HIGH_WATERMARKS)), modified_ms(&last.path)) {
+            (Ok(checkpoint_ms), Ok(log_ms)) => {
+                checkpoint_ms.saturating_sub(log_ms) >= CHECKPOINT_NEWER_MS_MIN
+            }
+            _ => false,
+        }
+    }
+
+    /// The offset below which records were deleted on purpose, if any file shows it.
+    fn deleted_below(&self, log: &LogListing) -> Option<Offset> {
+        log.log_start_checkpoint.max(self.epochs.first().map(|first| first.start_offset))
+    }
+
+    fn orphan_index(&self, ends: &SegmentEnds<'_>) -> Result<Option<MissingRecords>, Error> {
+        let log = ends.log;
         // A `.log` in any state explains an index: a segment's files are renamed one at a time.
         let logs = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
         let logs: BTreeSet<Offset> = logs.map(|name| name.offset).cold_collect();
-        let start = log.log_start_checkpoint.max(self.epochs.first().map(|first| first.start_offset));
+        let start = self.deleted_below(log);
+
         let indexes = self.live(SegmentFileKind::OffsetIndex).chain(self.live(SegmentFileKind::TimeIndex));
         for index in indexes.filter(|name| !logs.contains(&name.offset)) {
             let next = log.segments.partition_point(|segment| segment.base_offset <= index.offset);
@@ -179,12 +247,87 @@ impl<'a> Evidence<'a> {
             if next_base.is_some() && next_base <= start || !self.has_entries(&self.path(index)) {
                 continue;
             }
-            if next == 0 || self.end_before(log, next)?.is_some_and(|end| end <= index.offset) {
+            if next == 0 || ends.before(next)?.is_some_and(|end| end <= index.offset) {
                 let offsets = index.offset..next_base.unwrap_or(index.offset.next());
                 return Ok(Some(self.missing(log, offsets, self.path(index))));
             }
         }
         Ok(None)
+    }
+
+    /// Finds a closed segment whose index has an entry in the gap before the next segment. The cleaner leaves such gaps too,
+    /// and even empty segments, but it writes new indexes for them.
+    fn short_closed_segment(
+        &self,
+        ends: &SegmentEnds<'_>,
+        has_gaps: bool,
+    ) -> Result<Option<MissingRecords>, Error> {
+        let log = ends.log;
+        let start = self.deleted_below(log).unwrap_or_default();
+        for (number, pair) in log.segments.windows(2).enumerate() {
+            let [segment, next] = pair else { unreachable!("a window has two segments") };
+            // A scan sees no gap before its first batch or after its last.
+            let may_have_gap = has_gaps || segment.len == 0 || next.len == 0;
+            if !may_have_gap || next.base_offset <= start {
+                continue;
+            }
+            if let Some(end) = ends.before(number + 1)?
+                && let Some((_, index)) = self.indexed_beyond(segment, end.max(start)..next.base_offset)
+            {
+                return Ok(Some(self.missing(log, end..next.base_offset, index)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks the last segment against its indexes. Until a clean shutdown trims them, they can have entries that a
+    /// truncation has left behind.
+    fn short_last_segment(&self, log: &LogListing, end: Offset) -> Option<MissingRecords> {
+        // If the shutdown has recorded this very end, the index is wrong and not the log.
+        let is_end_confirmed = end.0 > 0 && log.recovery.recovery_point.as_broker() == end;
+        if !log.recovery.clean_shutdown || is_end_confirmed {
+            return None;
+        }
+        let (offset, index) = self.indexed_beyond(log.segments.last()?, end..Offset(i64::MAX))?;
+        Some(self.missing(log, end..offset.next(), index))
+    }
+
+    /// Returns the offset of an index's last entry and the index, if that is one of the `absent` offsets after a segment.
+    fn indexed_beyond(&self, segment: &SegmentInfo, absent: Range<Offset>) -> Option<(Offset, PathBuf)> {
+        // A swap renames the files of a segment one at a time, so the indexes may belong to its other version.
+        let is_swapped = |name: &SegmentFileName| {
+            name.offset == segment.base_offset && name.state == SegmentFileState::Swap
+        };
+        if absent.is_empty() || self.files.iter().any(is_swapped) {
+            return None;
+        }
+        let if_absent = |relative: [u8; 4]| {
+            let offset = Offset(segment.base_offset.0.saturating_add(i32::from_be_bytes(relative).into()));
+            absent.contains(&offset).then_some(offset)
+        };
+
+        // An offset index entry is a relative offset and a byte position.
+        let index = segment.path.with_extension("index");
+        if let Some([relative @ .., p0, p1, p2, p3]) = self.last_entry::<{ OffsetIndexEntry::BYTES }>(&index)
+            && u64::from(u32::from_be_bytes([p0, p1, p2, p3])) >= segment.len
+            && let Some(offset) = if_absent(relative)
+        {
+            return Some((offset, index));
+        }
+
+        // A time index entry is a timestamp and a relative offset. Even a small segment gets one when it is closed.
+        let index = segment.path.with_extension("timeindex");
+        let [.., r0, r1, r2, r3] = self.last_entry::<{ TimeIndexEntry::BYTES }>(&index)?;
+        Some((if_absent([r0, r1, r2, r3])?, index))
+    }
+
+    /// The last entry of an index, or `None` if the file is unreadable, empty or still preallocated with zeros.
+    fn last_entry<const BYTES: usize>(&self, index: &Path) -> Option<[u8; BYTES]> {
+        let file = self.dir.storage().open(index).ok()?;
+        let last = (file.size().ok()? / BYTES as u64).checked_sub(1)?;
+        let mut entry = [0; BYTES];
+        let read = read_full_at(&*file, last * BYTES as u64, &mut entry).ok()?;
+        (read == BYTES && entry != [0; BYTES]).then_some(entry)
     }
 
     fn lost_start(&self, log: &LogListing) -> Option<MissingRecords> {
@@ -201,13 +344,15 @@ impl<'a> Evidence<'a> {
     }
 
     /// Checks the boundary before each segment, starting at segment number `first`.
-    fn lost_middle(&self, log: &LogListing, first: usize) -> Result<Option<MissingRecords>, Error> {
+    fn lost_middle(&self, ends: &SegmentEnds<'_>, first: usize) -> Result<Option<MissingRecords>, Error> {
+        let log = ends.log;
         // The cleaner checkpoint is stale during a compaction pass.
         let is_current =
             !self.dir.is_held() && self.files.iter().all(|name| name.state == SegmentFileState::Live);
         let has_checkpoint = self.dir.cleaner_offsets.is_readable();
         let first_dirty = self.dir.cleaner_offsets.get(&log.topic_partition).unwrap_or_default();
         let snapshots: Vec<_> = self.live(SegmentFileKind::Snapshot).collect();
+
         for (number, next) in log.segments.iter().enumerate().skip(first) {
             if !is_current || next.base_offset <= first_dirty.max(log.log_start_offset()) {
                 continue;
@@ -215,6 +360,7 @@ impl<'a> Evidence<'a> {
             if next.base_offset <= self.compacting_below {
                 continue;
             }
+
             // Without a cleaner checkpoint, only the snapshot that was taken when the lost segment began is evidence.
             let previous = &log.segments[number - 1];
             let later = snapshots.partition_point(|name| name.offset < next.base_offset);
@@ -223,7 +369,8 @@ impl<'a> Evidence<'a> {
             if !has_checkpoint && inner.is_empty() {
                 continue;
             }
-            let Some(end) = self.end_before(log, number)?.filter(|end| *end < next.base_offset) else {
+
+            let Some(end) = ends.before(number)?.filter(|end| *end < next.base_offset) else {
                 continue;
             };
             let gap = end.max(first_dirty)..next.base_offset;
@@ -232,6 +379,8 @@ impl<'a> Evidence<'a> {
             if let Some(snapshot) = snapshots.iter().find(|name| is_orphan && name.offset == first_dirty) {
                 return Ok(Some(self.missing(log, gap, self.path(snapshot))));
             }
+
+            // Otherwise the gap is a loss only if the segments from here on show no sign of compaction.
             let evidence = match inner.iter().find(|name| name.offset == end) {
                 _ if has_checkpoint => self.dir.root().join(CLEANER_OFFSETS),
                 Some(snapshot) => self.path(snapshot),
@@ -248,16 +397,6 @@ impl<'a> Evidence<'a> {
             }
         }
         Ok(None)
-    }
-
-    /// The end offset of the first `count` segments, or `None` if the last of them is torn.
-    fn end_before(&self, log: &LogListing, count: usize) -> Result<Option<Offset>, Error> {
-        let Some(last) = log.segments[..count].last() else { return Ok(Some(log.log_start_offset())) };
-        if let Some(Some(end)) = self.segment_ends.get(count - 1) {
-            return Ok(Some(*end));
-        }
-        let end = end_of(&**self.dir.storage(), last)?;
-        Ok((!end.is_torn()).then_some(end.offset))
     }
 
     /// An unused index is empty or preallocated with zeros, and no entry is negative.
