@@ -1,3 +1,5 @@
+//! The errors and notes that a verification reports, each with its message, stable name and default severity.
+
 use std::fmt;
 use std::path::PathBuf;
 
@@ -589,6 +591,10 @@ pub enum FindingKind {
     /// The settings of a coordinator's topic let retention delete its records. The CLI checks this.
     #[error("{0}")]
     CoordinatorRetention(String),
+
+    /// The only controller has partitions but no metadata log, so it starts without topics. The CLI checks this.
+    #[error("{0}")]
+    MissingMetadataLog(String),
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -699,6 +705,7 @@ impl FindingKind {
             Self::FutureTimestamp { .. } => "future-timestamp",
             Self::CoordinatorLogStart(_) => "coordinator-log-start",
             Self::CoordinatorRetention(_) => "coordinator-retention",
+            Self::MissingMetadataLog(_) => "missing-metadata-log",
         }
     }
 
