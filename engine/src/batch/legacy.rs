@@ -244,9 +244,14 @@ impl<'a> LegacyMessage<'a> {
     }
 
     /// Encodes the records as an uncompressed magic 2 batch without a producer. The caller checks the outer CRC.
-    pub(crate) fn to_batch(self, limits: &Limits) -> Result<Vec<u8>, LegacyError> {
+    ///
+    /// A follower's log can start inside a compressed message. If `start` is inside this one, the records below it are left out.
+    pub(crate) fn to_batch(self, start: Offset, limits: &Limits) -> Result<Vec<u8>, LegacyError> {
         let mut decompressor = Decompressor::new();
-        let records = self.records(&mut decompressor, limits)?;
+        let mut records = self.records(&mut decompressor, limits)?;
+        if start <= self.offset() {
+            records.drain(..records.iter().take_while(|record| record.offset < start).count());
+        }
         let mut builder = BatchBuilder::new(records.first().map_or(self.offset(), |first| first.offset));
         for LegacyRecord { offset, timestamp, key, value, is_valid, .. } in records {
             if !is_valid {

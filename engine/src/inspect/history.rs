@@ -226,7 +226,7 @@ pub(super) fn each_batch<E: From<Error>>(
 
 fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reason> {
     message.verify().map_err(Reason::Crc)?;
-    message.to_batch(limits).map_err(|fault| Reason::Records(fault.to_string()))
+    message.to_batch(Offset(0), limits).map_err(|fault| Reason::Records(fault.to_string()))
 }
 
 pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {

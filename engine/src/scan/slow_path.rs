@@ -172,7 +172,10 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         if !B::Candidates::ACCEPTS_LEGACY {
             return Err(Reason::LegacyFormat(message.magic()).into());
         }
-        let batch = message.to_batch(&self.context.rules.limits).map_err(|fault| {
+        // Only the first message of a log may begin below the base offset of its segment.
+        let is_first = position == 0 && segment.base_offset == self.snapshot.segments[0].base_offset;
+        let start = if is_first { segment.base_offset } else { Offset(0) };
+        let batch = message.to_batch(start, &self.context.rules.limits).map_err(|fault| {
             if fault.is_unsupported() {
                 ScanError::Unsupported(fault.to_string())
             } else {

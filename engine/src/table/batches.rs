@@ -118,7 +118,7 @@ impl ReadBatch {
             Frame::Batch(_) => {
                 part.bytes(pattern)?.slice(position as usize..(position + found.size) as usize)
             }
-            Frame::Legacy(message) => match message.to_batch(&segments.limits) {
+            Frame::Legacy(message) => match message.to_batch(part.segment.base_offset(), &segments.limits) {
                 Ok(batch) => Region::from(batch),
                 Err(fault) if fault.is_unsupported() => return Err(unsupported(fault.to_string())),
                 Err(fault) => return Err(corrupt(Reason::Records(fault.to_string()))),

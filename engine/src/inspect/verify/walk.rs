@@ -461,6 +461,13 @@ impl<'a> LogWalk<'a> {
             }
             Err(fault) => findings.push(location, FindingKind::Records(fault.to_string())),
         }
+
+        // If the leader's log starts inside a compressed message, a new follower names its first segment after that start,
+        // and stores the whole message.
+        let is_first_of_log = self.counts.segments == 1 && position == 0;
+        if is_first_of_log {
+            base_offset = base_offset.max(segment.base_offset.min(last_offset));
+        }
         let batch = Indexed { position, base_offset, last_offset, max_timestamp: message.timestamp() };
         self.offsets(segment, &batch, findings);
         self.snapshots.pass(base_offset, last_offset, &mut self.counts, findings);
