@@ -61,6 +61,7 @@ pub fn assigned_replicas(dir: &LogDir, partition: &PartitionDir) -> Result<Optio
         let cause = io::Error::other("its latest snapshot or some of its records are missing or unreadable");
         return Err(Error::io("read", dir.root().join(METADATA_LOG))(cause));
     }
+
     let path = partition.path.join(PARTITION_METADATA);
     let metadata = match read_small(&**dir.storage(), &path, PARTITION_METADATA_BYTES_MAX) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -124,9 +125,12 @@ impl Assignments {
         if !has_metadata_log(dir)? {
             return Ok(None);
         }
+
         let (from, snapshot) = newest_snapshot(&**storage, &directory).unwrap_or_default();
         let mut all = Self::default();
         all.is_partial = all.apply_snapshot(&snapshot).is_none();
+
+        // The records after the snapshot bring the state up to date, unless some of them are lost.
         let dir = LogDir::open(Arc::clone(storage), &directory)?;
         if let Some(log) = dir.partitions().first() {
             let copy = dir.open_log(log)?;
@@ -197,7 +201,8 @@ impl Assignments {
         })
     }
 
-    /// If the cluster has replicas on brokers other than those of `dirs`, returns when the first of the latter stopped.
+    /// If the cluster has replicas on brokers other than those of `dirs`, returns the Unix time in ms at which the first broker
+    /// of `dirs` stopped.
     pub(super) fn partial_cluster_stopped_ms(dirs: &[LogDir]) -> Option<i64> {
         let given: Vec<_> = dirs.iter().filter_map(|dir| dir.meta_properties()?.node_id).collect();
         let is_partial = |all: &Self| {
@@ -380,6 +385,7 @@ mod tests {
             all.apply(message);
             all.replicas(topic_id, partition).map(<[i32]>::to_vec)
         };
+
         let id = "000000030102030405060708090a0b0c0d0e0f10";
         let cases = [
             // PartitionRecord, versions 0 and 1.
@@ -400,6 +406,7 @@ mod tests {
             // TopicRecord
             ("01020002740102030405060708090a0b0c0d0e0f1000".to_owned(), None),
         ];
+
         let mut all = Assignments::default();
         for (hex, expected) in cases {
             let message = bytes(&hex);
@@ -413,6 +420,7 @@ mod tests {
                 assert!(truncated.is_none() || truncated == expected, "{hex}, {len} bytes");
             }
         }
+
         assert_eq!(Vec::from_iter(all.hosted_by(300)), [TopicPartition::new("t", 3)]);
         assert_eq!(all.hosted_by(1).count(), 0);
         // RemoveTopicRecord

@@ -29,6 +29,7 @@ pub(super) fn was_committed(
 ) -> bool {
     let key = (open.producer_id, name.clone());
     let commit = coordinators.partitions.values().find_map(|one| one.evidence.commits.get(&key));
+
     // Under transaction version 2 the epoch identifies the transaction, even after compaction.
     let is_completed = coordinators.owner(open.producer_id).is_some_and(|owner| {
         let metadata = &owner.metadata;
@@ -37,7 +38,9 @@ pub(super) fn was_committed(
             && metadata.producer_id == open.producer_id
             && Some(metadata.producer_epoch) == open.producer_epoch.checked_add(1)
     });
-    // If the commit's marker exists, these records arrived after it. In doubt, warn.
+
+    // If the commit's marker exists, these records arrived after it. If the log cannot show that, the transaction counts as
+    // committed, so that the user is warned before an abort.
     is_completed
         || commit.is_some_and(|&at_ms| {
             !log.is_some_and(|log| has_marker(log, open, at_ms, limits).unwrap_or(false))
@@ -50,6 +53,7 @@ fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limi
     let mut found = false;
     let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
     let earlier = log.pinned_segments().partition_point(|segment| segment.base_offset() <= first.offset);
+
     for segment in &log.pinned_segments()[earlier.saturating_sub(1)..] {
         segment.visit_from(first.offset, |at| {
             segment.check_crc(at)?;

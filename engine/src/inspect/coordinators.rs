@@ -70,6 +70,7 @@ pub(super) enum Depth<'a> {
     Scanned(&'a BTreeMap<PathBuf, Scan<'a>>, Option<NonZero<u32>>),
 }
 
+/// The partitions of the transaction log that the inputs have.
 #[derive(Debug, Default)]
 pub(super) struct Coordinators<'a> {
     pub(super) partitions: BTreeMap<i32, Coordinator<'a>>,
@@ -100,7 +101,7 @@ pub(super) struct Coordinator<'a> {
 }
 
 impl<'a> Coordinators<'a> {
-    /// Read the data partitions first, so that the coordinators know every transaction seen there.
+    /// The caller must have read the data partitions first, so that the coordinators know every transaction seen there.
     pub(super) fn load(
         inspector: &'a Inspector,
         watch: &Watch<'_>,
@@ -120,6 +121,7 @@ impl<'a> Coordinators<'a> {
                 .counts_live_bytes(false);
             Coordinator::load(inspector, &replay, dir, partition, watch, depth)
         })?;
+
         let mut all = Self { notices, server_lag: ServerLag::of(&inspector.dirs), ..Self::default() };
         for (name, read) in reads {
             match read {
@@ -127,6 +129,7 @@ impl<'a> Coordinators<'a> {
                 Err(error) => all.refused.push((name, error)),
             }
         }
+
         for state in all.partitions.values().flat_map(|coordinator| &coordinator.states) {
             for id in [state.metadata.producer_id, state.metadata.previous_producer_id] {
                 if watch.producers.contains_key(&id) {
@@ -134,11 +137,14 @@ impl<'a> Coordinators<'a> {
                 }
             }
         }
+
+        // No file records the partition count, so the largest of the three hints decides which partitions are missing.
         let seen = names.last().map(|last| last.partition.unsigned_abs() + 1);
         let count = seen.max(all.inferred_count()).max(partition_count.map(NonZero::get)).unwrap_or(0);
         let numbers = 0..i32::try_from(count).unwrap_or(i32::MAX);
         all.missing =
             numbers.filter(|number| !all.partitions.contains_key(number)).take(MISSING_LISTED_MAX).collect();
+
         // Several directories are never shut down at the same instant.
         let is_current = matches!(&inspector.dirs[..], [only] if only.is_clean_shutdown())
             || all.partitions.values().all(|coordinator| coordinator.is_live);
@@ -194,6 +200,7 @@ impl<'a> Coordinator<'a> {
         let incomplete = || Error::Incomplete { partitions: vec![partition.topic_partition.clone()] };
         let outcome = replay.run_with(&mut (), &inspector.cancel)?.partitions.pop();
         let (map, stats) = outcome.and_then(Arc::into_inner).ok_or_else(incomplete)?.result?;
+
         let mut evidence = match depth {
             Depth::OpenIds => Evidence::default(),
             Depth::Scanned(scans, _) => scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone(),
@@ -212,6 +219,8 @@ impl<'a> Coordinator<'a> {
                 scan.evidence
             }
         };
+
+        // Only the ids that concern the data partitions are kept, so that the map can be freed.
         let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).cold_collect();
         let mut states = Vec::new();
         let mut keep_if_relevant = |entry: EntryRef<'_>| {
@@ -237,6 +246,7 @@ impl<'a> Coordinator<'a> {
                 keep_if_relevant(entry.as_ref());
             }
         }
+
         let mut misplaced = 0;
         let mut first_misplaced = Vec::new();
         if let Depth::Scanned(_, Some(count)) = depth {
@@ -251,6 +261,7 @@ impl<'a> Coordinator<'a> {
                 ControlFlow::Continue(())
             })?;
         }
+
         let is_uncompacted = stats.log_start_offset == Offset(0) && stats.gaps == 0 && stats.tail.is_none();
         let is_live = dir.is_held();
         let end = stats.log_end_offset;

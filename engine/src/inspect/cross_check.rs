@@ -35,7 +35,7 @@ pub struct CrossCheck {
     pub left_out: Vec<LeftOut>,
     /// Number of open transactions in the data partitions. A transaction counts once for each of its partitions.
     pub open: usize,
-    /// Number of those that may or may not be hanging.
+    /// Number of open transactions that may or may not be hanging.
     pub undecided: usize,
     /// Like `open`, but each producer id and epoch counts once.
     pub distinct_open: usize,
@@ -120,6 +120,8 @@ impl Inspector {
         let Some(seen) = last.and_then(|last| NonZero::new(last.partition.unsigned_abs() + 1)) else {
             return Ok((verify.run(&self.cancel.flag(), progress)?, None));
         };
+
+        // The data partitions are read first, so that the pass over the transaction log knows which producers to watch.
         // Unreadable partitions are reported with their files.
         let data = self.read_data(|_| true, true, &mut OpenTransactions::default())?;
         let watch = Watch::new(&data);
@@ -132,16 +134,19 @@ impl Inspector {
                 || partition_count.is_none() && (seen.get()..=PARTITIONS_MAX).contains(&divisor)
         };
         let is_placed = fits(scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd));
+
         let mut check = CrossCheck::default();
         if data.is_empty() && is_placed && !scans.values().any(|scan| scan.evidence.has_invalid) {
             // No finding can depend on an id's state.
             return Ok((files, Some(check)));
         }
+
         let depth = Depth::Scanned(&scans, (!is_placed).then_some(count));
         let coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
         coordinators.refused.iter().for_each(|(name, error)| report_refusal(&mut files, name, error));
         let is_complete = coordinators.missing.is_empty()
             && (partition_count.is_some() || coordinators.inferred_count() == Some(seen.get()));
+
         // A wrong snapshot or a corrupt batch can make a completed transaction look open.
         let unreliable: HashSet<_> = (files.all_findings())
             .filter(|finding| finding.severity == Severity::Error && !finding.is_repaired_at_start)
@@ -150,10 +155,12 @@ impl Inspector {
             })
             .filter_map(|finding| finding.path.parent())
             .collect();
+
         let stopped_ms = Assignments::partial_cluster_stopped_ms(&self.dirs);
         let producer = |open: &Diagnosis| (open.transaction.producer_id, open.transaction.producer_epoch);
         let mut open_producers = HashSet::new();
         let mut undecided_producers = HashSet::new();
+
         for producers in data.values() {
             let is_reliable = !unreliable.contains(&*producers.partition.path);
             let open = diagnose(producers, &coordinators);
@@ -165,6 +172,7 @@ impl Inspector {
                     && (open.owner.is_some() || is_complete)
                     && !stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
             });
+
             self.add_contents(producers, &coordinators, &mut hanging);
             check.open += producers.open.len();
             check.undecided += undecided.len();
@@ -180,8 +188,10 @@ impl Inspector {
                 }),
             );
         }
+
         check.distinct_open = open_producers.len();
         check.distinct_undecided = undecided_producers.len();
+
         check.markers(&watch, &coordinators, is_complete, stopped_ms.is_some());
         coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
         if !fits(coordinators.divisor()) {
@@ -240,6 +250,7 @@ fn report_refusal(files: &mut VerifyReport, name: &TopicPartition, error: &Error
             }
             _ => continue,
         };
+
         let severity = kind.severity();
         let path = path.clone();
         let topic_partition = Some(name.clone());
@@ -263,6 +274,7 @@ impl CrossCheck {
         listed as u64 + self.left_out.iter().map(omitted).sum::<u64>()
     }
 
+    /// Adds the findings of one kind about a partition. Those beyond [`LISTED_MAX`] are only counted.
     fn add(
         &mut self,
         partition: &PartitionDir,
@@ -281,6 +293,8 @@ impl CrossCheck {
         self.left_out.extend((more.errors + more.notes > 0).then_some(more));
     }
 
+    /// Reports the markers whose producer id or epoch no coordinator has issued. `is_complete` says whether every partition
+    /// of the transaction log was loaded, and `may_lag` whether the inputs lack some replicas.
     fn markers(
         &mut self,
         watch: &Watch<'_>,
@@ -291,12 +305,14 @@ impl CrossCheck {
         let issued: HashSet<_> =
             coordinators.partitions.values().flat_map(|one| &one.evidence.producers).collect();
         let is_uncompacted = coordinators.partitions.values().all(|one| one.is_uncompacted);
+
         for producers in watch.data.values() {
             let stray = producers.markers.iter().filter(|&(&id, &(epoch, timestamp))| {
                 let is_unknown = is_complete && !issued.contains(&id);
                 coordinators.known_until_ms.is_none_or(|until| timestamp <= until)
                     && coordinators.owner(id).map_or(is_unknown, |owner| owner.is_before(id, epoch))
             });
+
             let log = std::cell::LazyCell::new(|| {
                 producers.dir.open_log(producers.partition).map(|log| log.completions())
             });
@@ -320,11 +336,13 @@ impl CrossCheck {
         }
     }
 
+    /// Notes the transactions of one coordinator that were completed without a marker, or are ongoing without data.
     fn transactions(&mut self, watch: &Watch<'_>, coordinator: &Coordinator<'_>) {
         let skipped = without_marker(watch, coordinator).into_iter().map(|(offset, decision)| {
             (Severity::Note, Some(offset), InconsistencyKind::CompletedWithoutMarker(decision))
         });
         self.add(coordinator.partition, skipped);
+
         let ongoing =
             coordinator.states.iter().filter(|state| state.metadata.state == TransactionState::Ongoing);
         let without_data = ongoing.filter_map(|state| {
@@ -340,6 +358,7 @@ impl CrossCheck {
         self.add(coordinator.partition, without_data);
     }
 
+    /// Reports the ids that are not in the partition that their hash selects among `count` partitions.
     fn placement(
         &mut self,
         dir: &LogDir,
@@ -361,6 +380,7 @@ impl CrossCheck {
                 kind,
             });
         }
+
         for Coordinator { partition, misplaced, first_misplaced, .. } in coordinators.partitions.values() {
             let findings = first_misplaced.iter().map(|entry| {
                 let id = entry.stored_id().to_vec();

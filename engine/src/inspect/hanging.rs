@@ -120,6 +120,8 @@ impl Inspector {
             offsets: one.offsets,
             damage: one.damage.clone(),
         }));
+
+        // Usually every open transaction is coordinated, and the cheaper depth settles that.
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
         let mut is_settled = watch.producers.is_empty();
@@ -132,9 +134,11 @@ impl Inspector {
                 is_settled = report.transactions.iter().all(|open| open.verdict == Verdict::Coordinated);
             }
         }
+
         for open in report.transactions.chunk_by_mut(|a, b| a.partition == b.partition) {
             self.add_contents(&data[&open[0].partition.topic_partition], &coordinators, open);
         }
+
         report.refused.extend(coordinators.refused);
         report.notices.extend(coordinators.notices);
         tracing::debug!(
@@ -145,6 +149,7 @@ impl Inspector {
         Ok(report)
     }
 
+    /// Reads the producers of the selected data partitions. Adds the notices and the unreadable partitions to `report`.
     pub(super) fn read_data(
         &self,
         select: impl Fn(&TopicPartition) -> bool,
@@ -225,6 +230,7 @@ impl Diagnosis {
     }
 }
 
+/// Decides for each open transaction of a partition whether a coordinator will complete it.
 pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_>) -> Vec<Diagnosis> {
     let diagnose = |&transaction: &OngoingTransaction| {
         let OngoingTransaction { producer_id, producer_epoch, last_timestamp, .. } = transaction;
@@ -232,6 +238,7 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
         let owner = completing.or(coordinators.owner(producer_id)).cloned();
         let has_newer_epoch =
             owner.as_ref().is_some_and(|owner| owner.is_before(producer_id, producer_epoch));
+
         let verdict = match coordinators.known_until_ms {
             _ if completing.is_some() => Verdict::Coordinated,
             _ if producers.damage.is_some() => Verdict::Undecided(UndecidedReason::IncompleteLog),
@@ -244,10 +251,12 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             }
             _ => Verdict::Hanging,
         };
+
         let may_be_catching_up =
             verdict == Verdict::Hanging && coordinators.server_lag.may_explain(owner.is_some());
         let verdict =
             if may_be_catching_up { Verdict::Undecided(UndecidedReason::IncompleteLog) } else { verdict };
+
         Diagnosis {
             partition: producers.partition.clone(),
             offsets: producers.offsets,

@@ -111,6 +111,7 @@ impl<'a> IdHistory<'a> {
                 Key::TransactionalId(stored) if decode_utf8(stored) == id => stored,
                 _ => return Ok(()),
             };
+
             let (version, value) = match state_record::value(record).map_err(corrupt)? {
                 StateValue::Tombstone => (None, None),
                 StateValue::Unknown { version } => (Some(version), None),
@@ -162,6 +163,7 @@ impl<'a> IdHistory<'a> {
             if !is_wanted(frame) {
                 return Ok(());
             }
+
             let offset = frame.base_offset();
             let records = frame.without_crc_check().records(&mut decompressor, &self.limits);
             let mut records = records.map_err(|fault| match Reason::from_records(fault) {
@@ -200,6 +202,7 @@ pub(super) fn each_batch<E: From<Error>>(
             if end.is_some_and(|end| end.1 == position && end.0 == path) {
                 return Ok(());
             }
+
             let converted;
             let frame = match reader.next()? {
                 Next::End => break,
@@ -214,6 +217,7 @@ pub(super) fn each_batch<E: From<Error>>(
                     Frame::Legacy(message) => Err(Reason::LegacyFormat(message.magic())),
                 },
             };
+
             let frame = frame.map_err(|reason| corrupt(path, position, offset, reason))?;
             offset = frame.last_offset().next();
             if offset > start {

@@ -120,6 +120,7 @@ impl Inspector {
             }
             None
         })?;
+
         let (reads, notices): (_, Vec<_>) = reads.into_iter().flatten().unzip();
         if self.cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok((reads, notices.concat())) }
     }
@@ -135,8 +136,8 @@ fn is_intact(result: &Result<impl ReplicaRead, Error>) -> bool {
     result.as_ref().is_ok_and(|read| read.extent().1)
 }
 
-/// Reads the authoritative replica, or an in-sync one if that is damaged. Of copies without distinct node ids, such as
-/// bare `.log` files, the longest wins.
+/// Reads the authoritative replica, or an in-sync replica if the authoritative one is damaged. Among copies without distinct
+/// node ids, such as bare `.log` files, the longest wins.
 fn read_best<'a, T: ReplicaRead>(
     cluster: &Cluster<'a>,
     name: &TopicPartition,
@@ -151,11 +152,13 @@ fn read_best<'a, T: ReplicaRead>(
         }
         chosen => chosen?,
     };
+
     *notices = chosen.notices;
     let result = read(chosen.dir, chosen.partition);
     if is_intact(&result) {
         return result;
     }
+
     let in_sync = replicas.filter(|(_, other)| {
         *other != chosen.partition && notices.iter().all(|notice| notice.path != other.path)
     });

@@ -39,6 +39,7 @@ impl Inspector {
                 waiting.entry(name).or_default().push(number);
             }
         }
+
         let select = |name: &TopicPartition| waiting.contains_key(name);
         let (reads, _) = self.read_partitions(select, |dir, partition| {
             let (copy, damage) = open_log(dir, partition)?;
@@ -47,6 +48,8 @@ impl Inspector {
                 waiting[&partition.topic_partition].iter().map(|number| log.of(&transactions[*number]));
             Ok(Lookup { end: copy.log.log_end_offset(), found: found.collect::<Result<_, _>>()?, damage })
         })?;
+
+        // A marker that was found counts even in a damaged log. Its absence counts only in an intact log.
         for (name, read) in reads {
             for (index, number) in waiting[&name].iter().enumerate() {
                 let state = match read.as_ref().map(|lookup| (lookup.found[index], &lookup.damage)) {
@@ -61,6 +64,7 @@ impl Inspector {
     }
 }
 
+/// What one replica shows about the markers that are awaited in its partition.
 struct Lookup {
     end: Offset,
     found: Vec<Completion>,

@@ -12,7 +12,7 @@ pub enum Origin {
     Broker,
     /// A [`Store`](crate::Store), which may have adopted a broker's directory.
     Store,
-    /// `redrive-server`, likewise.
+    /// `redrive-server`, which may also have adopted a broker's directory.
     Server,
     /// `redrive mirror`.
     Mirror,

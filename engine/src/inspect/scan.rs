@@ -69,7 +69,7 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// Memory grows with the watched producers, not with the log.
+/// One pass over a partition of the transaction log. Its memory grows with the watched producers, not with the log.
 #[derive(Debug)]
 pub(super) struct Scan<'a> {
     watch: &'a Watch<'a>,
@@ -79,6 +79,7 @@ pub(super) struct Scan<'a> {
     prepared: BTreeMap<ProducerId, (Offset, Decision)>,
 }
 
+/// What a [`Scan`] has found.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
     pub(super) newest_ms: Option<i64>,
@@ -116,7 +117,9 @@ impl<'a> Scan<'a> {
             _ => return evidence.has_invalid = true,
         };
         evidence.divisor = narrow(evidence.divisor, id, self.partition);
+
         let Some(value) = value else { return };
+        // Most records are of other producers, which a cheap look at the value shows.
         let is_watched = |id| id >= 0 && self.watch.producers.contains_key(&ProducerId(id));
         if plain_producers(value)
             .is_some_and(|[current, previous]| !is_watched(current) && !is_watched(previous))
@@ -145,10 +148,12 @@ impl<'a> Scan<'a> {
         if watched.peek().is_none() {
             return;
         }
+
         self.evidence.producers.extend(watched);
         if !self.evidence.ids.contains(id) {
             self.evidence.ids.insert(id.to_vec());
         }
+
         match value.state() {
             state @ (TransactionState::PrepareCommit | TransactionState::PrepareAbort) => {
                 self.prepared.remove(&producer_id);
@@ -162,6 +167,7 @@ impl<'a> Scan<'a> {
                 self.evidence.commits.extend(
                     commits.map(|name| ((producer_id, name.clone()), fields.last_update_timestamp_ms)),
                 );
+
                 partitions.retain(|name| watch.lacks_marker(name, fields));
                 if !partitions.is_empty() {
                     let start_ms = fields.start_timestamp_ms;

@@ -1,8 +1,8 @@
 //! How far the directories of `redrive-server` nodes can be trusted to be consistent across partitions.
 //!
 //! A snapshot is the leader's partitions up to certain offsets. If the leader has compacted an id's records in favour of one
-//! after those offsets, a follower that installs the snapshot lacks the id until it has caught up. Its files do not show whether
-//! it has.
+//! after those offsets, a follower that installs the snapshot lacks the id until it has caught up. The follower's files do not
+//! show whether it has caught up.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -46,6 +46,7 @@ impl ServerLag {
         if dirs.iter().any(|dir| may_have_file(dir, RAFT_SNAPSHOT)) {
             return Self::Partitions;
         }
+
         let mut given = BTreeSet::new();
         let mut nodes = 0;
         for dir in dirs {
@@ -97,6 +98,7 @@ impl Membership {
         if crc32c::crc32c(body) != u32::from_be_bytes(*body_crc) {
             return None;
         }
+
         let mut fields = Reader::new(body, true);
         let node_id = fields.varint("node id").ok()?;
         let nodes = fields.varint("number of nodes").ok()?;

@@ -54,7 +54,7 @@ pub(super) enum IndexDifference {
     False(usize),
     /// The entry at this index has a higher last stable offset than the given, correct one.
     StableOffsetTooLarge(usize, Offset),
-    /// The same for a lower one, which only makes lookups read further.
+    /// The entry at this index has a lower last stable offset than the correct one, which only makes lookups read further.
     StableOffsetTooSmall(usize, Offset),
 }
 
@@ -82,6 +82,7 @@ impl Endings {
         if !frame.is_transactional() {
             return;
         }
+
         let producer_id = frame.producer_id();
         let producer = self.producers.entry(producer_id).or_default();
         if !frame.is_control() {
@@ -94,6 +95,7 @@ impl Endings {
             }
             return;
         }
+
         let Some(EndTransactionMarker { committed, .. }) = marker_of(frame) else { return };
         let marker = frame.base_offset();
         let Producer { marker: before, first_record } = *producer;
@@ -101,6 +103,7 @@ impl Endings {
         if let Some(first) = first_record {
             self.open.remove(&first);
         }
+
         if !committed {
             let stable = self.open.first().copied().unwrap_or(marker.next());
             let transaction = completed.and_then(CompletedTransaction::aborted);
@@ -131,6 +134,7 @@ impl Endings {
                 _ => differences.push(IndexDifference::False(number)),
             }
         }
+
         let missing = self.aborts.iter().filter(|(marker, _)| !found.contains(marker));
         let missing = missing.filter(|(_, abort)| abort.first_record.is_some());
         differences.extend(
@@ -173,6 +177,7 @@ impl Abort {
             && entry.first_offset < entry.last_offset
             && self.before.is_none_or(|before| entry.first_offset > before)
             && self.first_record.is_none_or(|first| entry.first_offset <= first);
+
         // The index and the snapshots may have been written before and after records were removed.
         let is_unknown = |offset| (Offset(0)..self.exact_from).contains(&offset);
         let expected = self.expected(entry.last_offset);
@@ -181,6 +186,7 @@ impl Abort {
         let is_true = is_unknown(first) || expected.is_some_and(|expected| first >= expected.first_offset);
         let is_too_small =
             !is_unknown(stable) && expected.is_some_and(|expected| stable < expected.last_stable_offset);
+
         match may_be_true && is_true {
             false => Verdict::False,
             true if stable > self.stable => Verdict::StableOffsetTooLarge,

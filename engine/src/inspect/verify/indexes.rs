@@ -17,7 +17,7 @@ const INDEX_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Indexed {
     pub(super) position: u64,
-    /// For a compressed message of magic 0 or 1 that of its last record, which is all that is known.
+    /// For a compressed message of magic 0 or 1 that cannot be decoded, the offset of its last record.
     pub(super) base_offset: Offset,
     pub(super) last_offset: Offset,
     pub(super) max_timestamp: i64,
@@ -59,7 +59,8 @@ pub(super) struct Indexes {
 }
 
 impl Indexes {
-    /// Reads both indexes and checks entry ranges and order. `is_repaired_at_start`: a broker rebuilds them.
+    /// Reads both indexes, and checks the ranges and the order of their entries. `is_repaired_at_start` says whether a broker
+    /// rebuilds them.
     pub(super) fn read(
         storage: &dyn Storage,
         (offset_path, time_path): (&Path, &Path),
@@ -77,10 +78,12 @@ impl Indexes {
         };
         let (offset, has_offset) = read(offset_path);
         let (time, has_time) = read(time_path);
+
         let offset = offset
             .map(|bytes| offset_entries(offset_path, &bytes, base_offset, is_repaired_at_start, findings));
         let time =
             time.map(|bytes| time_entries(time_path, &bytes, base_offset, is_repaired_at_start, findings));
+
         let indexes = Self {
             offset,
             time,
@@ -113,7 +116,7 @@ impl Indexes {
         }
     }
 
-    /// The byte position and the offset from which batches must be passed to [`see`](Self::see) again.
+    /// The byte position and the offset from which batches must be passed to [`observe`](Self::observe) again.
     pub(super) fn next_entry(&self) -> (u64, Offset) {
         let position = self.offset.as_ref().and_then(|index| index.entries.get(index.checked));
         let time = self.time.as_ref().and_then(|index| index.entries.get(index.checked));
@@ -134,6 +137,7 @@ impl Indexes {
         let path = &index.path;
         let location =
             |at: u64, offset| Location::at(path, at, offset).repaired_if(self.is_repaired_at_start);
+
         while let Some(&(entry, at)) = index.entries.get(index.checked) {
             // Negative positions were filtered out.
             let position = u64::try_from(entry.position).unwrap_or(0);
@@ -151,6 +155,8 @@ impl Indexes {
                 findings.push(location(at, entry.offset), FindingKind::IndexEntryFalse { position, found });
             }
         }
+
+        // An entry that points at an earlier batch is settled once the scan reaches its offset.
         self.early.retain(|&(entry, at, found)| {
             let position = u64::try_from(entry.position).unwrap_or(0);
             if entry.offset > batch.last_offset {
@@ -178,7 +184,7 @@ impl Indexes {
             let location = Location::at(&index.path, at, entry.offset).repaired_if(self.is_repaired_at_start);
             let timestamp = entry.timestamp;
             if entry.offset < batch.base_offset {
-                // Its batch may be one that could not be read.
+                // The entry's batch may be one that could not be read.
                 if !self.has_skipped {
                     findings.push(location, FindingKind::TimeEntryFalse { timestamp, found: None });
                 }
@@ -226,6 +232,7 @@ impl Indexes {
             // Padding and read errors have their own findings.
             _ => return,
         };
+
         let is_incomplete = match last {
             Some((entry, _)) => entry.timestamp < self.largest_timestamp,
             // The file's modification time then stands in, and can attract the lookups that belong to later segments.
@@ -237,7 +244,7 @@ impl Indexes {
         }
     }
 
-    /// Reports the entries that remain after the last batch. `is_preallocated`: trailing zeros are expected.
+    /// Reports the entries that remain after the last batch. `is_preallocated` says whether trailing zeros are expected.
     pub(super) fn finish(
         mut self,
         data_end: u64,
@@ -247,6 +254,7 @@ impl Indexes {
     ) {
         let repaired = self.is_repaired_at_start;
         let beyond = FindingKind::IndexBeyondLog { data_end, end };
+
         if let Some(index) = &self.offset {
             let early = self.early.iter().map(|&(entry, at, _)| (entry, at, None));
             let ahead = index.entries[index.checked..].iter().map(|&(entry, at)| {
@@ -261,6 +269,7 @@ impl Indexes {
                 findings.push(Location::at(&index.path, at, entry.offset).repaired_if(repaired), kind);
             }
         }
+
         if let Some(index) = &mut self.time {
             for &(entry, at) in &index.entries[index.checked..] {
                 findings
@@ -274,6 +283,7 @@ impl Indexes {
                 index.padding = index.padding.saturating_sub(TimeIndexEntry::BYTES as u64);
             }
         }
+
         // A zero entry sends a lookup by offset to the start of the segment, which is only slower. In a time index it
         // becomes the segment's largest timestamp.
         let paddings = [
@@ -325,6 +335,7 @@ fn offset_entries(
             offset: Offset(base_offset.0.saturating_add(i64::from(relative))),
             position: i32::from_be_bytes([p0, p1, p2, p3]),
         };
+
         let at = (number * OffsetIndexEntry::BYTES) as u64;
         let location = Location::at(path, at, entry.offset).repaired_if(repaired);
         if previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position) {
@@ -337,6 +348,7 @@ fn offset_entries(
         }
         previous = Some(entry);
     }
+
     // Sort into scan order.
     entries.sort_by_key(|(entry, _)| (entry.position, entry.offset));
     Content { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
@@ -359,6 +371,7 @@ fn time_entries(
             timestamp: i64::from_be_bytes([t0, t1, t2, t3, t4, t5, t6, t7]),
             offset: Offset(base_offset.0.saturating_add(i64::from(relative))),
         };
+
         let at = (number * TimeIndexEntry::BYTES) as u64;
         let location = Location::at(path, at, entry.offset).repaired_if(repaired);
         if previous.is_some_and(|last| entry.timestamp <= last.timestamp || entry.offset < last.offset) {
@@ -371,6 +384,7 @@ fn time_entries(
         }
         previous = Some(entry);
     }
+
     entries.sort_by_key(|(entry, _)| (entry.offset, entry.timestamp));
     Content { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
 }

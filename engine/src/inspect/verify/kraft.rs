@@ -51,6 +51,7 @@ pub(super) fn check_metadata_log(
         let severity = if Some(id) == latest { Severity::Error } else { Severity::Note };
         check_snapshot(storage, path, severity, findings);
     }
+
     for path in files.iter().filter(|path| !path.ends_with(QUORUM_STATE)) {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // Kafka opens the latest snapshot under its usual name, whichever file gave it the id.
@@ -59,6 +60,7 @@ pub(super) fn check_metadata_log(
             findings.push(Location::file(path), FindingKind::MisleadingName);
         }
     }
+
     let log_start = log.segments.first().map_or(Offset(0), |first| first.base_offset);
     if latest.map_or(Offset(0), |(end, _)| end) < log_start {
         findings.push(Location::file(&log.directory), FindingKind::MissingMetadataSnapshot { log_start });
@@ -116,6 +118,7 @@ fn read_snapshot(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
         log_start_checkpoint: None,
         recovery: RecoveryState::default(),
     };
+
     let mut decompressor = Decompressor::new();
     let mut end = Offset(0);
     let mut ends_with_footer = false;
@@ -136,6 +139,7 @@ fn read_snapshot(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
         end = frame.last_offset().next();
         Ok(())
     })?;
+
     if ends_with_footer {
         return Ok(());
     }
@@ -152,12 +156,14 @@ fn check_quorum_state(bytes: &[u8]) -> Result<(), String> {
         "1" => &["leaderId", "leaderEpoch", "votedId", "votedDirectoryId"],
         _ => return Err("its data_version is neither 0 nor 1".to_owned()),
     };
+
     // Kafka also parses the fields of the other version, if they are there.
     let field = |name: &str, kind: &str, is_valid: fn(&str) -> bool| match json_member(line, name) {
         None if required.contains(&name) => Err(format!("{name} is missing")),
         Some(value) if !is_valid(value) => Err(format!("{name} is not {kind}")),
         _ => Ok(()),
     };
+
     for name in ["leaderId", "leaderEpoch", "votedId"] {
         field(name, "an integer", |value| value.parse::<i32>().is_ok())?;
     }
@@ -200,6 +206,7 @@ pub(super) fn check_disks(dirs: &[&LogDir], findings: &mut Findings) {
         {
             conflict(METADATA_LOG, format!("node {node} has another metadata log in {}", other.display()));
         }
+
         let Some(id) = meta.directory_id else { continue };
         if u128::from_be_bytes(id.0) < DIRECTORY_ID_MIN {
             conflict(META_PROPERTIES, format!("directory.id {id} is reserved"));

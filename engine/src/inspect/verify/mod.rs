@@ -18,6 +18,8 @@
 //!
 //! Offset and time indexes are sparse, so missing entries are not reported.
 
+// `run` hands the partitions to threads, and `root` and `kraft` check the files outside them. `partition` checks one partition:
+// `walk` reads its batches, and shows each to `indexes`, `snapshots`, `endings` and `contents`. `report` collects the findings.
 mod contents;
 mod duplicates;
 mod endings;

@@ -52,6 +52,7 @@ pub(super) fn verify_partition(
     };
     let is_changed = |finding: &Finding| matches!(finding.kind, FindingKind::Changed(_));
     let key = |finding: &Finding| (finding.path.clone(), finding.position, finding.kind.name());
+
     let mut report = verify_once(shared, dir, partition, offsets, scan)?;
     for pause in RETRY_PAUSES.into_iter().filter(|_| dir.is_held()) {
         if !report.findings.iter().any(|finding| is_alarm(finding) || is_changed(finding)) {
@@ -97,6 +98,7 @@ fn verify_once(
         findings: Vec::new(),
         left_out: Vec::new(),
     };
+
     let is_metadata = partition.path.ends_with(METADATA_LOG);
     match dir.pin(partition) {
         Ok(PinnedLog { mut snapshot, mut notices, storage, .. }) => {
@@ -108,12 +110,14 @@ fn verify_once(
                 let raft_files: Vec<_> = raft_files.map(|notice| notice.path).collect();
                 check_metadata_log(shared.storage, &snapshot, &raft_files, &mut findings);
             }
+
             let files = names(shared.storage, &partition.path, &notices, &mut findings);
             let last_snapshot = files.snapshots.last().map(|(offset, _)| *offset);
             let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
             let has_final_snapshot = last_snapshot == Some(end);
             // The installation replaces partitions before it updates the checkpoints, and startup completes it.
             let is_final = !is_installing_snapshot(dir);
+
             let is_end_uncertain = check_uncertain_end(&snapshot, offsets, &report, &mut findings);
             let has_later_snapshot = findings.has_later_snapshot();
             let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end, has_later_snapshot);
@@ -123,6 +127,7 @@ fn verify_once(
             if is_end_confirmed {
                 findings.excuse_later_snapshots();
             }
+
             // The scan has reported any file that cannot be read.
             let is_end_explained = is_end_confirmed || is_end_uncertain;
             // Only the first loss is returned, so one at an end that is explained would hide the others.
@@ -147,6 +152,7 @@ fn verify_once(
             findings.push(Location::file(&path), kind_of(&error, dir.is_held()));
         }
     }
+
     (report.findings, report.left_out) = findings.finish();
     // KRaft leaves its indexes preallocated even after a clean shutdown.
     report
@@ -206,6 +212,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
         };
         findings.push(Location::file(path), kind);
     }
+
     let entries = match storage.list(directory) {
         Ok(entries) => entries,
         Err(e) => {
@@ -213,6 +220,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
             return Files::default();
         }
     };
+
     let mut files: Vec<(SegmentFileName, PathBuf)> = Vec::new();
     let mut swaps = BTreeMap::new();
     let mut first_cleaned = Offset(i64::MAX);
@@ -237,6 +245,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
             _ => {}
         }
     }
+
     files.cold_sort_by_key(|(name, _)| (name.offset, name.kind));
     let logs: HashSet<Offset> = files
         .iter()
@@ -252,6 +261,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
             _ => findings.push(Location::file(&path).repaired_if(true), FindingKind::NoSegment),
         }
     }
+
     swaps.retain(|(offset, _), _| *offset < first_cleaned);
     Files { snapshots, swaps }
 }

@@ -1,3 +1,5 @@
+//! The result of a verification, and the collector that limits how many findings it lists for each file.
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
@@ -30,7 +32,7 @@ pub struct VerifyCounts {
     pub transaction_index_entries: u64,
     /// Producer snapshots that could be read.
     pub snapshots: u64,
-    /// Of those, the ones whose producers were compared with a replay of the log.
+    /// The number of those snapshots whose producers were compared with a replay of the log.
     pub snapshots_compared: u64,
 }
 
@@ -146,6 +148,7 @@ pub(super) struct Findings {
     files: HashMap<PathBuf, Tally>,
 }
 
+/// The findings about one file: how many there were, which kinds of error are listed, and how many are not listed.
 #[derive(Debug, Default)]
 struct Tally {
     found: u64,
@@ -202,6 +205,7 @@ impl Findings {
                 is_reported = true;
             }
         }
+
         if !is_reported {
             let location =
                 Location { offset: Some(missing.offsets.start), ..Location::file(&missing.directory) };
@@ -236,6 +240,7 @@ impl Findings {
         if !self.kept.iter().all(|finding| is_older(finding) || is_harmless(finding)) {
             return;
         }
+
         for finding in &mut self.kept {
             finding.severity = Severity::Note;
         }
@@ -264,6 +269,7 @@ impl Findings {
         if self.kept.iter().any(is_other_sign) || !self.kept.iter().any(is_last_snapshot) {
             return false;
         }
+
         self.kept.retain(|finding| !is_explained(finding));
         let location = Location { offset: Some(end), ..Location::file(directory) };
         self.push(location, FindingKind::UncertainEnd { end, closed_at });
@@ -284,6 +290,7 @@ impl Findings {
         tally.found += 1;
         let severity =
             if self.is_after_crash && location.is_repaired_at_start { Severity::Note } else { severity };
+
         // The verdict and the remedies depend on which kinds of error there are.
         let is_new_error = severity == Severity::Error && !tally.error_kinds.contains(&kind.name());
         if is_new_error {
@@ -295,6 +302,7 @@ impl Findings {
             }
             return;
         }
+
         self.kept.push(Finding {
             severity,
             topic_partition: self.topic_partition.clone(),

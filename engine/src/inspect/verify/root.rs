@@ -55,6 +55,7 @@ impl RootOffsets {
         }
         check_lookups(dir, findings);
         check_journal(dir, findings);
+
         let mut offsets = Self { files: Vec::new(), is_clean_shutdown: dir.is_clean_shutdown() };
         for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
             let path = dir.root().join(name);
@@ -71,6 +72,7 @@ impl RootOffsets {
             for partition in checkpoint.repeated {
                 findings.push(Location::file(&path), FindingKind::RepeatedPartition(partition));
             }
+
             let mut entries = HashMap::new();
             for (partition, offset) in checkpoint.entries {
                 if offset.0 < 0 {
@@ -82,11 +84,13 @@ impl RootOffsets {
                     entries.insert(partition, offset);
                 }
             }
+
             // A running follower's high watermark stays too high for some seconds after a truncation.
             if BOUNDED.contains(&name) && !(dir.is_held() && name == HIGH_WATERMARKS) {
                 offsets.files.push((name, entries));
             }
         }
+
         let path = dir.root().join(META_PROPERTIES);
         if let Some(bytes) = read(storage, dir.root(), &path, META_BYTES_MAX, findings)
             && let Err(fault) = MetaProperties::parse(&bytes)
@@ -94,6 +98,7 @@ impl RootOffsets {
         {
             findings.push(Location::file(&path), FindingKind::Identity(fault));
         }
+
         // Only the copy next to the metadata log is read.
         if !dir.is_single_partition() && has(METADATA_LOG) && has(BOOTSTRAP) {
             check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
@@ -232,6 +237,7 @@ fn check_journal(dir: &LogDir, findings: &mut Findings) {
     if let Ok(Some(plan)) = &compared {
         check_small_files(dir, plan, findings);
     }
+
     match compared.map(|plan| plan.map_or(JournalStatus::Complete, JournalRecovery::into_status)) {
         Ok(JournalStatus::Unapplied(partitions)) => {
             for name in partitions.iter().filter(|name| !dir.is_single_partition() || is_selected(name)) {

@@ -1,3 +1,5 @@
+//! Runs a verification: checks the log directories themselves, then their partitions in parallel, then compares the replicas.
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::num::NonZero;
@@ -158,6 +160,7 @@ impl Verify {
         let began = Instant::now();
         let cluster = Cluster::new(&self.dirs)?;
         let mut findings = Findings::new(None);
+
         // A partition directory and its log directory may both have been given.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
         let (single, whole): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.is_single_partition());
@@ -168,11 +171,13 @@ impl Verify {
                 disks.extend(Some(dir).filter(|dir| !dir.is_single_partition()));
             }
         }
+
         check_disks(&disks, &mut findings);
         check_absent_partitions(&disks, &mut findings);
         for dir in disks.iter().filter(|dir| !self.is_filtered && !dir.is_held()) {
             self.check_inactive_replicas(dir, cancel, &mut findings)?;
         }
+
         let group_partitions = self.group_partitions();
         let (order, bytes_total) = self.order();
         let bytes = AtomicU64::new(0);
@@ -208,10 +213,12 @@ impl Verify {
         if cancel.load(Ordering::Relaxed) {
             return Err(Error::Cancelled);
         }
+
         reports.cold_sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
         for replicas in reports.chunk_by_mut(|a, b| a.topic_partition == b.topic_partition) {
             compare_replicas(&cluster, &roots, replicas, &mut findings);
         }
+
         let (findings, left_out) = findings.finish();
         let is_moving = self.dirs.iter().any(LogDir::is_held);
         let report = VerifyReport { partitions: reports, findings, left_out, is_moving };
@@ -230,7 +237,7 @@ impl Verify {
         roots.values().filter_map(|dir| Assignments::read(dir).ok()??.partition_count(topic_id)).max()
     }
 
-    /// Reports the faults in `-stray`, `-future` and `-delete` directories that stop a broker. Others do not matter,
+    /// Reports the faults in `-stray`, `-future` and `-delete` directories that stop a broker. Other faults do not matter,
     /// because no client reads such a replica.
     fn check_inactive_replicas(
         &self,
@@ -254,6 +261,7 @@ impl Verify {
             let name = notice.path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));
             let Some(DirectoryName { topic_partition, .. }) = name else { continue };
             let partition = PartitionDir { topic_partition, path: notice.path.clone() };
+
             let report = verify_partition(shared, dir, &partition, &RootOffsets::default(), None)?;
             if let Some(finding) = report.findings.iter().find(|finding| finding.stops_startup()) {
                 findings
@@ -294,12 +302,14 @@ fn compare_replicas(
             report.findings.splice(..0, found.finish().0);
         }
     };
+
     let dir_of =
         |path: &Path| cluster.replicas(&name).iter().find(|(_, one)| one.path == path).map(|(dir, _)| *dir);
     let latest_epoch = |path: &Path| {
         let epochs = dir_of(path)?.read_optional(&path.join(LEADER_EPOCHS), LeaderEpochCheckpoint::parse)?;
         Some(epochs.entries.last()?.epoch)
     };
+
     match &cluster.authoritative(&name) {
         Ok(chosen) => chosen.notices.iter().for_each(|notice| match &notice.kind {
             kind @ NoticeKind::ReplicaLags { .. } => {

@@ -115,11 +115,13 @@ impl<'a> Snapshots<'a> {
         let last = frame.last_offset();
         self.pass(first, last, counts, findings);
         self.has_gaps |= !frame.is_full();
+
         // Kafka's rebuild ignores the epoch of an emptied marker, so a healthy snapshot need not have it.
         let is_emptied_marker = frame.is_control() && frame.records_count() == 0;
         if !frame.producer_id().is_some() || is_emptied_marker {
             return None;
         }
+
         // Replay even with partial state: a contradiction within part of the log is still an error.
         match self.producers.replay_batch(frame) {
             Ok(None) => {}
@@ -128,7 +130,7 @@ impl<'a> Snapshots<'a> {
                 self.producers.on_high_watermark_updated(last.next());
                 return completed;
             }
-            // Compaction may have removed the marker between the two.
+            // Compaction may have removed the marker between the producer's transaction and this batch.
             Err(ProducerRejection::NotTransactional { .. }) if self.has_gaps => self.lose_track(),
             Err(rejection) => {
                 findings
@@ -206,14 +208,16 @@ impl<'a> Snapshots<'a> {
                 return None;
             }
         };
+
         let snapshot = match ProducerSnapshot::parse(&bytes) {
             Ok(snapshot) => snapshot,
             Err(fault) => {
-                // A broker deletes it and uses the previous one.
+                // A broker deletes an unreadable snapshot, and uses the previous one.
                 findings.push(location.repaired_if(true), FindingKind::Snapshot(fault));
                 return None;
             }
         };
+
         counts.snapshots += 1;
         let repeated = snapshot.repeated_producer_id();
         if let Some(producer_id) = repeated {
@@ -241,6 +245,7 @@ impl<'a> Snapshots<'a> {
         let location = Location { offset: Some(offset), ..Location::file(path) };
         let stored: HashMap<ProducerId, &ProducerEntry> =
             snapshot.entries.iter().map(|entry| (entry.producer_id, entry)).collect();
+
         let mut is_right = true;
         for entry in &snapshot.entries {
             let producer_id = entry.producer_id;
@@ -257,6 +262,7 @@ impl<'a> Snapshots<'a> {
                 is_right = false;
             }
         }
+
         let mut missing = 0;
         for known in self.producers.entries().filter(|known| !stored.contains_key(&known.producer_id())) {
             match known.current_txn_first_offset() {
@@ -288,12 +294,13 @@ impl<'a> Snapshots<'a> {
     /// The first field that differs between the snapshot and the log. If records are missing, only a snapshot
     /// that is older than the log counts as different.
     fn difference(&self, mut stored: ProducerEntry, mut known: ProducerEntry) -> Option<FindingKind> {
-        /// The first fields never decrease: the epoch, and within an epoch the offset.
+        /// The number of leading fields that never decrease: the epoch, and within an epoch the offset.
         const RISING: usize = 2;
         forget_expired(&mut known, &stored);
         if self.loaded_at > Offset(0) {
             forget_expired(&mut stored, &known);
         }
+
         // Once compaction has removed a transaction's first records, recovery starts it at the next that remains, if any.
         if let Some(first) = known.current_txn_first_offset.filter(|first| *first < self.intact_from)
             && stored.current_txn_first_offset.is_none_or(|later| later > first)
@@ -311,6 +318,7 @@ impl<'a> Snapshots<'a> {
             known.last_timestamp = stored.last_timestamp;
             known.coordinator_epoch = stored.coordinator_epoch;
         }
+
         let mut pairs = fields(&stored).into_iter().zip(fields(&known));
         let differs = if self.has_gaps {
             // In Kafka, an emptied marker creates an entry without an epoch.

@@ -74,7 +74,8 @@ impl StableOffsets {
     }
 }
 
-/// Checks an index. Call it after the scan, because a running broker writes batches before their entries.
+/// Checks a transaction index. The caller must have scanned the segment, because a running broker writes batches before
+/// their entries.
 pub(super) fn check(
     storage: &dyn Storage,
     path: &Path,
@@ -96,6 +97,7 @@ pub(super) fn check(
         }
         Err(e) => return findings.push_io(Location::file(path), &e),
     };
+
     let index = TransactionIndex::new(walked.base_offset, &bytes);
     let position = |number: usize| (number * AbortedTransaction::BYTES) as u64;
     // Kafka's sanity check reads the entries in order, and rebuilds the index at the first one below the segment.
@@ -104,6 +106,7 @@ pub(super) fn check(
         let location = Location::at(path, position(number), entry.last_offset).repaired_if(true);
         return findings.push_as(Severity::Note, location, FindingKind::IndexBelowSegment);
     }
+
     if index.trailing_bytes() > 0 {
         let kind = FindingKind::IndexSize {
             bytes: bytes.len() as u64,
@@ -111,6 +114,8 @@ pub(super) fn check(
         };
         findings.push(Location::file(path).repaired_if(repaired), kind);
     }
+
+    // Only the readable entries that are in order are compared with the log.
     let mut entries = Vec::new();
     let mut last = None;
     for (number, entry) in index.entries().enumerate() {
@@ -133,6 +138,7 @@ pub(super) fn check(
         }
         last = last.max(Some(marker));
     }
+
     let (numbers, entries): (Vec<usize>, Vec<AbortedTransaction>) = entries.into_iter().unzip();
     for difference in walked.endings.compare(&entries) {
         let (position, offset, kind) = match difference {

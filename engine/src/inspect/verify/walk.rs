@@ -167,6 +167,7 @@ impl<'a> LogWalk<'a> {
             // Reported at the first overlapping batch; an empty segment may have any base offset.
             self.snapshots.lose_track();
         }
+
         let mut reader =
             match SegmentReader::open(self.shared.storage, path, segment.base_offset, segment.len, ACCESS) {
                 Ok(reader) => reader,
@@ -175,6 +176,7 @@ impl<'a> LogWalk<'a> {
                     return Ok(());
                 }
             };
+
         let len = reader.len();
         self.counts.bytes += len;
         let mut budget = search_budget(len);
@@ -183,6 +185,7 @@ impl<'a> LogWalk<'a> {
         let mut highest = segment.base_offset;
         // All threads share the counter, so it is not updated for each batch.
         let mut counted = 0;
+
         let data_end = loop {
             if self.shared.is_cancelled() {
                 return Err(Error::Cancelled);
@@ -225,6 +228,7 @@ impl<'a> LogWalk<'a> {
                     break position;
                 }
             };
+
             match self.bad(segment, &reader, bad, &mut budget, findings) {
                 Ok(Some(next)) => {
                     reader.skip_to(next);
@@ -240,6 +244,7 @@ impl<'a> LogWalk<'a> {
             self.contents.lose_track();
             is_whole = false;
         };
+
         self.shared.bytes.fetch_add(len - counted, Ordering::Relaxed);
         if data_end < len {
             self.snapshots.lose_track();
@@ -248,6 +253,7 @@ impl<'a> LogWalk<'a> {
                 self.contents.lose_track();
             }
         }
+
         let is_preallocated = segment.is_recovered_at_start || segment.is_last && !segment.is_clean;
         if self.is_held && segment.is_last {
             indexes.ignore_rest();
@@ -260,6 +266,7 @@ impl<'a> LogWalk<'a> {
             findings.push(Location::file(path), FindingKind::FutureTimestamp { timestamp });
         }
         indexes.finish(data_end, highest, is_preallocated, findings);
+
         let walked = Walked {
             base_offset: segment.base_offset,
             endings: &self.endings,
@@ -332,6 +339,8 @@ impl<'a> LogWalk<'a> {
             size = Some(sealed);
             may_be_tail = false;
         }
+
+        // A survivor is a valid batch after the invalid bytes. With one, the bytes are corruption and not a torn tail.
         let survivor = if size.is_none() || may_be_tail {
             find_survivor(reader.file(), position + 1, len, budget, &is_stopped)
                 .map_err(Error::io("read", path))?
@@ -348,6 +357,7 @@ impl<'a> LogWalk<'a> {
             findings.push(location.repaired_if(true), FindingKind::TornTail { bytes, reason });
             return Ok(None);
         }
+
         let next = match (size, survivor) {
             (Some(size), _) => Some(position + size),
             (None, Survivor::At(next)) => Some(next),
@@ -401,8 +411,10 @@ impl<'a> LogWalk<'a> {
         self.counts.batches += 1;
         self.offsets(segment, &batch, findings);
         let location = Location::at(&segment.path, position, batch.base_offset);
+
         self.leader_epoch(segment, frame, location, findings);
         check_header(frame, location, findings);
+
         let Self { decompressor, contents, .. } = self;
         let records =
             check_records(frame, location, decompressor, self.shared.limits, scan, contents, findings);
@@ -410,6 +422,7 @@ impl<'a> LogWalk<'a> {
             self.contents.lose_track();
         }
         self.counts.records += records;
+
         let completed = self.snapshots.observe(frame, &segment.path, position, &mut self.counts, findings);
         self.endings.observe(frame, completed.as_ref(), self.snapshots.exact_from());
         Ok(batch)
@@ -425,6 +438,7 @@ impl<'a> LogWalk<'a> {
     ) -> Result<Indexed, CrcMismatch> {
         message.verify()?;
         self.counts.batches += 1;
+
         let last_offset = message.offset();
         let location = Location::at(&segment.path, position, last_offset);
         let mut base_offset = last_offset;
@@ -486,6 +500,7 @@ impl<'a> LogWalk<'a> {
             self.epoch_end = Offset(0);
             return;
         }
+
         if found < self.latest_epoch {
             findings.push(location, FindingKind::EpochGoesBack { last: self.latest_epoch, found });
         }
@@ -496,6 +511,7 @@ impl<'a> LogWalk<'a> {
             self.epoch_end = self.log_start;
             return;
         }
+
         let next = epochs.entries().partition_point(|entry| entry.start_offset <= frame.base_offset());
         self.epoch_end = epochs.entries().get(next).map_or(self.epoch_end, |next| next.start_offset);
         let checkpoint = epochs.epoch_for_offset(frame.base_offset());
@@ -580,6 +596,7 @@ fn check_records(
         }
         return 0;
     }
+
     // The caller has verified the CRC.
     let records = match frame.without_crc_check().records(decompressor, limits) {
         Ok(records) => records,
@@ -594,6 +611,7 @@ fn check_records(
             return 0;
         }
     };
+
     let last = frame.last_offset();
     let mut expected = frame.base_offset();
     let mut max_timestamp = -1;
@@ -629,6 +647,7 @@ fn check_records(
         max_timestamp = max_timestamp.max(record.timestamp);
         count += 1;
     }
+
     let header = frame.max_timestamp();
     if header != max_timestamp {
         findings.push(location, FindingKind::MaxTimestamp { header, records: max_timestamp });
