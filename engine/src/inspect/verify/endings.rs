@@ -16,7 +16,7 @@ use crate::types::{Offset, ProducerId};
 pub(super) struct Endings {
     /// No consumer reads the records below this offset, and a rebuilt index may ignore them.
     log_start: Offset,
-    producers: HashMap<ProducerId, Producer, ProducerHash>,
+    producers: HashMap<ProducerId, ProducerSinceMarker, ProducerHash>,
     /// First records of the transactions that are open here.
     open: BTreeSet<Offset>,
     /// By offset of the marker.
@@ -24,7 +24,7 @@ pub(super) struct Endings {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Producer {
+struct ProducerSinceMarker {
     /// Offset of its newest marker.
     marker: Option<Offset>,
     /// First offset of a batch with records in a transaction since then.
@@ -59,7 +59,7 @@ pub(super) enum IndexDifference {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum EntryVerdict {
     True,
     False,
     StableOffsetTooLarge,
@@ -98,8 +98,8 @@ impl Endings {
 
         let Some(EndTransactionMarker { committed, .. }) = marker_of(frame) else { return };
         let marker = frame.base_offset();
-        let Producer { marker: before, first_record } = *producer;
-        *producer = Producer { marker: Some(marker), first_record: None };
+        let ProducerSinceMarker { marker: before, first_record } = *producer;
+        *producer = ProducerSinceMarker { marker: Some(marker), first_record: None };
         if let Some(first) = first_record {
             self.open.remove(&first);
         }
@@ -122,13 +122,13 @@ impl Endings {
                 continue;
             };
             let verdict = abort.check(entry);
-            let is_first = verdict != Verdict::False && found.insert(entry.last_offset);
+            let is_first = verdict != EntryVerdict::False && found.insert(entry.last_offset);
             match verdict {
-                Verdict::True if is_first => {}
-                Verdict::StableOffsetTooLarge if is_first => {
+                EntryVerdict::True if is_first => {}
+                EntryVerdict::StableOffsetTooLarge if is_first => {
                     differences.push(IndexDifference::StableOffsetTooLarge(number, abort.stable));
                 }
-                Verdict::StableOffsetTooSmall if is_first => {
+                EntryVerdict::StableOffsetTooSmall if is_first => {
                     differences.push(IndexDifference::StableOffsetTooSmall(number, abort.stable));
                 }
                 _ => differences.push(IndexDifference::False(number)),
@@ -172,7 +172,7 @@ impl Abort {
     }
 
     /// Checks an entry that refers to this marker.
-    fn check(&self, entry: &AbortedTransaction) -> Verdict {
+    fn check(&self, entry: &AbortedTransaction) -> EntryVerdict {
         let may_be_true = entry.producer_id == self.producer_id
             && entry.first_offset < entry.last_offset
             && self.before.is_none_or(|before| entry.first_offset > before)
@@ -188,10 +188,10 @@ impl Abort {
             !is_unknown(stable) && expected.is_some_and(|expected| stable < expected.last_stable_offset);
 
         match may_be_true && is_true {
-            false => Verdict::False,
-            true if stable > self.stable => Verdict::StableOffsetTooLarge,
-            true if is_too_small => Verdict::StableOffsetTooSmall,
-            true => Verdict::True,
+            false => EntryVerdict::False,
+            true if stable > self.stable => EntryVerdict::StableOffsetTooLarge,
+            true if is_too_small => EntryVerdict::StableOffsetTooSmall,
+            true => EntryVerdict::True,
         }
     }
 }

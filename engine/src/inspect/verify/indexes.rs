@@ -25,7 +25,7 @@ pub(super) struct Indexed {
 
 /// The entries of an index file and the size of its zero padding.
 #[derive(Debug)]
-struct Content<E> {
+struct CheckedIndex<E> {
     path: PathBuf,
     /// Entries in scan order, each with its byte position in the index.
     entries: Vec<(E, u64)>,
@@ -44,8 +44,8 @@ pub(super) enum Presence {
 /// Both indexes of a segment.
 #[derive(Debug)]
 pub(super) struct Indexes {
-    offset: Option<Content<OffsetIndexEntry>>,
-    time: Option<Content<TimeIndexEntry>>,
+    offset: Option<CheckedIndex<OffsetIndexEntry>>,
+    time: Option<CheckedIndex<TimeIndexEntry>>,
     /// The path of the time index, if there is no such file.
     missing_time: Option<PathBuf>,
     /// Entries whose position is that of an earlier batch than the one that they name.
@@ -324,7 +324,7 @@ fn offset_entries(
     base_offset: Offset,
     repaired: bool,
     findings: &mut Findings,
-) -> Content<OffsetIndexEntry> {
+) -> CheckedIndex<OffsetIndexEntry> {
     let (chunks, padding) = split::<{ OffsetIndexEntry::BYTES }>(path, bytes, repaired, findings);
     let mut entries = Vec::with_capacity(chunks.len());
     let mut previous: Option<OffsetIndexEntry> = None;
@@ -351,7 +351,7 @@ fn offset_entries(
 
     // Sort into scan order.
     entries.sort_by_key(|(entry, _)| (entry.position, entry.offset));
-    Content { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
+    CheckedIndex { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
 }
 
 fn time_entries(
@@ -360,7 +360,7 @@ fn time_entries(
     base_offset: Offset,
     repaired: bool,
     findings: &mut Findings,
-) -> Content<TimeIndexEntry> {
+) -> CheckedIndex<TimeIndexEntry> {
     let (chunks, padding) = split::<{ TimeIndexEntry::BYTES }>(path, bytes, repaired, findings);
     let mut entries = Vec::with_capacity(chunks.len());
     let mut previous: Option<TimeIndexEntry> = None;
@@ -386,5 +386,5 @@ fn time_entries(
     }
 
     entries.sort_by_key(|(entry, _)| (entry.offset, entry.timestamp));
-    Content { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
+    CheckedIndex { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
 }

@@ -13,7 +13,7 @@ use super::kraft::{check_metadata_log, is_raft_file};
 use super::report::{Findings, Location, PartitionReport, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
-use super::walk::{LogWalk, SegmentFacts, Shared, kind_of};
+use super::walk::{LogWalk, SegmentFacts, VerifyContext, kind_of};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
@@ -35,13 +35,14 @@ use crate::types::Offset;
 /// Half a million epochs.
 const LEADER_EPOCHS_BYTES_MAX: usize = 16 << 20;
 const METADATA_BYTES_MAX: usize = 1 << 20;
+const INDEX_KINDS: [SegmentFileKind; 2] = [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex];
 
 /// Checks every file of a partition. Fails only with [`Error::Cancelled`].
 ///
 /// A running broker updates related files one at a time. In that case an error counts only if no repeated pass is clean
 /// and the last two both find it. A pass during which a file changed is also repeated.
 pub(super) fn verify_partition(
-    shared: Shared<'_>,
+    context: VerifyContext<'_>,
     dir: &LogDir,
     partition: &PartitionDir,
     offsets: &RootOffsets,
@@ -53,17 +54,22 @@ pub(super) fn verify_partition(
     let is_changed = |finding: &Finding| matches!(finding.kind, FindingKind::Changed(_));
     let key = |finding: &Finding| (finding.path.clone(), finding.position, finding.kind.name());
 
-    let mut report = verify_once(shared, dir, partition, offsets, scan)?;
+    let mut report = verify_once(context, dir, partition, offsets, scan)?;
     for pause in RETRY_PAUSES.into_iter().filter(|_| dir.is_held()) {
         if !report.findings.iter().any(|finding| is_alarm(finding) || is_changed(finding)) {
             break;
         }
         std::thread::sleep(pause);
         let Ok(dir) = dir.reread() else { break };
-        let offsets = RootOffsets::read(shared.storage, &dir, &mut Findings::default());
+        let offsets = RootOffsets::read(context.storage, &dir, &mut Findings::default());
         let earlier: HashSet<_> = report.findings.iter().map(key).collect();
-        report =
-            verify_once(Shared { bytes: &AtomicU64::new(0), ..shared }, &dir, partition, &offsets, None)?;
+        report = verify_once(
+            VerifyContext { bytes: &AtomicU64::new(0), ..context },
+            &dir,
+            partition,
+            &offsets,
+            None,
+        )?;
         if Some(&pause) == RETRY_PAUSES.last() {
             for finding in
                 report.findings.iter_mut().filter(|one| is_alarm(one) && !earlier.contains(&key(one)))
@@ -78,13 +84,13 @@ pub(super) fn verify_partition(
 }
 
 fn verify_once(
-    shared: Shared<'_>,
+    context: VerifyContext<'_>,
     dir: &LogDir,
     partition: &PartitionDir,
     offsets: &RootOffsets,
     scan: Option<&mut Scan<'_>>,
 ) -> Result<PartitionReport, Error> {
-    if shared.is_cancelled() {
+    if context.is_cancelled() {
         return Err(Error::Cancelled);
     }
     let mut findings = Findings::new(Some(partition.topic_partition.clone()));
@@ -101,27 +107,27 @@ fn verify_once(
 
     let is_metadata = partition.path.ends_with(METADATA_LOG);
     match dir.pin(partition) {
-        Ok(PinnedLog { mut snapshot, mut notices, storage, .. }) => {
-            let shared = Shared { storage: &*storage, ..shared };
+        Ok(PinnedLog { snapshot: mut listing, mut notices, storage, .. }) => {
+            let context = VerifyContext { storage: &*storage, ..context };
             if is_metadata {
                 // KRaft recovers its log at every startup.
-                snapshot.recovery = RecoveryState::default();
+                listing.recovery = RecoveryState::default();
                 let raft_files = notices.extract_if(.., |notice| is_raft_file(&notice.path));
                 let raft_files: Vec<_> = raft_files.map(|notice| notice.path).collect();
-                check_metadata_log(shared.storage, &snapshot, &raft_files, &mut findings);
+                check_metadata_log(context.storage, &listing, &raft_files, &mut findings);
             }
 
-            let files = names(shared.storage, &partition.path, &notices, &mut findings);
+            let files = check_names(context.storage, &partition.path, &notices, &mut findings);
             let last_snapshot = files.snapshots.last().map(|(offset, _)| *offset);
-            let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
+            let end = check_log(context, dir, &listing, files, scan, &mut report, &mut findings)?;
             let has_final_snapshot = last_snapshot == Some(end);
             // The installation replaces partitions before it updates the checkpoints, and startup completes it.
             let is_final = !is_installing_snapshot(dir);
 
-            let is_end_uncertain = check_uncertain_end(&snapshot, offsets, &report, &mut findings);
+            let is_end_uncertain = check_uncertain_end(&listing, offsets, &report, &mut findings);
             let has_later_snapshot = findings.has_later_snapshot();
             let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end, has_later_snapshot);
-            if is_final && !is_end_uncertain && !snapshot.segments.is_empty() {
+            if is_final && !is_end_uncertain && !listing.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, is_end_confirmed, &mut findings);
             }
             if is_end_confirmed {
@@ -140,7 +146,7 @@ fn verify_once(
             {
                 findings.push_missing(missing, end);
             }
-            if has_final_snapshot && snapshot.recovery.clean_shutdown {
+            if has_final_snapshot && listing.recovery.clean_shutdown {
                 findings.excuse_older_snapshots(end);
             }
         }
@@ -178,14 +184,14 @@ fn check_uncertain_end(
 
 /// The files of a partition other than its `.log` files.
 #[derive(Debug, Default)]
-struct Files {
+struct OtherFiles {
     /// Producer snapshots, in offset order.
     snapshots: Vec<(Offset, PathBuf)>,
     /// The `.swap` files that startup renames, by base offset and kind.
     swaps: BTreeMap<(Offset, SegmentFileKind), PathBuf>,
 }
 
-impl Files {
+impl OtherFiles {
     /// The index that a segment will have after startup. A swap renames the files of a segment one at a time.
     fn index(&self, segment: &SegmentInfo, kind: SegmentFileKind) -> PathBuf {
         self.swaps.get(&(segment.base_offset, kind)).cloned().unwrap_or_else(|| beside(&segment.path, kind))
@@ -203,7 +209,12 @@ fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
 }
 
 /// Checks the file names.
-fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: &mut Findings) -> Files {
+fn check_names(
+    storage: &dyn Storage,
+    directory: &Path,
+    notices: &[Notice],
+    findings: &mut Findings,
+) -> OtherFiles {
     for Notice { path, kind } in notices {
         let kind = match kind {
             NoticeKind::Foreign if is_misleading(path) => FindingKind::MisleadingName,
@@ -217,7 +228,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
         Ok(entries) => entries,
         Err(e) => {
             findings.push_io(Location::file(directory), &e);
-            return Files::default();
+            return OtherFiles::default();
         }
     };
 
@@ -263,7 +274,7 @@ fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: 
     }
 
     swaps.retain(|(offset, _), _| *offset < first_cleaned);
-    Files { snapshots, swaps }
+    OtherFiles { snapshots, swaps }
 }
 
 /// Whether a foreign file has a suffix that a broker acts on.
@@ -283,39 +294,117 @@ fn is_misleading(path: &Path) -> bool {
 }
 
 /// Scans the log, checks the files that refer to it, and returns the log end offset.
-fn log(
-    shared: Shared<'_>,
+fn check_log(
+    context: VerifyContext<'_>,
     dir: &LogDir,
     log: &LogListing,
-    mut files: Files,
+    mut files: OtherFiles,
     mut scan: Option<&mut Scan<'_>>,
     report: &mut PartitionReport,
     findings: &mut Findings,
 ) -> Result<Offset, Error> {
-    let storage = shared.storage;
-    let mut epochs = leader_epochs(storage, &log.directory, findings);
+    let storage = context.storage;
+    let epochs = check_small_files(storage, dir, log, findings);
+    let originals = find_duplicates(storage, log, &mut files, findings);
+
+    let log_start = log.log_start_offset();
+    let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);
+    // A broker deletes these snapshots unread. Retention leaves those that a clean shutdown wrote.
+    files.snapshots.retain(|(offset, _)| *offset > log_start);
+    // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start offset.
+    let first_epoch = epochs.as_ref().and_then(|epochs| epochs.entries().first());
+    let start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
+    // A clean shutdown checkpoints the start offset, so consumers can read every record from there on.
+    let aborts_from = if log.recovery.clean_shutdown { log_start } else { start };
+
+    let new_walk = |epochs, snapshots, contents, base| {
+        LogWalk::new(context, dir.is_held(), (start, aborts_from), epochs, snapshots, contents, base)
+    };
+    let contents = if log.directory.ends_with(METADATA_LOG) {
+        Contents::Metadata
+    } else if log.topic_partition.topic == CONSUMER_OFFSETS_TOPIC {
+        Contents::groups(log.topic_partition.partition, context.group_partitions, log_start)
+    } else {
+        Contents::Opaque
+    };
+    let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, start);
+    let mut walk = new_walk(epochs.clone(), snapshots, contents, first_base);
+
+    let mut missing_indexes = [0; 2];
+    for number in 0..log.segments.len() {
+        let (mut segment, indexes, presence) = open_segment(storage, log, number, &files, findings);
+        segment.is_duplicate = number > 0 && originals.contains(&(number - 1));
+        for (count, presence) in missing_indexes.iter_mut().zip(presence) {
+            *count += u64::from(presence == Presence::Missing);
+        }
+        let (offset_entries, time_entries) = indexes.entries();
+        walk.counts.index_entries += offset_entries;
+        walk.counts.time_index_entries += time_entries;
+
+        if originals.contains(&number) {
+            // The batches count once, in the copy. A walk of its own checks the indexes of the original.
+            let base = segment.base_offset;
+            let snapshots = Snapshots::new(storage, Vec::new(), base, start.max(base));
+            new_walk(None, snapshots, Contents::Opaque, base).segment(&segment, indexes, None, findings)?;
+        } else {
+            walk.segment(&segment, indexes, scan.as_deref_mut(), findings)?;
+        }
+    }
+    for (count, kind) in missing_indexes.into_iter().zip(INDEX_KINDS) {
+        if count > 0 {
+            let location = Location::file(&log.directory).repaired_if(true);
+            findings.push(location, FindingKind::MissingIndexes { count, suffix: kind.suffix() });
+        }
+    }
+
+    let (end, counts) = walk.finish(&log.directory, findings);
+    check_end(log, epochs.as_ref(), end, findings);
+    report.log_start_offset = log_start;
+    report.log_end_offset = end;
+    report.counts = counts;
+    Ok(end)
+}
+
+/// Checks the topic id and the leader epochs. Returns the epochs with which a broker would start, or `None` if there are
+/// none to check the batches against.
+fn check_small_files(
+    storage: &dyn Storage,
+    dir: &LogDir,
+    log: &LogListing,
+    findings: &mut Findings,
+) -> Option<LeaderEpochFileCache> {
+    let epochs = leader_epochs(storage, &log.directory, findings);
     let metadata = log.directory.join(PARTITION_METADATA);
     if let Some(bytes) = read_optional(storage, &metadata, METADATA_BYTES_MAX, findings)
         && let Err(fault) = PartitionMetadata::parse(&bytes)
     {
         findings.push(Location::file(&metadata), FindingKind::Identity(fault));
     }
-    let is_metadata = log.directory.ends_with(METADATA_LOG);
+
+    // Only a KRaft broker is known to write both files.
     let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1)
         || storage.resolve(&dir.root().join(METADATA_LOG)).is_ok();
     let is_absent =
         |path: &Path| storage.resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    if is_kraft && !is_metadata && log.bytes() > 0 && is_absent(&metadata) {
+    if is_kraft && !log.directory.ends_with(METADATA_LOG) && log.bytes() > 0 && is_absent(&metadata) {
         findings.push(Location::file(&metadata), FindingKind::MissingFile);
     }
+
     // Without the file a broker starts with no epochs, and adds only those of the segments that it recovers.
     let is_rebuilt = log.segments.iter().all(|segment| !segment.has_index);
     if is_kraft && !is_rebuilt && is_absent(&log.directory.join(LEADER_EPOCHS)) {
-        epochs = Some(LeaderEpochFileCache::default());
+        return Some(LeaderEpochFileCache::default());
     }
-    let log_start = log.log_start_offset();
-    let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);
-    // The position of each segment that the next one duplicates.
+    epochs
+}
+
+/// Reports each segment that duplicates the previous one, and returns the numbers of those originals.
+fn find_duplicates(
+    storage: &dyn Storage,
+    log: &LogListing,
+    files: &mut OtherFiles,
+    findings: &mut Findings,
+) -> Vec<usize> {
     let mut originals = Vec::new();
     for (number, pair) in log.segments.windows(2).enumerate() {
         let [original, copy] = pair else { unreachable!("a window has two segments") };
@@ -329,88 +418,48 @@ fn log(
             }
         }
     }
-    // A broker deletes these snapshots unread. Retention leaves those that a clean shutdown wrote.
-    files.snapshots.retain(|(offset, _)| *offset > log_start);
-    // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start offset.
-    let first_epoch = epochs.as_ref().and_then(|epochs| epochs.entries().first());
-    let start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
-    let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, start);
-    // A clean shutdown checkpoints the start offset, so consumers can read every record from there on.
-    let aborts_from = if log.recovery.clean_shutdown { log_start } else { start };
-    let contents = if is_metadata {
-        Contents::Metadata
-    } else if log.topic_partition.topic == CONSUMER_OFFSETS_TOPIC {
-        Contents::groups(log.topic_partition.partition, shared.group_partitions, log_start)
-    } else {
-        Contents::Opaque
-    };
-    let mut walk = LogWalk::new(
-        shared,
-        dir.is_held(),
-        (start, aborts_from),
-        epochs.clone(),
-        snapshots,
-        contents,
-        first_base,
-    );
+    originals
+}
+
+/// Works out how a startup would treat a segment, and reads its indexes. Also says which of the [`INDEX_KINDS`] exist.
+fn open_segment(
+    storage: &dyn Storage,
+    log: &LogListing,
+    number: usize,
+    files: &OtherFiles,
+    findings: &mut Findings,
+) -> (SegmentFacts, Indexes, [Presence; 2]) {
+    let info = &log.segments[number];
+    let next_base = log.segments.get(number + 1).map(|next| next.base_offset);
     let is_clean = log.recovery.clean_shutdown;
     let recovery_point = log.recovery.recovery_point.as_broker();
-    let flushed_below = match log.recovery.recovery_point {
-        // Without a usable recovery point, no torn tail is tolerated.
-        RecoveryPoint::Unreadable => Offset(i64::MAX),
-        point => point.as_broker(),
+    let is_recovered_at_start = !is_clean && next_base.is_none_or(|next| next > recovery_point);
+
+    let paths = INDEX_KINDS.map(|kind| files.index(info, kind));
+    let (indexes, presence) =
+        Indexes::read(storage, (&paths[0], &paths[1]), info.base_offset, is_recovered_at_start, findings);
+
+    let segment = SegmentFacts {
+        path: info.path.clone(),
+        transaction_index: files.index(info, SegmentFileKind::TransactionIndex),
+        base_offset: info.base_offset,
+        len: info.len,
+        is_last: next_base.is_none(),
+        is_recovered_at_start,
+        has_offset_index: presence[0] == Presence::Present,
+        is_clean,
+        flushed_below: match log.recovery.recovery_point {
+            // Without a usable recovery point, no torn tail is tolerated.
+            RecoveryPoint::Unreadable => Offset(i64::MAX),
+            _ => recovery_point,
+        },
+        is_duplicate: false,
     };
-    let mut missing = [0; 2];
-    for (number, info) in log.segments.iter().enumerate() {
-        let next_base = log.segments.get(number + 1).map(|next| next.base_offset);
-        let is_recovered_at_start = !is_clean && next_base.is_none_or(|next| next > recovery_point);
-        let paths =
-            [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex].map(|kind| files.index(info, kind));
-        let (indexes, presence) =
-            Indexes::read(storage, (&paths[0], &paths[1]), info.base_offset, is_recovered_at_start, findings);
-        for (count, presence) in missing.iter_mut().zip(presence) {
-            *count += u64::from(presence == Presence::Missing);
-        }
-        let (offset_entries, time_entries) = indexes.entries();
-        walk.counts.index_entries += offset_entries;
-        walk.counts.time_index_entries += time_entries;
-        let segment = SegmentFacts {
-            path: info.path.clone(),
-            transaction_index: files.index(info, SegmentFileKind::TransactionIndex),
-            base_offset: info.base_offset,
-            len: info.len,
-            is_last: next_base.is_none(),
-            is_recovered_at_start,
-            has_offset_index: presence[0] == Presence::Present,
-            is_clean,
-            flushed_below,
-            is_duplicate: number > 0 && originals.contains(&(number - 1)),
-        };
-        if originals.contains(&number) {
-            // The batches count once, in the copy. A walk of its own checks the indexes of the original.
-            let base = info.base_offset;
-            let snapshots = Snapshots::new(storage, Vec::new(), base, start.max(base));
-            LogWalk::new(
-                shared,
-                dir.is_held(),
-                (start, aborts_from),
-                None,
-                snapshots,
-                Contents::Opaque,
-                base,
-            )
-            .segment(&segment, indexes, None, findings)?;
-        } else {
-            walk.segment(&segment, indexes, scan.as_deref_mut(), findings)?;
-        }
-    }
-    for (count, kind) in missing.into_iter().zip([SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex]) {
-        if count > 0 {
-            let location = Location::file(&log.directory).repaired_if(true);
-            findings.push(location, FindingKind::MissingIndexes { count, suffix: kind.suffix() });
-        }
-    }
-    let (end, counts) = walk.finish(&log.directory, findings);
+    (segment, indexes, presence)
+}
+
+/// Checks that neither the log start offset nor a leader epoch is after the log's `end`.
+fn check_end(log: &LogListing, epochs: Option<&LeaderEpochFileCache>, end: Offset, findings: &mut Findings) {
     if let Some(start) = log.log_start_checkpoint
         && start > end
         && !log.segments.is_empty()
@@ -418,6 +467,7 @@ fn log(
         let location = Location { offset: Some(end), ..Location::file(&log.directory) };
         findings.push(location, FindingKind::EndsBelowLogStart { end, start });
     }
+
     let beyond = epochs.iter().flat_map(|epochs| epochs.entries()).filter(|entry| entry.start_offset > end);
     for entry in beyond {
         let epoch = entry.epoch;
@@ -426,10 +476,6 @@ fn log(
         let location = Location { offset: Some(found), ..Location::file(&path).repaired_if(true) };
         findings.push(location, FindingKind::EpochBeyondLog { epoch, found, end });
     }
-    report.log_start_offset = log_start;
-    report.log_end_offset = end;
-    report.counts = counts;
-    Ok(end)
 }
 
 fn leader_epochs(

@@ -14,7 +14,7 @@ use super::kraft::check_disks;
 use super::partition::verify_partition;
 use super::report::{Findings, Location, PartitionReport, VerifyReport};
 use super::root::{RootOffsets, check_absent_partitions};
-use super::walk::Shared;
+use super::walk::VerifyContext;
 use crate::batch::Limits;
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
@@ -195,7 +195,7 @@ impl Verify {
         let reports = parallel_map(&order, self.threads, report_progress, |&number| {
             let (dir, partition) = &self.partitions[number];
             let dir = &self.dirs[*dir];
-            let shared = Shared {
+            let context = VerifyContext {
                 storage: &**dir.storage(),
                 limits: &self.limits,
                 cancel,
@@ -206,7 +206,7 @@ impl Verify {
             let name = &partition.topic_partition;
             let watch = watch.filter(|_| name.topic == TRANSACTION_STATE_TOPIC);
             let mut scan = watch.map(|watch| Scan::new(watch, name.partition));
-            let report = verify_partition(shared, dir, partition, &roots[dir.root()], scan.as_mut())?;
+            let report = verify_partition(context, dir, partition, &roots[dir.root()], scan.as_mut())?;
             Ok((report, scan.map(|scan| (partition.path.clone(), scan))))
         })?;
         let (mut reports, scans): (Vec<_>, Vec<_>) = reports.into_iter().collect::<Result<_, Error>>()?;
@@ -246,7 +246,7 @@ impl Verify {
         findings: &mut Findings,
     ) -> Result<(), Error> {
         let bytes = AtomicU64::new(0);
-        let shared = Shared {
+        let context = VerifyContext {
             storage: &**dir.storage(),
             limits: &self.limits,
             cancel,
@@ -262,7 +262,7 @@ impl Verify {
             let Some(DirectoryName { topic_partition, .. }) = name else { continue };
             let partition = PartitionDir { topic_partition, path: notice.path.clone() };
 
-            let report = verify_partition(shared, dir, &partition, &RootOffsets::default(), None)?;
+            let report = verify_partition(context, dir, &partition, &RootOffsets::default(), None)?;
             if let Some(finding) = report.findings.iter().find(|finding| finding.stops_startup()) {
                 findings
                     .push(Location::file(&notice.path), FindingKind::InactiveReplica(finding.to_string()));

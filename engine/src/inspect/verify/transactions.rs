@@ -99,7 +99,6 @@ pub(super) fn check(
     };
 
     let index = TransactionIndex::new(walked.base_offset, &bytes);
-    let position = |number: usize| (number * AbortedTransaction::BYTES) as u64;
     // Kafka's sanity check reads the entries in order, and rebuilds the index at the first one below the segment.
     let mut readable = index.entries().map_while(Result::ok).enumerate();
     if let Some((number, entry)) = readable.find(|(_, entry)| entry.last_offset < walked.base_offset) {
@@ -139,6 +138,23 @@ pub(super) fn check(
         last = last.max(Some(marker));
     }
 
+    compare_entries(path, entries, walked, stable_offsets, findings);
+}
+
+/// The byte position of an index entry.
+fn position(number: usize) -> u64 {
+    (number * AbortedTransaction::BYTES) as u64
+}
+
+/// Reports the differences between the markers of a segment and these entries, each of which has its number in the index.
+fn compare_entries(
+    path: &Path,
+    entries: Vec<(usize, AbortedTransaction)>,
+    walked: Walked<'_>,
+    stable_offsets: &mut StableOffsets,
+    findings: &mut Findings,
+) {
+    let repaired = walked.is_repaired_at_start;
     let (numbers, entries): (Vec<usize>, Vec<AbortedTransaction>) = entries.into_iter().unzip();
     for difference in walked.endings.compare(&entries) {
         let (position, offset, kind) = match difference {

@@ -33,7 +33,7 @@ const PROGRESS_BYTES: u64 = 256 << 10;
 
 /// State shared by all threads of a verification.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shared<'a> {
+pub(super) struct VerifyContext<'a> {
     pub(super) storage: &'a dyn Storage,
     pub(super) limits: &'a Limits,
     pub(super) cancel: &'a AtomicBool,
@@ -44,7 +44,7 @@ pub(super) struct Shared<'a> {
     pub(super) future_ms: i64,
 }
 
-impl Shared<'_> {
+impl VerifyContext<'_> {
     pub(super) fn is_cancelled(&self) -> bool {
         self.cancel.load(Ordering::Relaxed)
     }
@@ -73,7 +73,7 @@ pub(super) struct SegmentFacts {
 /// The walk over the segments of one partition.
 #[derive(Debug)]
 pub(super) struct LogWalk<'a> {
-    shared: Shared<'a>,
+    context: VerifyContext<'a>,
     is_held: bool,
     /// The leader epoch checkpoint need not cover batches below this offset.
     log_start: Offset,
@@ -98,22 +98,22 @@ pub(super) struct LogWalk<'a> {
 
 /// A position without a valid batch.
 #[derive(Debug)]
-struct Bad {
+struct InvalidBytes {
     position: u64,
-    reason: BadReason,
+    reason: InvalidReason,
     /// Bytes of the batch, where its length can be trusted.
     size: Option<u64>,
 }
 
 #[derive(Debug)]
-enum BadReason {
+enum InvalidReason {
     Frame(FrameError),
     Crc(CrcMismatch),
 }
 
 impl<'a> LogWalk<'a> {
     pub(super) fn new(
-        shared: Shared<'a>,
+        context: VerifyContext<'a>,
         is_held: bool,
         (log_start, aborts_from): (Offset, Offset),
         epochs: Option<LeaderEpochFileCache>,
@@ -122,7 +122,7 @@ impl<'a> LogWalk<'a> {
         first_base: Offset,
     ) -> Self {
         Self {
-            shared,
+            context,
             is_held,
             log_start,
             epochs,
@@ -169,7 +169,7 @@ impl<'a> LogWalk<'a> {
         }
 
         let mut reader =
-            match SegmentReader::open(self.shared.storage, path, segment.base_offset, segment.len, ACCESS) {
+            match SegmentReader::open(self.context.storage, path, segment.base_offset, segment.len, ACCESS) {
                 Ok(reader) => reader,
                 Err(error) => {
                     self.failed(path, &error, findings);
@@ -187,12 +187,12 @@ impl<'a> LogWalk<'a> {
         let mut counted = 0;
 
         let data_end = loop {
-            if self.shared.is_cancelled() {
+            if self.context.is_cancelled() {
                 return Err(Error::Cancelled);
             }
             let position = reader.position();
             if position - counted >= PROGRESS_BYTES {
-                self.shared.bytes.fetch_add(position - counted, Ordering::Relaxed);
+                self.context.bytes.fetch_add(position - counted, Ordering::Relaxed);
                 counted = position;
             }
             let bad = match reader.next() {
@@ -217,12 +217,16 @@ impl<'a> LogWalk<'a> {
                             highest = highest.max(self.expected);
                             continue;
                         }
-                        Err(mismatch) => {
-                            Bad { position, reason: BadReason::Crc(mismatch), size: Some(at.size) }
-                        }
+                        Err(mismatch) => InvalidBytes {
+                            position,
+                            reason: InvalidReason::Crc(mismatch),
+                            size: Some(at.size),
+                        },
                     }
                 }
-                Ok(Next::Bad(fault)) => Bad { position, reason: BadReason::Frame(fault), size: None },
+                Ok(Next::Bad(fault)) => {
+                    InvalidBytes { position, reason: InvalidReason::Frame(fault), size: None }
+                }
                 Err(error) => {
                     self.failed(path, &error, findings);
                     break position;
@@ -245,7 +249,7 @@ impl<'a> LogWalk<'a> {
             is_whole = false;
         };
 
-        self.shared.bytes.fetch_add(len - counted, Ordering::Relaxed);
+        self.context.bytes.fetch_add(len - counted, Ordering::Relaxed);
         if data_end < len {
             self.snapshots.lose_track();
             // A torn tail has no records after it.
@@ -254,6 +258,19 @@ impl<'a> LogWalk<'a> {
             }
         }
 
+        self.check_indexes(segment, indexes, (data_end, highest), is_whole && data_end == len, findings);
+        Ok(())
+    }
+
+    /// Finishes the checks of a segment's three indexes. Its readable batches end at byte `data_end` and offset `highest`.
+    fn check_indexes(
+        &mut self,
+        segment: &SegmentFacts,
+        mut indexes: Indexes,
+        (data_end, highest): (u64, Offset),
+        is_whole: bool,
+        findings: &mut Findings,
+    ) {
         let is_preallocated = segment.is_recovered_at_start || segment.is_last && !segment.is_clean;
         if self.is_held && segment.is_last {
             indexes.ignore_rest();
@@ -262,8 +279,8 @@ impl<'a> LogWalk<'a> {
             indexes.check_largest_timestamp(segment.is_last, findings);
         }
         let timestamp = indexes.largest_timestamp();
-        if timestamp > self.shared.future_ms {
-            findings.push(Location::file(path), FindingKind::FutureTimestamp { timestamp });
+        if timestamp > self.context.future_ms {
+            findings.push(Location::file(&segment.path), FindingKind::FutureTimestamp { timestamp });
         }
         indexes.finish(data_end, highest, is_preallocated, findings);
 
@@ -271,15 +288,14 @@ impl<'a> LogWalk<'a> {
             base_offset: segment.base_offset,
             endings: &self.endings,
             end: if self.is_held { self.end } else { Offset(i64::MAX) },
-            is_whole: is_whole && data_end == len,
+            is_whole,
             has_offset_index: segment.has_offset_index,
             is_repaired_at_start: segment.is_recovered_at_start || !segment.has_offset_index,
         };
-        let storage = self.shared.storage;
+        let storage = self.context.storage;
         let path = &segment.transaction_index;
         transactions::check(storage, path, walked, &mut self.stable_offsets, &mut self.counts, findings);
         self.stable_offsets.add_aborts(self.endings.next_segment());
-        Ok(())
     }
 
     /// Advances over the batches that the fast path accepts. The slow path reports read errors.
@@ -321,18 +337,18 @@ impl<'a> LogWalk<'a> {
         &self,
         segment: &SegmentFacts,
         reader: &SegmentReader,
-        bad: Bad,
+        bad: InvalidBytes,
         budget: &mut u64,
         findings: &mut Findings,
     ) -> Result<Option<u64>, Error> {
-        let Bad { position, reason, mut size } = bad;
+        let InvalidBytes { position, reason, mut size } = bad;
         let path = reader.path();
         let len = reader.len();
-        let is_stopped = || self.shared.is_cancelled();
+        let is_stopped = || self.context.is_cancelled();
         let offset = self.expected.max(segment.base_offset);
         let mut may_be_tail =
             segment.is_last && segment.is_recovered_at_start && offset >= segment.flushed_below;
-        if let BadReason::Frame(FrameError::Field { .. } | FrameError::Magic { .. }) = reason
+        if let InvalidReason::Frame(FrameError::Field { .. } | FrameError::Magic { .. }) = reason
             && let Some(sealed) = sealed_size(reader, position).map_err(Error::io("read", path))?
         {
             // The CRC matches, so this is not a torn write and recovery keeps it.
@@ -351,8 +367,8 @@ impl<'a> LogWalk<'a> {
         let bytes = len - position;
         if survivor == Survivor::None && may_be_tail {
             let reason = match reason {
-                BadReason::Frame(fault) => fault.to_string(),
-                BadReason::Crc(mismatch) => mismatch.to_string(),
+                InvalidReason::Frame(fault) => fault.to_string(),
+                InvalidReason::Crc(mismatch) => mismatch.to_string(),
             };
             findings.push(location.repaired_if(true), FindingKind::TornTail { bytes, reason });
             return Ok(None);
@@ -364,11 +380,11 @@ impl<'a> LogWalk<'a> {
             (None, _) => None,
         };
         let kind = match reason {
-            BadReason::Crc(mismatch) => FindingKind::Crc(mismatch),
-            BadReason::Frame(fault) if next.is_none() && segment.is_last && segment.is_clean => {
+            InvalidReason::Crc(mismatch) => FindingKind::Crc(mismatch),
+            InvalidReason::Frame(fault) if next.is_none() && segment.is_last && segment.is_clean => {
                 FindingKind::LongerThanData { bytes, fault }
             }
-            BadReason::Frame(fault) => FindingKind::Frame(fault),
+            InvalidReason::Frame(fault) => FindingKind::Frame(fault),
         };
         findings.push(location, kind);
         Ok(next)
@@ -417,7 +433,7 @@ impl<'a> LogWalk<'a> {
 
         let Self { decompressor, contents, .. } = self;
         let records =
-            check_records(frame, location, decompressor, self.shared.limits, scan, contents, findings);
+            check_records(frame, location, decompressor, self.context.limits, scan, contents, findings);
         if records < u64::from(frame.records_count().unsigned_abs()) {
             self.contents.lose_track();
         }
@@ -442,7 +458,7 @@ impl<'a> LogWalk<'a> {
         let last_offset = message.offset();
         let location = Location::at(&segment.path, position, last_offset);
         let mut base_offset = last_offset;
-        match message.records(&mut self.decompressor, self.shared.limits) {
+        match message.records(&mut self.decompressor, self.context.limits) {
             Ok(records) => {
                 self.counts.records += records.len() as u64;
                 base_offset = records.first().map_or(last_offset, |record| record.offset);
