@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::events::says;
-use super::lines::Time;
+use super::time::Time;
 use crate::input::coordinator::Coordinator;
 
 const THREAD: &str = "[kafka-log-cleaner-thread-";
@@ -26,7 +26,7 @@ pub(crate) struct CleanerFaults {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
+pub(super) enum CleanerEvent {
     Started,
     Died,
     Uncleanable(Coordinator, i32),
@@ -38,17 +38,15 @@ type Position = (Option<i64>, u64);
 /// The last occurrence of each event.
 #[derive(Default)]
 pub(super) struct CleanerLog {
-    by_broker: BTreeMap<(Option<i32>, Event), Position>,
-    in_file: BTreeMap<Event, Position>,
+    by_broker: BTreeMap<(Option<i32>, CleanerEvent), Position>,
+    in_file: BTreeMap<CleanerEvent, Position>,
     count: u64,
 }
 
 impl CleanerLog {
-    pub(super) fn add(&mut self, text: &str, time: Option<Time>) {
-        if let Some(event) = parse(text) {
-            self.count += 1;
-            self.in_file.insert(event, (time.map(|time| time.ms), self.count));
-        }
+    pub(super) fn add(&mut self, event: CleanerEvent, time: Option<Time>) {
+        self.count += 1;
+        self.in_file.insert(event, (time.map(|time| time.ms), self.count));
     }
 
     /// `broker` is the only one that the file names, if there is such a broker.
@@ -61,7 +59,7 @@ impl CleanerLog {
 
     pub(super) fn faults(&self, of: Coordinator) -> CleanerFaults {
         let starts: Vec<_> =
-            self.by_broker.iter().filter(|((_, event), _)| *event == Event::Started).collect();
+            self.by_broker.iter().filter(|((_, event), _)| *event == CleanerEvent::Started).collect();
         let mut faults = CleanerFaults::default();
         for (&(broker, event), position) in &self.by_broker {
             let may_be_same = |other: Option<i32>| broker.zip(other).is_none_or(|(a, b)| a == b);
@@ -69,8 +67,8 @@ impl CleanerLog {
                 continue;
             }
             match event {
-                Event::Died => faults.is_dead = true,
-                Event::Uncleanable(topic, partition) if topic == of => {
+                CleanerEvent::Died => faults.is_dead = true,
+                CleanerEvent::Uncleanable(topic, partition) if topic == of => {
                     faults.uncleanable.insert(partition);
                 }
                 _ => {}
@@ -80,18 +78,20 @@ impl CleanerLog {
     }
 }
 
-fn parse(text: &str) -> Option<Event> {
-    if !text.contains(THREAD) {
-        return None;
+impl CleanerEvent {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if !text.contains(THREAD) {
+            return None;
+        }
+        if says(text, THREAD, "Starting") {
+            return Some(Self::Started);
+        }
+        if says(text, THREAD, "Error due to") {
+            return Some(Self::Died);
+        }
+        let (_, rest) = text.split_once("Marking its partition (")?;
+        let (topic, partition) = rest.split_once(") as uncleanable")?.0.rsplit_once('-')?;
+        let coordinator = Coordinator::ALL.into_iter().find(|of| of.topic() == topic)?;
+        Some(Self::Uncleanable(coordinator, partition.parse().ok()?))
     }
-    if says(text, THREAD, "Starting") {
-        return Some(Event::Started);
-    }
-    if says(text, THREAD, "Error due to") {
-        return Some(Event::Died);
-    }
-    let (_, rest) = text.split_once("Marking its partition (")?;
-    let (topic, partition) = rest.split_once(") as uncleanable")?.0.rsplit_once('-')?;
-    let coordinator = Coordinator::ALL.into_iter().find(|of| of.topic() == topic)?;
-    Some(Event::Uncleanable(coordinator, partition.parse().ok()?))
 }

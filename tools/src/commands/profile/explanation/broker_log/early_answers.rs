@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::events::{Event, GroupEvent, Step};
-use super::lines::Time;
 use super::loads::{Timed, elapsed_ms};
+use super::time::Time;
 use crate::load_model::Loader;
 use crate::output::text::utc;
 

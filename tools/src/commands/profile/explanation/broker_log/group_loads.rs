@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::events::{Event, GroupEvent, Step};
-use super::lines::Time;
 use super::loads::{Load, Outcome, Timed, elapsed_ms};
+use super::time::Time;
 
 /// An election whose load has not ended.
 #[derive(Clone, Copy)]

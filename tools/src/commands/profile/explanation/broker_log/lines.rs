@@ -1,4 +1,4 @@
-//! Splits a broker log into entries and finds their times, whatever its layout.
+//! Opens a broker log and splits it into lines, whatever its compression and encoding.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -7,12 +7,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
-use jiff::civil::{DateTime, date};
 
-/// A longer entry is read in pieces.
-const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// A text layout has its time within this many bytes. Later times belong to the message.
-const PREFIX_BYTES: usize = 160;
+/// A longer line, or a longer string of an export, is read in pieces.
+pub(super) const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Signatures of files that would otherwise look like text without loads, and the commands that print their content.
 const COMPRESSED: [(&[u8], &str); 5] = [
     (b"\x28\xb5\x2f\xfd", "zstdcat"),
@@ -21,26 +18,15 @@ const COMPRESSED: [(&[u8], &str); 5] = [
     (b"\x04\x22\x4d\x18", "lz4cat"),
     (b"PK\x03\x04", "unzip -p"),
 ];
-/// The time fields of Log4j's JSON layouts and templates, Logstash, Docker and journald, most exact first.
-const TIME_KEYS: [&str; 8] = [
-    "\"epochSecond\"",
-    "\"timeMillis\"",
-    "\"@timestamp\"",
-    "\"timestamp\"",
-    "\"time\"",
-    "\"ts\"",
-    "\"__REALTIME_TIMESTAMP\"",
-    "\"date\"",
-];
-const MONTHS: [&str; 12] =
-    ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// The time of an entry in the log's own time zone, read as UTC.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Time {
-    pub(super) ms: i64,
-    /// The layout has only whole seconds.
-    pub(super) is_coarse: bool,
+/// A line without its line break, or a piece of a long line.
+#[derive(Clone, Copy)]
+pub(super) struct Line<'a> {
+    pub(super) text: &'a str,
+    /// From 1.
+    pub(super) number: u64,
+    /// False if another piece of the line follows.
+    pub(super) is_complete: bool,
 }
 
 /// Opens a plain or gzip file, or standard input for `-`.
@@ -53,6 +39,7 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
         }
         false => Box::new(BufReader::new(File::open(path)?)),
     };
+
     let start = input.fill_buf()?;
     if let Some((_, tool)) = COMPRESSED.iter().find(|(signature, _)| start.starts_with(signature)) {
         return Err(io::Error::other(format!(
@@ -66,34 +53,38 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     })
 }
 
-/// Calls `visit` with each entry and the number of its first line.
+/// Calls `visit` with each line that is not empty.
 ///
-/// An entry is a line, or a JSON object that has several lines or shares one. Lines end with LF, CRLF or CR. Zero bytes
-/// are dropped, which also makes UTF-16 readable.
-pub(super) fn each_entry(
+/// Lines end with LF, CRLF or CR. Zero bytes are dropped, which also makes UTF-16 readable.
+pub(super) fn each_line(
     input: &mut dyn BufRead,
-    mut visit: impl FnMut(&str, u64) -> io::Result<()>,
+    mut visit: impl FnMut(Line<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut entry, mut first_line, mut line, mut previous) = (Vec::new(), 1, 1, b'\n');
+    let mut flush = |piece: &mut Vec<u8>, number, is_complete| {
+        if !piece.is_empty() {
+            visit(Line { text: &plain_text(piece), number, is_complete })?;
+            piece.clear();
+        }
+        Ok(())
+    };
+
+    let mut piece = Vec::new();
+    let mut number = 1;
+    let mut previous = b'\n';
     loop {
         let chunk = input.fill_buf()?;
         if chunk.is_empty() {
-            return visit(&plain_text(&entry), first_line);
+            return flush(&mut piece, number, true);
         }
         for &byte in chunk.iter().filter(|byte| **byte != 0) {
             if matches!(byte, b'\n' | b'\r') {
-                line += u64::from((previous, byte) != (b'\r', b'\n'));
+                flush(&mut piece, number, true)?;
+                number += u64::from((previous, byte) != (b'\r', b'\n'));
             } else {
-                let is_next = match previous {
-                    b'\n' | b'\r' => !(matches!(byte, b' ' | b'\t' | b'}') && is_json(&entry)),
-                    _ => byte == b'{' && (previous == b'}' || entry.ends_with(b"},")),
-                };
-                if is_next || entry.len() == ENTRY_BYTES_MAX {
-                    visit(&plain_text(&entry), first_line)?;
-                    entry.clear();
-                    first_line = line;
+                if piece.len() == PIECE_BYTES_MAX {
+                    flush(&mut piece, number, false)?;
                 }
-                entry.push(byte);
+                piece.push(byte);
             }
             previous = byte;
         }
@@ -102,121 +93,28 @@ pub(super) fn each_entry(
     }
 }
 
-/// Decodes an entry, and undoes what a browser, a chat or a word processor does to pasted text.
-fn plain_text(entry: &[u8]) -> Cow<'_, str> {
-    if entry.is_ascii() {
-        return String::from_utf8_lossy(entry);
+/// Decodes a line, and makes its characters [plain](plain_char).
+fn plain_text(line: &[u8]) -> Cow<'_, str> {
+    if line.is_ascii() {
+        return String::from_utf8_lossy(line);
     }
-    let plain = |c: char| match c {
-        // A soft hyphen, characters without width, and a byte order mark.
-        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
-        '\u{2010}'..='\u{2013}' => Some('-'),
-        _ if c.is_whitespace() => Some(' '),
-        _ => Some(c),
-    };
-    let mut text = String::with_capacity(entry.len());
-    for chunk in entry.utf8_chunks() {
-        text.extend(chunk.valid().chars().filter_map(plain));
+    let mut text = String::with_capacity(line.len());
+    for chunk in line.utf8_chunks() {
+        text.extend(chunk.valid().chars().filter_map(plain_char));
         // Other bytes count as ISO 8859-1, which is also what remains of UTF-16 without its zeros.
-        text.extend(chunk.invalid().iter().copied().map(char::from).filter_map(plain));
+        text.extend(chunk.invalid().iter().copied().map(char::from).filter_map(plain_char));
     }
     text.into()
 }
 
-/// Whether an object starts the entry, possibly after a byte order mark or an array's punctuation.
-fn is_json(entry: &[u8]) -> bool {
-    entry.iter().take(8).find(|byte| byte.is_ascii() && !b"[, ".contains(byte)) == Some(&b'{')
-}
-
-/// Finds the time of an entry.
-pub(super) fn time(entry: &str) -> Option<Time> {
-    let field = |key: &str| {
-        Some(entry.split_once(key)?.1.trim_start().strip_prefix(':')?.trim_start_matches([' ', '"']))
-    };
-    if is_json(entry.as_bytes()) {
-        let time = TIME_KEYS
-            .iter()
-            .filter_map(|key| field(key))
-            .find_map(|value| civil(value).or_else(|| unix(value)));
-        let nanos = field("\"nanoOfSecond\"").and_then(|value| digits(value).0.parse::<u32>().ok());
-        if let Some(time) = time {
-            return Some(nanos.map_or(time, |nanos| Time {
-                ms: time.ms + i64::from(nanos) / 1_000_000,
-                is_coarse: false,
-            }));
-        }
-    }
-    let bytes = entry.as_bytes();
-    let starts_number =
-        |at: &usize| bytes[*at].is_ascii_digit() && (*at == 0 || !bytes[at - 1].is_ascii_digit());
-    (0..bytes.len().min(PREFIX_BYTES)).filter(starts_number).find_map(|at| civil(&entry[at..]))
-}
-
-fn digits(text: &str) -> (&str, &str) {
-    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
-}
-
-/// Reads the milliseconds of a leading fraction such as `,653` or `.653123`.
-fn fraction(text: &str) -> Option<i64> {
-    let (digits, _) = digits(text.strip_prefix([',', '.'])?);
-    let millis = digits.get(..digits.len().min(3))?;
-    Some(millis.parse::<i64>().ok()? * 10_i64.pow(3 - millis.len() as u32))
-}
-
-/// Reads a Unix time in seconds, ms, µs or ns.
-fn unix(text: &str) -> Option<Time> {
-    let (whole, rest) = digits(text);
-    let (seconds, millis) = (whole.get(..10)?.parse::<i64>().ok()?, whole.get(10..13));
-    let millis = millis.and_then(|millis| millis.parse().ok()).or_else(|| fraction(rest));
-    Some(Time { ms: seconds * 1000 + millis.unwrap_or(0), is_coarse: millis.is_none() })
-}
-
-/// Reads `2026-11-30 19:32:13`, `26/11/30 19:32:13` or `30 Nov 2026 19:32:13`, with an optional fraction.
-fn civil(text: &str) -> Option<Time> {
-    let mut rest = text;
-    let mut next = |separators: &[char]| {
-        let is_month = |month: &&str| rest.starts_with(month);
-        let (field, tail) =
-            MONTHS.into_iter().find(is_month).map_or_else(|| digits(rest), |_| rest.split_at(3));
-        rest = if separators.is_empty() { tail } else { tail.strip_prefix(separators)? };
-        Some(field)
-    };
-    let (first, month, third) = (next(&['-', '/', ' '])?, next(&['-', '/', ' '])?, next(&[' ', 'T', ':'])?);
-    let clock = [next(&[':'])?, next(&[':'])?, next(&[])?].map(|field| field.parse::<i8>().ok());
-    let (year, month, day) = match MONTHS.iter().position(|name| *name == month) {
-        Some(index) => (third, index as i8 + 1, first),
-        None => (first, month.parse().ok()?, third),
-    };
-    let century = match year.len() {
-        2 => 2000,
-        4 => 0,
-        _ => return None,
-    };
-    let year = century + year.parse::<i16>().ok()?;
-    let time = DateTime::new(year, month, day.parse().ok()?, clock[0]?, clock[1]?, clock[2]?, 0).ok()?;
-    let (seconds, millis) = (time.duration_since(date(1970, 1, 1).into()).as_secs(), fraction(rest));
-    Some(Time { ms: seconds * 1000 + millis.unwrap_or(0), is_coarse: millis.is_none() })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn damaged_times_are_absent_or_in_range() {
-        let samples =
-            ["[2026-11-30 19:32:13,653] é", "30 Nov 2026 19:32:13.6", r#"{"timestamp":1796067133.653}"#];
-        for sample in samples {
-            assert_eq!(time(sample).unwrap().ms / 1000, 1_796_067_133);
-            for (at, _) in sample.char_indices() {
-                for insert in ["", "é", "99999999999999999999", ":", "-"] {
-                    let damaged = [
-                        format!("{}{insert}", &sample[..at]),
-                        format!("{}{insert}{}", &sample[..at], &sample[at..]),
-                    ];
-                    assert!(damaged.iter().filter_map(|text| time(text)).all(|time| time.ms < 1 << 48));
-                }
-            }
-        }
+/// Undoes what a browser, a chat or a word processor does to a character of pasted text.
+pub(super) fn plain_char(c: char) -> Option<char> {
+    match c {
+        _ if c.is_ascii() => Some(c),
+        // A soft hyphen, characters without width, and a byte order mark, also as it remains of UTF-16.
+        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{fe}' | '\u{ff}' => None,
+        '\u{2010}'..='\u{2013}' => Some('-'),
+        _ if c.is_whitespace() => Some(' '),
+        _ => Some(c),
     }
 }

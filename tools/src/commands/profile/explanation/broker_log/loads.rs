@@ -6,7 +6,7 @@ use std::mem;
 use serde::Serialize;
 
 use super::events::Event;
-use super::lines::Time;
+use super::time::Time;
 
 /// Without epochs to pair them, a longer gap between "Finished" and "Completed" means that lines are missing.
 const INSTALL_MS_MAX: i64 = 600_000;

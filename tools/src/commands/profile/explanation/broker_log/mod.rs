@@ -1,13 +1,27 @@
-//! Reads the load windows that happened from brokers' `server.log` files: entries, then events, loads and windows.
+//! Reads the load windows that happened from brokers' `server.log` files, or from a log service's export of them.
+//!
+//! `read` drives these steps, which are also the order in which to read the files:
+//!
+//! 1. `lines` splits a file. `json` and `csv` pass the fields of an export to `records`, which finds the broker's lines in them.
+//! 2. `entries` keeps the lines that `events`, `group_events` and `cleaner` recognize, and sorts them by time.
+//! 3. `loads` and `group_loads` pair the events of each broker into loads, and `windows` joins the loads that overlap.
 
 mod cleaner;
+mod csv;
 mod early_answers;
+mod entries;
 mod events;
 mod group_events;
 mod group_loads;
+mod json;
 mod lines;
 mod loads;
+mod pages;
 mod read;
+mod records;
+mod ties;
+mod time;
+mod timeline;
 mod windows;
 
 pub(crate) use cleaner::CleanerFaults;

@@ -8,18 +8,22 @@ use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::cleaner::{CleanerFaults, CleanerLog};
+use super::csv::CsvReader;
 use super::early_answers::{self, EarlyAnswers};
-use super::events::{self, Event, GroupEvent, Step, Unparsed};
-use super::lines::{self, Time};
+use super::entries::{EVENTS_MAX, LogEntry, Message, too_many_events};
+use super::events::{Event, GroupEvent, Step};
+use super::json::JsonReader;
 use super::loads::{Timed, loads};
+use super::pages::Pages;
+use super::records::Records;
+use super::time::Time;
+use super::timeline::Stamp;
 use super::windows::{Window, windows};
-use super::{group_events, group_loads};
+use super::{group_loads, lines, ties};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::shown_path;
 use crate::load_model::Loader;
-
-const EVENTS_MAX: usize = 5_000_000;
 
 /// What the broker logs say about one coordinator.
 #[derive(Debug, Default, Serialize)]
@@ -70,65 +74,94 @@ struct Reader {
 pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
     let mut readers = Coordinator::ALL.map(|coordinator| Reader { coordinator, ..Reader::default() });
     let mut cleaner = CleanerLog::default();
+    let mut pages = Pages::default();
     for path in paths {
-        read_file(path, &mut readers, &mut cleaner).map_err(|error| {
+        read_file(path, &mut readers, &mut cleaner, &mut pages).map_err(|error| {
             Failure::Input(format!(
-                "cannot read {}: {error}; --broker-log takes a broker's server.log, as text or gzip",
+                "cannot read {}: {error}; --broker-log takes a broker's server.log, as text, JSON or CSV, or one of those in gzip",
                 path.display()
             ))
         })?;
         tracing::debug!(?path, events = readers[0].count + readers[1].count, "read a broker log");
     }
+    if let Some(shortfall) = pages.shortfall() {
+        return Err(Failure::Input(format!(
+            "the export of the broker log is only partial, because {shortfall}; export all pages, or a shorter period"
+        )));
+    }
+
     Ok(readers.map(|reader| {
         let cleaner = cleaner.faults(reader.coordinator);
         BrokerLog { is_given: !paths.is_empty(), cleaner, ..reader.finish() }
     }))
 }
 
-fn read_file(path: &Path, readers: &mut [Reader], cleaner: &mut CleanerLog) -> io::Result<()> {
-    let (mut time, mut order) = (None, None);
-    lines::each_entry(&mut lines::open(path)?, |text, line| {
-        // An entry without a time continues the previous one.
-        let previous = time;
-        time = lines::time(text).or(time);
-        order = time.max(order);
-        cleaner.add(text, order);
-        // This is the first line of a process, and log recovery can take long before the coordinator starts.
-        let is_first = text.contains("kafka:type=kafka.Log4jController");
-        for reader in &mut *readers {
-            if is_first {
-                reader.before_start = Some(previous);
-            }
-            let of = reader.coordinator;
-            match of.choose::<fn(&str) -> _>(events::parse, group_events::parse)(text) {
-                Ok(None) => {}
-                Ok(Some(event)) => {
-                    let broker = of.choose(events::broker(text), group_events::broker(text));
-                    let at = if event == Event::Restarted {
-                        reader.before_start.take().unwrap_or(previous)
-                    } else {
-                        time
-                    };
-                    reader.brokers.insert(broker);
-                    reader.add(broker, order, (at, event))?;
-                }
-                Err(Unparsed) => {
-                    reader.log.unparsed_lines += 1;
-                    reader
-                        .log
-                        .first_unparsed_line
-                        .get_or_insert_with(|| format!("{}:{line}", shown_path(path)));
-                }
-            }
+/// Returns the entries of a file of text, JSON or CSV, oldest first, and the stamp of its end.
+fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<(Vec<LogEntry>, Stamp)> {
+    let mut records = Records::new(pages);
+    let mut json = JsonReader::new(0);
+    let mut csv: Option<CsvReader> = None;
+    lines::each_line(&mut lines::open(path)?, |line| {
+        let is_first = mem::replace(&mut records.line, line.number) == 0;
+        if is_first && let Some(reader) = CsvReader::of_header(line.text) {
+            csv = Some(reader);
+            return Ok(());
         }
-        Ok(())
+        match &mut csv {
+            Some(csv) => csv.read(line, &mut records),
+            None => json.read(line, &mut records),
+        }
     })?;
+
+    if records.is_in_search_result() {
+        return Err(io::Error::other("its JSON cannot be parsed, because it ends early; export it again"));
+    }
+    records.end_to(0);
+    records.entries.finish()
+}
+
+fn read_file(
+    path: &Path,
+    readers: &mut [Reader],
+    cleaner: &mut CleanerLog,
+    pages: &mut Pages,
+) -> io::Result<()> {
+    let (entries, end) = read_entries(path, pages)?;
+    for LogEntry { message, stamp, .. } in entries {
+        if let Message::Cleaner(event) = message {
+            cleaner.add(event, stamp.order);
+        }
+        readers.iter_mut().try_for_each(|reader| reader.add_message(message, stamp, path))?;
+    }
+
     let brokers: BTreeSet<_> = readers.iter().flat_map(|reader| &reader.brokers).flatten().collect();
     cleaner.end_file(brokers.first().filter(|_| brokers.len() == 1).map(|broker| **broker));
-    readers.iter_mut().try_for_each(|reader| reader.end_file(order, time))
+    readers.iter_mut().try_for_each(|reader| reader.end_file(end.order, end.time))
 }
 
 impl Reader {
+    /// Takes in a message of the file `path`, if it concerns this coordinator.
+    fn add_message(&mut self, message: Message, stamp: Stamp, path: &Path) -> io::Result<()> {
+        match message {
+            Message::ProcessStart => self.before_start = Some(stamp.previous),
+            Message::Coordinator { of, broker, event } if of == self.coordinator => {
+                // The previous process ended with its last line.
+                let time = match event {
+                    Event::Restarted => self.before_start.take().unwrap_or(stamp.previous),
+                    _ => stamp.time,
+                };
+                self.brokers.insert(broker);
+                self.add(broker, stamp.order, (time, event))?;
+            }
+            Message::Unparsed { of, line } if of == self.coordinator => {
+                self.log.unparsed_lines += 1;
+                self.log.first_unparsed_line.get_or_insert_with(|| format!("{}:{line}", shown_path(path)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn end_file(&mut self, order: Order, time: Option<Time>) -> io::Result<()> {
         // The file ends during the startup of a new process, so the old one is no longer loading.
         if let Some(at) = self.before_start.take() {
@@ -146,13 +179,16 @@ impl Reader {
     }
 
     fn finish(self) -> BrokerLog {
-        let (mut log, is_one_broker) = (self.log, self.events.len() == 1);
+        let mut log = self.log;
+        let is_one_broker = self.events.len() == 1;
         for (broker, mut events) in self.events {
             events.extend(
                 self.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
             );
             events.cold_sort_by_key(|(order, _)| order.map(|time| time.ms));
-            let events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
+            let mut events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
+            ties::restore_order(&mut events);
+
             let loader = events.iter().rev().find_map(|(_, event)| match event {
                 Event::Group(GroupEvent {
                     step: Step::Scheduled(loader) | Step::Finished { loader, .. },
@@ -175,11 +211,6 @@ impl Reader {
             self.events.entry(broker).or_default().push((order, (time, event)));
             self.count += 1;
         }
-        match self.count {
-            ..=EVENTS_MAX => Ok(()),
-            _ => Err(io::Error::other(format!(
-                "more than {EVENTS_MAX} lines about loads, so pass a shorter period"
-            ))),
-        }
+        if self.count > EVENTS_MAX { Err(too_many_events()) } else { Ok(()) }
     }
 }

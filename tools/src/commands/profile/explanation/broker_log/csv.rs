@@ -1,0 +1,77 @@
+//! Reads a CSV file whose first line names the columns, and passes each row to [`Records`].
+
+use std::{io, mem};
+
+use super::json::add_value;
+use super::lines::Line;
+use super::records::{Container, Records, time_rank};
+use super::time::FIELD_BYTES_MAX;
+
+pub(super) struct CsvReader {
+    separator: char,
+    names: Vec<String>,
+    /// The column in which the next line continues.
+    column: usize,
+    /// Whether a quoted field continues in the next line.
+    is_quoted: bool,
+}
+
+impl CsvReader {
+    /// Returns a reader of the following lines, if this one is a header with a time column.
+    pub(super) fn of_header(header: &str) -> Option<Self> {
+        if header.contains(['{', '[']) {
+            return None;
+        }
+        [',', ';', '\t'].into_iter().find_map(|separator| {
+            let mut reader = Self { separator, names: Vec::new(), column: 0, is_quoted: false };
+            reader.names = reader.split(header).iter().map(|name| name.trim().to_owned()).collect();
+            let has_time = reader.names.iter().any(|name| time_rank(name).is_some());
+            let has_name = |name: &String| name.len() <= FIELD_BYTES_MAX && time_rank(name).is_none();
+            (has_time && reader.names.iter().any(has_name) && !reader.is_quoted).then_some(reader)
+        })
+    }
+
+    pub(super) fn read(&mut self, line: Line<'_>, records: &mut Records<'_>) -> io::Result<()> {
+        records.entries.is_search_result = true;
+        if records.depth() == 0 {
+            records.begin(Container::Object)?;
+        }
+
+        let fields = self.split(line.text);
+        let names = self.names.get(self.column..).unwrap_or_default();
+        for (name, field) in names.iter().zip(&fields) {
+            records.key(name)?;
+            if fields.len() <= names.len() || time_rank(name).is_some() {
+                add_value(field, records)?;
+            }
+        }
+        // A message without quotes has been split at its own commas.
+        if fields.len() > names.len() {
+            records.text(line.text)?;
+        }
+
+        self.column += fields.len() - 1;
+        if line.is_complete && !self.is_quoted {
+            self.column = 0;
+            records.end_to(0);
+        }
+        Ok(())
+    }
+
+    /// Splits a line into at least one field. The first may continue a field of the previous line.
+    fn split(&mut self, text: &str) -> Vec<String> {
+        let mut fields = Vec::new();
+        let mut field = String::new();
+        let mut chars = text.chars().peekable();
+        while let Some(c) = chars.next() {
+            match c {
+                '"' if self.is_quoted && chars.next_if_eq(&'"').is_some() => field.push('"'),
+                '"' if self.is_quoted || field.is_empty() => self.is_quoted = !self.is_quoted,
+                _ if c == self.separator && !self.is_quoted => fields.push(mem::take(&mut field)),
+                _ => field.push(c),
+            }
+        }
+        fields.push(field);
+        fields
+    }
+}

@@ -1,0 +1,173 @@
+//! Keeps the lines of one file that matter, gives each its time, and puts them in the order in which they were written.
+//!
+//! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's, and is
+//! preferred. The second may be in another time zone, or be the time at which a log service received the line.
+
+use std::io;
+
+use redrive::internals::ColdSort;
+
+use super::cleaner::CleanerEvent;
+use super::events::{self, Event, Unparsed};
+use super::group_events;
+use super::time::Time;
+use super::timeline::{Stamp, Timeline};
+use crate::input::coordinator::Coordinator;
+
+/// The limit for each coordinator.
+pub(super) const EVENTS_MAX: usize = 5_000_000;
+/// Each message about a load has at most one of these.
+const MESSAGE_STARTS: [&str; 6] = [
+    "Finished loading ",
+    "Completed loading transaction ",
+    "Loading transaction metadata ",
+    " as the txn coordinator ",
+    "Scheduling loading ",
+    "Scheduling unloading ",
+];
+
+/// What a line says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Message {
+    /// The first line of a process. Log recovery can take long before a coordinator starts.
+    ProcessStart,
+    Cleaner(CleanerEvent),
+    Coordinator {
+        of: Coordinator,
+        broker: Option<i32>,
+        event: Event,
+    },
+    /// The line with this number is about a load, but has none of the known forms.
+    Unparsed {
+        of: Coordinator,
+        line: u64,
+    },
+}
+
+/// Where an entry's time comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TimeSource {
+    Text,
+    Record,
+    /// An earlier line, if any has a time.
+    EarlierLine,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogEntry {
+    pub(super) message: Message,
+    pub(super) stamp: Stamp,
+    source: TimeSource,
+}
+
+/// The entries of the file that is being read.
+#[derive(Default)]
+pub(super) struct Entries {
+    kept: Vec<LogEntry>,
+    text_times: Timeline,
+    record_times: Timeline,
+    /// Whether the entries are the result of a search, whose order means nothing.
+    pub(super) is_search_result: bool,
+}
+
+impl Entries {
+    pub(super) fn count(&self) -> usize {
+        self.kept.len()
+    }
+
+    /// Adds a line as the broker wrote it. `line` is its number in the file.
+    pub(super) fn add_text(&mut self, text: &str, line: u64) -> io::Result<()> {
+        let time = Time::of_line(text);
+        let stamp = self.text_times.add(time);
+        let source = if time.is_some() { TimeSource::Text } else { TimeSource::EarlierLine };
+        let mut keep = |message| self.kept.push(LogEntry { message, stamp, source });
+
+        if text.contains("kafka:type=kafka.Log4jController") {
+            keep(Message::ProcessStart);
+        }
+        if let Some(event) = CleanerEvent::parse(text) {
+            keep(Message::Cleaner(event));
+        }
+        for of in Coordinator::ALL {
+            match of.choose::<fn(&str) -> _>(events::parse, group_events::parse)(text) {
+                Ok(None) => {}
+                Ok(Some(event)) if !has_several_messages(text) => {
+                    let broker = of.choose(events::broker(text), group_events::broker(text));
+                    keep(Message::Coordinator { of, broker, event });
+                }
+                Ok(Some(_)) | Err(Unparsed) => keep(Message::Unparsed { of, line }),
+            }
+        }
+        if self.kept.len() > Coordinator::ALL.len() * EVENTS_MAX { Err(too_many_events()) } else { Ok(()) }
+    }
+
+    /// Adds the time of a record. It dates the entries from number `first` on that have no time yet. `is_line` is false if the
+    /// record seems to wrap other records, so that its time counts only if an entry needs it.
+    pub(super) fn add_record_time(&mut self, time: Time, first: usize, is_line: bool) {
+        let is_undated = |entry: &LogEntry| entry.source == TimeSource::EarlierLine;
+        let entries = &mut self.kept[first..];
+        if is_line || entries.iter().any(is_undated) {
+            let stamp = self.record_times.add(Some(time));
+            for entry in entries.iter_mut().filter(|entry| is_undated(entry)) {
+                entry.stamp = stamp;
+                entry.source = TimeSource::Record;
+            }
+        }
+    }
+
+    /// Returns the entries, oldest first, and the stamp of the file's end.
+    pub(super) fn finish(mut self) -> io::Result<(Vec<LogEntry>, Stamp)> {
+        self.drop_copies_without_text_time();
+        let has_source = |source| self.kept.iter().any(|entry| entry.source == source);
+        let uses_record_times = has_source(TimeSource::Record) || self.text_times.last.time.is_none();
+        let timeline = if uses_record_times { &self.record_times } else { &self.text_times };
+        if timeline.is_oldest_first() && !self.is_search_result {
+            return Ok((self.kept, timeline.last));
+        }
+
+        // A line takes the time of the line before it only in the broker's own order.
+        let is_undated = |entry: &LogEntry| {
+            matches!(entry.message, Message::Coordinator { .. })
+                && entry.source == TimeSource::EarlierLine
+                && (entry.stamp.time.is_none() || !timeline.is_oldest_first())
+        };
+        if self.kept.iter().any(is_undated) {
+            return Err(io::Error::other(
+                "the order of its lines is unknown, because the time of some cannot be parsed; export it with Unix or ISO 8601 times",
+            ));
+        }
+
+        // The sort is stable, so lines with the same time must be in order before it.
+        if timeline.is_mostly_newest_first() {
+            self.kept.reverse();
+        }
+        self.kept.cold_sort_by_key(|entry| entry.stamp.time.map(|time| time.ms));
+        for entry in &mut self.kept {
+            entry.stamp = timeline.sorted_stamp(entry.stamp.time);
+        }
+        Ok((self.kept, timeline.sorted_stamp(timeline.last.order)))
+    }
+
+    /// A record can have a line twice: whole, and as a bare message. Their times may be in different zones.
+    fn drop_copies_without_text_time(&mut self) {
+        self.kept.dedup_by(|later, earlier| {
+            let sources = [earlier.source, later.source];
+            let is_copy = later.message == earlier.message
+                && sources.contains(&TimeSource::Text)
+                && sources.contains(&TimeSource::Record);
+            if is_copy && later.source == TimeSource::Text {
+                *earlier = *later;
+            }
+            is_copy
+        });
+    }
+}
+
+/// Whether an unknown format has put several lines into one. Reading only the first would shorten a window.
+fn has_several_messages(text: &str) -> bool {
+    MESSAGE_STARTS.iter().flat_map(|start| text.matches(start)).nth(1).is_some()
+}
+
+pub(super) fn too_many_events() -> io::Error {
+    io::Error::other(format!("more than {EVENTS_MAX} lines about loads, so pass a shorter period"))
+}

@@ -1,0 +1,160 @@
+//! Reads JSON piece by piece, and passes its structure and values to [`Records`].
+//!
+//! A JSON library would not do. A container's log mixes JSON with lines of text, a line may be truncated, and one line or
+//! string can be larger than memory. So whatever is not JSON is read as text, and nothing is skipped.
+
+use std::{io, mem};
+
+use super::lines::{Line, PIECE_BYTES_MAX, plain_char};
+use super::records::{Container, Records};
+use super::time::FIELD_BYTES_MAX;
+
+/// A string that is longer than this is passed on at each of its line breaks.
+const STRING_BYTES_USUAL: usize = 64 << 10;
+
+/// The position inside a token.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum InToken {
+    /// Between tokens, or in a number, `true`, `false` or `null`.
+    #[default]
+    Bare,
+    String,
+    /// After a backslash.
+    Escape,
+    /// In `\uXXXX`, after this many digits with this value.
+    Unicode(u32, u32),
+}
+
+pub(super) struct JsonReader {
+    /// The depth of the records outside this JSON.
+    outer_depth: usize,
+    place: InToken,
+    /// The current token so far, without escapes.
+    token: String,
+    /// Whether the next string is the name of a field.
+    expects_key: bool,
+}
+
+/// Whether a line starts with an object or an array, which `[2026-11-30 …]` and `{main} …` do not.
+fn starts_json(text: &str) -> bool {
+    let rest = text.trim_start_matches(['[', ',', ' ', '\t']);
+    let is_in_array = text[..text.len() - rest.len()].contains('[');
+    match rest.strip_prefix('{').map(str::trim_start) {
+        Some(fields) => fields.is_empty() || fields.starts_with(['"', '}']),
+        None => is_in_array && (rest.is_empty() || rest.starts_with('"') || text.starts_with("[[1")),
+    }
+}
+
+/// Adds the value of a field, which is itself JSON if the broker has a JSON layout.
+pub(super) fn add_value(value: &str, records: &mut Records<'_>) -> io::Result<()> {
+    if !value.starts_with('{') || !starts_json(value) {
+        return records.value(value);
+    }
+    let mut reader = JsonReader::new(records.depth());
+    for text in value.lines() {
+        reader.read(Line { text, number: records.line, is_complete: true }, records)?;
+    }
+    records.end_to(reader.outer_depth);
+    Ok(())
+}
+
+impl JsonReader {
+    pub(super) fn new(outer_depth: usize) -> Self {
+        Self { outer_depth, place: InToken::Bare, token: String::new(), expects_key: false }
+    }
+
+    /// Reads the next line of JSON or text.
+    pub(super) fn read(&mut self, line: Line<'_>, records: &mut Records<'_>) -> io::Result<()> {
+        if records.depth() == self.outer_depth && !starts_json(line.text) {
+            return records.text(line.text);
+        }
+
+        // The start of the text that has not been passed on.
+        let mut unread = 0;
+        let line_break = line.is_complete.then_some((line.text.len(), '\n'));
+        for (at, c) in line.text.char_indices().chain(line_break) {
+            let is_json = match self.place {
+                InToken::Bare => self.read_bare(c, records)?,
+                _ => {
+                    unread = at + c.len_utf8();
+                    self.read_in_string(c, records)?
+                }
+            };
+            if !is_json {
+                self.token.clear();
+                self.place = InToken::Bare;
+                records.end_to(self.outer_depth);
+                return records.text(line.text.get(unread..).unwrap_or_default());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a character outside the strings. Returns false if this is not JSON.
+    fn read_bare(&mut self, c: char, records: &mut Records<'_>) -> io::Result<bool> {
+        if !matches!(c, '{' | '}' | '[' | ']' | ',' | ':' | '"') && !c.is_whitespace() {
+            self.token.push(c);
+            return Ok(self.token.len() <= FIELD_BYTES_MAX);
+        }
+        if !self.token.is_empty() {
+            if !["true", "false", "null"].contains(&&*self.token) && self.token.parse::<f64>().is_err() {
+                return Ok(false);
+            }
+            records.value(&self.token)?;
+            self.token.clear();
+        }
+
+        match c {
+            '{' => records.begin(Container::Object)?,
+            '[' => records.begin(Container::Array)?,
+            '}' | ']' => records.end_to(records.depth().saturating_sub(1).max(self.outer_depth)),
+            '"' if records.depth() == self.outer_depth => return Ok(false),
+            '"' => self.place = InToken::String,
+            _ => {}
+        }
+        if matches!(c, '{' | '[' | ',' | ':') {
+            self.expects_key = c != ':' && records.is_in_object();
+        }
+        Ok(true)
+    }
+
+    /// Reads a character of a string. Returns false if the line ends inside the string.
+    fn read_in_string(&mut self, c: char, records: &mut Records<'_>) -> io::Result<bool> {
+        match (mem::replace(&mut self.place, InToken::String), c) {
+            (_, '\n') => {
+                records.text(&self.token)?;
+                return Ok(false);
+            }
+            (InToken::Escape, 'u') => self.place = InToken::Unicode(0, 0),
+            (InToken::Escape, 'n' | 'r') => self.token.push('\n'),
+            (InToken::Escape, 't' | 'b' | 'f') => self.token.push(' '),
+            (InToken::Escape, _) => self.token.push(c),
+            (InToken::Unicode(digits, value), _) => {
+                let value = value * 16 + c.to_digit(16).unwrap_or(0);
+                match digits {
+                    ..3 => self.place = InToken::Unicode(digits + 1, value),
+                    // No message of Kafka has a surrogate pair.
+                    _ => self.token.extend(char::from_u32(value).and_then(plain_char)),
+                }
+            }
+            (_, '\\') => self.place = InToken::Escape,
+            (_, '"') => {
+                self.place = InToken::Bare;
+                if self.expects_key {
+                    records.key(&self.token)?
+                } else {
+                    add_value(&self.token, records)?
+                }
+                self.token.clear();
+            }
+            _ => self.token.push(c),
+        }
+
+        let length = self.token.len();
+        if length > PIECE_BYTES_MAX || length > STRING_BYTES_USUAL && self.token.ends_with('\n') {
+            records.text(&self.token)?;
+            self.token.clear();
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,45 @@
+//! Notices when the files have only some pages of a search result. The windows of such a part would be too short.
+
+/// What the responses of a log service say about their own size, summed over all files.
+#[derive(Default)]
+pub(super) struct Pages {
+    /// The largest number of matches that Elasticsearch or CloudWatch Logs Insights reports.
+    matches: u64,
+    /// The number of results in their responses.
+    results: u64,
+    /// The number of CloudWatch's responses, and of those that point to a further page.
+    event_lists: u64,
+    next_tokens: u64,
+}
+
+impl Pages {
+    /// Notes the value of the field `key`, in an object that is the field `outer_key` of another.
+    pub(super) fn add_value(&mut self, outer_key: &str, key: &str, value: &str) {
+        match (outer_key, key) {
+            ("hits", "total") | ("total", "value") | ("statistics", "recordsMatched") => {
+                // Logs Insights writes a count with a fraction.
+                self.matches = self.matches.max(value.parse::<f64>().unwrap_or(0.0) as u64);
+            }
+            ("", "nextToken" | "NextToken") if !["", "null"].contains(&value) => self.next_tokens += 1,
+            _ => {}
+        }
+    }
+
+    /// Notes an array of `length` objects or arrays, in the field `key`.
+    pub(super) fn add_list(&mut self, key: &str, length: u64) {
+        match key {
+            "hits" | "results" => self.results += length,
+            "events" => self.event_lists += 1,
+            _ => {}
+        }
+    }
+
+    /// Describes what is known to be missing.
+    pub(super) fn shortfall(&self) -> Option<String> {
+        if self.results > 0 && self.results < self.matches {
+            return Some(format!("it has {} of the {} results of its search", self.results, self.matches));
+        }
+        let lacks_last_page = self.event_lists > 0 && self.next_tokens >= self.event_lists;
+        lacks_last_page.then(|| "its last page has a nextToken".to_owned())
+    }
+}

@@ -1,0 +1,208 @@
+//! Finds the log lines and their times in the fields of JSON and CSV records, without knowing the schema.
+//!
+//! Any string may be a line. A line without a time in its text gets that of the innermost record around it that has one:
+//!
+//! | record | written by |
+//! |---|---|
+//! | `{"timestamp": TIME, "message": LINE}`, or such columns of a CSV file | Log4j, Docker, CloudWatch, Elasticsearch |
+//! | `{"@timestamp": [TIME], "message": [LINE]}` | the `fields` of Elasticsearch |
+//! | `{"instant": {"epochSecond": TIME}, "message": LINE}` | Log4j's JsonLayout |
+//! | `[TIME, LINE]` in an array | Loki, and the SQL of Elasticsearch |
+//! | `[{"field": "@timestamp", "value": TIME}, {"field": "@message", "value": LINE}]` | CloudWatch Logs Insights |
+//!
+//! Only the records that are still open are kept, so memory depends on the nesting and not on the size of a file.
+
+use std::io;
+
+use super::entries::Entries;
+use super::pages::Pages;
+use super::time::{FIELD_BYTES_MAX, Time};
+
+/// The limit on nested objects and arrays, including those of JSON inside a string.
+const DEPTH_MAX: usize = 64;
+/// The names of time fields in any case, most exact first.
+const TIME_KEYS: [&str; 12] = [
+    "epochSecond",
+    "timeMillis",
+    "timeUnixNano",
+    "tsNs",
+    "@timestamp",
+    "timestamp",
+    "time",
+    "_time",
+    "ts",
+    "__REALTIME_TIMESTAMP",
+    "date",
+    "instant",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Container {
+    Object,
+    Array,
+}
+
+/// An object, an array or a row whose end has not been read.
+struct OpenRecord {
+    container: Container,
+    /// The name of the field that is being read. It is empty in an array.
+    key: String,
+    /// The best time so far, after the index of its name in [`TIME_KEYS`].
+    time: Option<(usize, Time)>,
+    /// Log4j's `nanoOfSecond`.
+    nanos: Option<u32>,
+    /// In an object like `{"field": "@timestamp", "value": …}`, the index of that name in [`TIME_KEYS`].
+    named_rank: Option<usize>,
+    /// The number of entries before the record.
+    first_entry: usize,
+    children: u64,
+    has_dated_child: bool,
+}
+
+/// Receives the structure and the values of one file, and passes its lines on to `entries`.
+pub(super) struct Records<'a> {
+    pub(super) entries: Entries,
+    pages: &'a mut Pages,
+    /// Outermost first.
+    open: Vec<OpenRecord>,
+    /// The number of the file's line that is being read.
+    pub(super) line: u64,
+}
+
+/// The index of a field's name in [`TIME_KEYS`].
+pub(super) fn time_rank(key: &str) -> Option<usize> {
+    TIME_KEYS.iter().position(|name| name.eq_ignore_ascii_case(key))
+}
+
+impl<'a> Records<'a> {
+    pub(super) fn new(pages: &'a mut Pages) -> Self {
+        Self { entries: Entries::default(), pages, open: Vec::new(), line: 0 }
+    }
+
+    pub(super) fn depth(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(super) fn is_in_object(&self) -> bool {
+        self.open.last().is_some_and(|record| record.container == Container::Object)
+    }
+
+    /// Whether a list of records inside a document is open. A broker that is still writing leaves no such list.
+    pub(super) fn is_in_search_result(&self) -> bool {
+        self.open.iter().skip(1).any(|record| record.container == Container::Array && record.children > 0)
+    }
+
+    pub(super) fn begin(&mut self, container: Container) -> io::Result<()> {
+        if self.open.len() == DEPTH_MAX {
+            let line = self.line;
+            return Err(io::Error::other(format!(
+                "line {line} cannot be parsed, because it nests JSON more than {DEPTH_MAX} levels deep"
+            )));
+        }
+        self.open.push(OpenRecord {
+            container,
+            key: String::new(),
+            time: None,
+            nanos: None,
+            named_rank: None,
+            first_entry: self.entries.count(),
+            children: 0,
+            has_dated_child: false,
+        });
+        Ok(())
+    }
+
+    /// Starts a field of the innermost record.
+    pub(super) fn key(&mut self, key: &str) -> io::Result<()> {
+        let is_name = key.len() <= FIELD_BYTES_MAX;
+        if let Some(record) = self.open.last_mut() {
+            record.key.clear();
+            record.key.push_str(if is_name { key } else { "" });
+        }
+        // A count by message has the lines as its keys.
+        if is_name { Ok(()) } else { self.text(key) }
+    }
+
+    /// Adds a string, a number or another single value to the innermost record.
+    pub(super) fn value(&mut self, value: &str) -> io::Result<()> {
+        let Some((record, outer)) = self.open.split_last_mut() else { return self.text(value) };
+        let outer_key = outer.last().map_or("", |parent| &parent.key);
+        self.pages.add_value(outer_key, &record.key, value);
+        match record.key.as_str() {
+            "nanoOfSecond" => record.nanos = value.parse().ok(),
+            "field" => record.named_rank = time_rank(value),
+            _ => {}
+        }
+
+        let Some(time) = Time::of_field(value) else { return self.text(value) };
+        let is_row = outer.last().is_some_and(|parent| parent.container == Container::Array);
+        let rank = match record.container {
+            Container::Object if record.key == "value" => record.named_rank,
+            Container::Object => time_rank(&record.key),
+            Container::Array if is_row => Some(0),
+            Container::Array => time_rank(outer_key),
+        };
+        if let Some(rank) = rank {
+            record.offer_time(rank, time);
+        }
+        Ok(())
+    }
+
+    /// Adds text that may have lines of the broker.
+    pub(super) fn text(&mut self, text: &str) -> io::Result<()> {
+        // Elasticsearch repeats the matching lines there, with markup.
+        if self.open.iter().any(|record| record.key == "highlight") {
+            return Ok(());
+        }
+        let before = self.entries.count();
+        for line in text.split(['\n', '\r']).filter(|line| !line.is_empty()) {
+            self.entries.add_text(line, self.line)?;
+        }
+        if self.entries.count() > before {
+            self.entries.is_search_result |=
+                self.open.iter().any(|record| record.container == Container::Array);
+        }
+        Ok(())
+    }
+
+    /// Ends the records that are deeper than `depth`.
+    pub(super) fn end_to(&mut self, depth: usize) {
+        while self.open.len() > depth
+            && let Some(record) = self.open.pop()
+        {
+            self.end(&record);
+        }
+    }
+
+    fn end(&mut self, record: &OpenRecord) {
+        let mut parent = self.open.last_mut();
+        if let Some(parent) = &mut parent {
+            parent.children += 1;
+            parent.has_dated_child |= record.has_dated_child;
+            if record.container == Container::Array {
+                self.pages.add_list(&parent.key, record.children);
+            }
+        }
+
+        let Some((rank, mut time)) = record.time else { return };
+        if let Some(nanos) = record.nanos {
+            time = Time { ms: time.ms + i64::from(nanos) / 1_000_000, is_coarse: false };
+        }
+        if let Some(parent) = parent {
+            // This record is only the time field of its parent.
+            if record.named_rank.is_some() || time_rank(&parent.key).is_some() {
+                return parent.offer_time(rank, time);
+            }
+            parent.has_dated_child = true;
+        }
+        self.entries.add_record_time(time, record.first_entry, !record.has_dated_child);
+    }
+}
+
+impl OpenRecord {
+    fn offer_time(&mut self, rank: usize, time: Time) {
+        if self.time.is_none_or(|(best, _)| rank < best) {
+            self.time = Some((rank, time));
+        }
+    }
+}
