@@ -24,13 +24,16 @@ pub(crate) enum ReplicaId {
 impl Broker<'_> {
     /// Adds the log start offsets of these partitions to `starts`. It needs DESCRIBE on the topic. If one partition fails,
     /// the others are still added.
+    ///
+    /// Returns the partitions of which the broker says that it is neither leader nor follower. Kafka says so during a
+    /// reassignment, and a proxy or another implementation may say so about every partition that it does not lead.
     pub(crate) fn read_log_starts(
         &mut self,
         replica_id: ReplicaId,
         topic: &str,
         partitions: &[i32],
         starts: &mut BTreeMap<i32, i64>,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Vec<i32>, ClusterError> {
         let earliest = |number: &i32| {
             ListOffsetsPartition::default().with_partition_index(*number).with_timestamp(EARLIEST)
         };
@@ -40,20 +43,21 @@ impl Broker<'_> {
         let request = ListOffsetsRequest::default()
             .with_replica_id((replica_id as i32).into())
             .with_topics(vec![asked]);
-        let response = self.call(&request, 5..=7)?;
+        let response = self.call(&request, 1..=7)?;
         self.throttle(response.throttle_time_ms);
+
         let mut result = Ok(());
+        let mut disowned = Vec::new();
         for found in response.topics.iter().flat_map(|topic| &topic.partitions) {
             if found.error_code == 0 && found.offset >= 0 {
                 starts.insert(found.partition_index, found.offset);
             }
-            let mut checked = ClusterError::check(found.error_code);
             if found.error_code == NotLeaderOrFollower.code() {
-                // Kafka's replicas never say this to a debugging request, so waiting does not help.
-                checked = Err(ClusterError::Fatal("the broker answers only as a leader".to_owned()));
+                disowned.push(found.partition_index);
+            } else {
+                result = result.and(ClusterError::check(found.error_code));
             }
-            result = result.and(checked);
         }
-        result
+        result.map(|()| disowned)
     }
 }

@@ -17,12 +17,14 @@ use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
 
+const DISOWNED: &str = "the broker has not created its new replica yet, or answers only as a leader";
+
 /// A broker with replicas of the topic.
 struct Host<'a> {
     client: &'a Client,
     broker: Broker<'a>,
     id: i32,
-    topic: &'static str,
+    of: Coordinator,
 }
 
 impl Facts {
@@ -95,7 +97,7 @@ impl<'a> Host<'a> {
             topology.brokers.get(&id).ok_or_else(|| ClusterError::Retriable("not running".to_owned()))?;
         let mut broker = client.broker(address);
         client.retry_briefly(|| Topology::fetch(&mut broker, &[]))?;
-        Ok(Self { client, broker, id, topic: of.topic() })
+        Ok(Self { client, broker, id, of })
     }
 
     fn read(&mut self, subject: Subject, facts: &mut Facts) -> Result<(), ClusterError> {
@@ -103,7 +105,7 @@ impl<'a> Host<'a> {
             Subject::LogStart => self.read_log_starts(facts)?,
             Subject::ReplicaSizes => self.read_sizes(facts)?,
             Subject::TopicSettings => {
-                let configs = self.client.retry_briefly(|| self.broker.topic_configs(self.topic))?;
+                let configs = self.client.retry_briefly(|| self.broker.topic_configs(self.of.topic()))?;
                 facts.settings.add_topic(Some(self.id), configs);
             }
             Subject::BrokerSettings => {
@@ -122,29 +124,55 @@ impl<'a> Host<'a> {
 
     fn read_sizes(&mut self, facts: &mut Facts) -> Result<(), ClusterError> {
         let hosted = self.partitions(facts);
-        let sizes = self.client.retry_briefly(|| self.broker.partition_sizes(self.topic, &hosted))?;
+        let sizes = self.client.retry_briefly(|| self.broker.partition_sizes(self.of.topic(), &hosted))?;
         record(facts, &hosted, &sizes, |partition, bytes| _ = partition.replica_bytes.insert(self.id, bytes))
     }
 
     fn read_log_starts(&mut self, facts: &mut Facts) -> Result<(), ClusterError> {
-        let hosted = self.partitions(facts);
+        let mut hosted = self.partitions(facts);
         let mut starts = BTreeMap::new();
-        let mut ask = |replica_id, partitions: &[i32]| {
-            self.broker.read_log_starts(replica_id, self.topic, partitions, &mut starts)
-        };
-        let mut result = self.client.retry_briefly(|| ask(ReplicaId::Debugging, &hosted));
+        let mut is_disowned = false;
+        let mut result = self.client.retry_briefly(|| {
+            is_disowned = false;
+            let disowned =
+                self.broker.read_log_starts(ReplicaId::Debugging, self.of.topic(), &hosted, &mut starts)?;
+            if disowned.is_empty() {
+                return Ok(());
+            }
+
+            // A replica that a reassignment has taken away can never load. One that it has added will soon exist.
+            let topology = Topology::fetch(&mut self.broker, &[self.of])?;
+            hosted.retain(|number| !disowned.contains(number) || is_host(&topology, self.id, *number));
+            is_disowned = disowned.iter().any(|number| hosted.contains(number));
+            if is_disowned { Err(ClusterError::Retriable(DISOWNED.to_owned())) } else { Ok(()) }
+        });
+        if is_disowned {
+            // A gate must not wait for a broker that never answers as a follower.
+            result = Err(ClusterError::Fatal(DISOWNED.to_owned()));
+        }
+
         if result.is_err() {
             // A proxy or another implementation may answer only consumers.
             let mut led = hosted.clone();
             led.retain(|number| facts.partitions[number].leader == Some(self.id));
-            if !led.is_empty() && ask(ReplicaId::Consumer, &led).is_ok() && led == hosted {
+            let mut ask =
+                || self.broker.read_log_starts(ReplicaId::Consumer, self.of.topic(), &led, &mut starts);
+            if !led.is_empty() && ask().is_ok_and(|disowned| disowned.is_empty()) && led == hosted {
                 result = Ok(());
             }
         }
+
         let recorded =
             record(facts, &hosted, &starts, |partition, start| partition.add_log_start(Some(self.id), start));
         result.and(recorded)
     }
+}
+
+/// Whether a partition is assigned to a broker, or led by it.
+fn is_host(topology: &Topology, broker: i32, partition: i32) -> bool {
+    let number = partition as usize;
+    topology.replicas.get(number).is_some_and(|replicas| replicas.assigned.contains(&broker))
+        || topology.leaders.get(number).is_some_and(|leader| leader.id == broker)
 }
 
 /// Stores a broker's value for each of its partitions, and then fails if one was missing.

@@ -287,3 +287,26 @@ fn a_gate_waits_for_a_replica_whose_log_start_fails_with_a_transient_error() {
     mock.state().log_start_errors = [0, 0];
     gate.finish().expect(0);
 }
+
+#[test]
+fn a_broker_that_disowns_a_replica_is_asked_again_before_it_is_blamed() {
+    const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+    let (mock, session) = Mock::start();
+    mock.state().log_start_errors = [0, NOT_LEADER_OR_FOLLOWER];
+    session.says(GATE, 0, "the log start offsets were not checked (on broker 1: the broker has not created");
+    // One request as a replica and one as a consumer would be no retry.
+    assert!(mock.requests(1, ApiKey::ListOffsets) > 2);
+}
+
+#[test]
+fn a_log_start_is_read_from_a_broker_with_an_old_list_offsets_api() {
+    let (mock, session) = Mock::with_both_coordinators();
+    mock.state().newest_version = Some((ApiKey::ListOffsets, 4));
+    mock.state().held = Some(vec!["shipping"]);
+    append_commit(&mut mock.state().offsets[0], "shipping", 30, 1);
+    mock.state().offsets[0].follower_start = 1;
+    assert_says(
+        &session.run(GATE).expect(1),
+        &["__consumer_offsets-0, which begins at offset 1 on broker 1"],
+    );
+}
