@@ -419,7 +419,7 @@ fn list_offsets(
     let versions = match timestamp {
         EARLIEST_LOCAL => EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION,
         MAX_TIMESTAMP => 7..=7,
-        _ => 5..=7,
+        _ => 4..=7,
     };
     let response =
         call(broker, replicas, &request, versions).inspect(|found| broker.throttle(found.throttle_time_ms));

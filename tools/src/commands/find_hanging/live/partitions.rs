@@ -112,7 +112,7 @@ fn offsets(
         .with_topics(topics.collect());
 
     let mut answers = LeaderAnswers::new();
-    let response = broker.call(&request, 5..=7)?;
+    let response = broker.call(&request, 4..=7)?;
     broker.throttle(response.throttle_time_ms);
     for topic in response.topics {
         for found in topic.partitions {
