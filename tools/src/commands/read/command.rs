@@ -1,13 +1,17 @@
+//! The options of `read`, and the read of one partition in offset order.
+
 use std::io::{self, Write};
+use std::path::PathBuf;
 
 use redrive::Error;
 use redrive::log::LogRecords;
-use redrive::producer_state::{ConsumeOptions, ConsumedRecord, Isolation};
+use redrive::producer_state::{CommittedRecords, ConsumeOptions, ConsumedRecord, Isolation};
 use redrive::segment::SegmentFileName;
 use redrive::types::Offset;
 
 use super::checks::{check_transaction_indexes, end_object, suggest_dump};
 use super::latest::{self, LatestFlags, Request};
+use super::old_formats;
 use super::record::{Payload, RecordJson, write_text};
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason};
@@ -169,10 +173,12 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
         limits: flags.limit.limits(),
         ..ConsumeOptions::default()
     };
-    let records = partition.copy.log.records(start, isolation).options(options);
+    let records = partition.copy.log.records(start, isolation).options(options.clone());
     let left = args.max_records.unwrap_or(u64::MAX);
     let next = start.max(partition.copy.log.log_start_offset());
-    let mut reading = Reading { records, left, next, coverage, failure: None };
+    let directory = partition.copy.log.directory();
+    let mut reading = Reading { records, directory, isolation, options, left, next, coverage, failure: None };
+
     let paint = console.paint_out;
     let out = &mut *console.out;
     let written = match args.format {
@@ -215,6 +221,10 @@ fn start(from: Option<Start>, partition: &OpenPartition, coverage: &mut Coverage
 /// A read in progress.
 struct Reading {
     records: LogRecords,
+    /// The partition directory.
+    directory: PathBuf,
+    isolation: Isolation,
+    options: ConsumeOptions,
     /// The remaining number of records.
     left: u64,
     /// The offset after the last record that was read.
@@ -224,25 +234,67 @@ struct Reading {
     failure: Option<Failure>,
 }
 
+type Receiver<'a> = dyn FnMut(&ConsumedRecord<'_>) -> io::Result<()> + 'a;
+
 impl Reading {
     fn for_each(&mut self, mut receive: impl FnMut(&ConsumedRecord<'_>) -> io::Result<()>) -> io::Result<()> {
         while self.left > 0 {
-            match self.records.next() {
+            let error = match self.records.next() {
                 Ok(Some(record)) => {
                     self.next = record.offset.next();
                     receive(&record).inspect_err(|_| self.coverage.end_at(self.next))?;
                     self.left -= u64::from(!record.batch.is_control());
+                    continue;
                 }
                 Ok(None) => return Ok(()),
-                Err(error) => {
-                    let failure = self.failure.insert(Failure::of_log(error));
-                    self.coverage.fail(Some(self.next), failure);
-                    return Ok(());
-                }
+                Err(error @ Error::Unsupported { .. }) => self.read_old_formats(error, &mut receive)?,
+                Err(error) => Some(error),
+            };
+            if let Some(error) = error {
+                let failure = self.failure.insert(Failure::of_log(error));
+                self.coverage.fail(Some(self.next), failure);
+                return Ok(());
             }
         }
         self.coverage.end_at(self.next);
         Ok(())
+    }
+
+    /// Reads some messages of format 0 or 1, if those are what `records` has refused as `unsupported`, and moves it past them.
+    /// Returns the error that ends the read, if there is one.
+    fn read_old_formats(
+        &mut self,
+        unsupported: Error,
+        receive: &mut Receiver<'_>,
+    ) -> io::Result<Option<Error>> {
+        let log = self.records.log().clone();
+        let start = self.records.next_offset().max(self.next);
+        let batches = match old_formats::convert_from(
+            &log,
+            &self.directory,
+            start,
+            self.isolation,
+            &self.options.limits,
+        ) {
+            Ok(batches) => batches,
+            Err(error) => return Ok(Some(error)),
+        };
+
+        let mut converted = CommittedRecords::new(batches, start, Isolation::ReadUncommitted, []);
+        while self.left > 0
+            && let Ok(Some(record)) = converted.next()
+        {
+            self.next = record.offset.next();
+            receive(&record).inspect_err(|_| self.coverage.end_at(self.next))?;
+            self.left -= 1;
+        }
+
+        if converted.next_offset() == start {
+            return Ok(Some(unsupported));
+        }
+        self.records =
+            log.into_records(converted.next_offset(), self.isolation).options(self.options.clone());
+        Ok(None)
     }
 }
 

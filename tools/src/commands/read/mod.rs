@@ -3,6 +3,7 @@
 mod checks;
 mod command;
 mod latest;
+mod old_formats;
 mod record;
 mod shared_keys;
 mod summary;

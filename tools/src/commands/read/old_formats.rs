@@ -1,0 +1,85 @@
+//! Reads message formats 0 and 1, at which the engine's consumer stops. Each message is converted to a batch of format 2.
+//!
+//! These formats have no producers, so no transaction hides their records.
+
+use std::path::Path;
+
+use redrive::Error;
+use redrive::batch::legacy::{LegacyError, LegacyMessage};
+use redrive::batch::{BatchBuilder, Decompressor, Limits, NewRecord};
+use redrive::log::{LogView, ReadUpTo};
+use redrive::producer_state::Isolation;
+use redrive::segment::SegmentFileKind;
+use redrive::types::Offset;
+
+use crate::input::partition::segment_path;
+
+/// The stored bytes that are read at a time, and the converted bytes after which no further message is added.
+const BYTES_MAX: u32 = 1 << 20;
+
+/// Converts the old messages from `start` on, up to the first batch of format 2. The result is empty if the log has none there.
+///
+/// A faulty message ends the result, or is the error if it is the first.
+pub(super) fn convert_from(
+    log: &LogView,
+    directory: &Path,
+    start: Offset,
+    isolation: Isolation,
+    limits: &Limits,
+) -> Result<Vec<u8>, Error> {
+    let up_to = match isolation {
+        Isolation::ReadUncommitted => ReadUpTo::HighWatermark,
+        Isolation::ReadCommitted => ReadUpTo::LastStable,
+    };
+    let read = log.read(start, BYTES_MAX, up_to, true)?;
+    let Some((base_offset, position)) = read.position else { return Ok(Vec::new()) };
+
+    let mut batches = Vec::new();
+    let mut decompressor = Decompressor::new();
+    let mut rest = &read.bytes[..];
+    while batches.len() < BYTES_MAX as usize
+        && let Ok((message, after)) = LegacyMessage::parse(rest)
+        && message.verify().is_ok()
+    {
+        match convert(&message, &mut decompressor, limits) {
+            Ok(batch) => batches.extend(batch),
+            Err(fault) if batches.is_empty() => {
+                let path = segment_path(directory, base_offset, SegmentFileKind::Log);
+                let offset = message.offset();
+                return Err(match fault.is_unsupported() {
+                    true => Error::Unsupported { path, offset, position, reason: fault.to_string() },
+                    false => Error::NotRead {
+                        path,
+                        reason: format!(
+                            "the message at offset {offset}, byte {position}, is corrupt: {fault}"
+                        ),
+                    },
+                });
+            }
+            Err(_) => break,
+        }
+        rest = after;
+    }
+    Ok(batches)
+}
+
+fn convert(
+    message: &LegacyMessage<'_>,
+    decompressor: &mut Decompressor,
+    limits: &Limits,
+) -> Result<Vec<u8>, LegacyError> {
+    let records = message.records(decompressor, limits)?;
+    let mut builder = BatchBuilder::new(records.first().map_or(message.offset(), |first| first.offset));
+    if message.is_log_append_time() {
+        builder.log_append_time(message.timestamp());
+    }
+    for record in records {
+        if !record.is_valid {
+            return Err(LegacyError::InnerCrc(record.offset));
+        }
+        let new =
+            NewRecord { timestamp: record.timestamp, key: record.key, value: record.value, headers: &[] };
+        builder.push_at(record.offset, &new).map_err(LegacyError::Conversion)?;
+    }
+    builder.build().map_err(LegacyError::Conversion)
+}
