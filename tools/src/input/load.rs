@@ -20,6 +20,7 @@ use signal_hook::consts::SIGBUS;
 
 use super::clock::Clock;
 use super::coverage::{Coverage, Reason};
+use super::inactive::warn_about_former_topic;
 use super::segment::storage_for;
 use super::values::{LimitFlags, parse_size, parse_time};
 use super::view::LoadView;
@@ -241,6 +242,8 @@ impl LoadArgs {
         if !self.partition.is_empty() {
             replay = replay.partitions(self.partition.iter().copied());
         }
+
+        warn_about_former_topic(&replay.directories()?, &self.topic, console);
         Ok(Loader { topic: &self.topic, storage, replay, limits: flags.limit.limits(), cancel })
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod clock;
 pub(crate) mod coordinator;
 pub(crate) mod coverage;
+pub(crate) mod inactive;
 pub mod load;
 pub(crate) mod manifest;
 pub mod partition;

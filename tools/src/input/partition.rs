@@ -14,6 +14,7 @@ use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
 use super::coverage::{Coverage, Evidence, Reason};
+use super::inactive::warn_about_former_topic;
 use super::paths::{Access, resolve};
 use super::segment::storage_for;
 use super::values::parse_topic_partition;
@@ -105,7 +106,7 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    /// A loose segment is presented as `loose_name`.
+    /// `loose_name` is the partition that the user wants, and the name that a loose segment gets.
     pub(crate) fn open(
         argument: &Path,
         loose_name: &TopicPartition,
@@ -115,6 +116,8 @@ impl Inputs {
         let (storage, paths) = storage_for(&paths, loose_name, console)?;
         let dirs = paths.iter().map(|path| LogDir::open(Arc::clone(&storage), path));
         let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+        warn_about_former_topic(&dirs, &loose_name.topic, console);
+
         let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
         Ok(Self {
             dirs,

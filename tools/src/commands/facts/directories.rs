@@ -6,8 +6,10 @@ use redrive::TopicConfig;
 use redrive::inspect::{Assignments, Origin};
 use redrive::internals::stored_topics;
 use redrive::io::FileSystem;
-use redrive::log_dir::{LogDir, PartitionDir};
+use redrive::log_dir::{LogDir, MissingRecords, PartitionDir};
+use redrive::types::Offset;
 
+use super::lost_files::FileLoss;
 use super::settings::{CLEANER_RATE, Settings};
 use super::topic::{Facts, Subject};
 use crate::cluster::Configs;
@@ -48,25 +50,50 @@ impl Directories {
 
     /// The facts about a coordinator's log in the topic of this name.
     pub(crate) fn facts(&self, of: Coordinator, topic: &str) -> Facts {
+        self.gather(of, topic, true)
+    }
+
+    /// Like [`Self::facts`], for a caller that finds lost files itself. It must not take their log starts for retention.
+    pub(crate) fn facts_without_losses(&self, of: Coordinator) -> Facts {
+        self.gather(of, of.topic(), false)
+    }
+
+    fn gather(&self, of: Coordinator, topic: &str, finds_losses: bool) -> Facts {
         let mut facts = Facts { settings: self.settings(topic), ..Facts::default() };
         let mut evidence = Evidence::default();
         let leaders = self.dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of)).unwrap_or_default();
         let mut has_every_replica = true;
+
         for dir in &self.dirs {
             for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
                 let name = &partition.topic_partition;
                 let known = facts.partitions.entry(name.partition).or_default();
                 known.leader = leaders.get(&name.partition).copied();
                 has_every_replica &= self.has_every_replica(dir, partition);
+
                 // The load reports a partition that cannot be listed.
                 let Ok((log, _)) = dir.listing(partition) else { continue };
                 known.replica_bytes.extend(node_id(dir).map(|id| (id, log.bytes())));
-                match evidence.known_log_start(name, &partition.path, log.log_start_offset()) {
-                    Some(start) => known.add_log_start(node_id(dir), start.0),
-                    None => facts.lacks(Subject::LogStart, "the input has only a part of a partition"),
+                let Some(mut start) = evidence.known_log_start(name, &partition.path, log.log_start_offset())
+                else {
+                    facts.lacks(Subject::LogStart, "the input has only a part of a partition");
+                    continue;
+                };
+
+                // A log that has lost its first files only seems to start late.
+                if finds_losses && let Some(loss) = file_loss(dir, partition, start) {
+                    start = start.min(loss.offsets.start);
+                    known.file_losses.push(FileLoss::missing(
+                        dir,
+                        partition,
+                        loss.offsets.start,
+                        &loss.evidence,
+                    ));
                 }
+                known.add_log_start(node_id(dir), start.0);
             }
         }
+
         if !has_every_replica {
             facts.lacks(Subject::LogStart, "the input does not show that it has every replica");
             facts.lacks(Subject::ReplicaSizes, "the input does not show that it has every replica");
@@ -138,6 +165,16 @@ impl Directories {
             self.metadata.iter().filter_map(|(_, all)| all.replicas(id, partition.topic_partition.partition));
         known.map(<[i32]>::len).max() == Some(1)
     }
+}
+
+/// The records that a broker's partition has lost, if the broker is running or they are before `log_start`. The load reports
+/// any other loss.
+fn file_loss(dir: &LogDir, partition: &PartitionDir, log_start: Offset) -> Option<MissingRecords> {
+    if !dir.is_held() && log_start.0 == 0 || Origin::of(dir) != Origin::Broker {
+        return None;
+    }
+    let loss = dir.missing_records(partition).ok()??;
+    (dir.is_held() || loss.offsets.start < log_start).then_some(loss)
 }
 
 pub(crate) fn node_id(dir: &LogDir) -> Option<i32> {

@@ -3,6 +3,8 @@
 //! Compaction never moves the log start offset, so one above 0 means that retention has run. Retention deletes live records
 //! too. A coordinator goes on serving them from memory, and loses them at its next load. Each broker runs retention on its own
 //! timer, and a leader never learns that a follower has deleted more.
+//!
+//! Files that were [deleted by hand](LostFiles) put the state at the same risk, but need other steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,6 +12,8 @@ use std::time::Duration;
 
 use redrive::internals::ColdCollect;
 
+use super::commit_again::{self, ALL_GROUPS};
+use super::lost_files::LostFiles;
 use super::memory::{Comparison, Keys, Kind};
 use super::topic::{Facts, broker_names};
 use crate::cluster::Client;
@@ -26,11 +30,6 @@ const EXAMPLES_MAX: usize = 3;
 /// A command for more groups than this selects them all.
 const NAMED_GROUPS_MAX: usize = 20;
 const NAME_CHARS_MAX: usize = 80;
-const ALL_GROUPS: &str = "--all-groups";
-const RESET: &str = "--reset-offsets --all-topics --to-current --execute";
-const COMMIT_AGAIN: &str = "because Kafka skips a group with members, and commit the offsets again. That drops their leader \
-                            epochs and metadata, such as the partition time of Kafka Streams, so prefer a commit by the \
-                            application itself";
 
 /// The option of the checks that fail if a load may lose state.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -43,11 +42,15 @@ pub(crate) struct LossFlags {
     accept_lost_ids: Vec<String>,
 }
 
+/// The records that a coordinator's log has lost, and what that means for its next load.
 #[derive(Debug)]
 pub(crate) struct LostStart {
     of: Coordinator,
-    /// The highest log start offset of each partition that has lost records on any replica. It is not empty.
+    /// The highest log start offset of each partition from which retention has deleted records on any replica. It is empty only
+    /// if there are lost `files`.
     starts: BTreeMap<i32, i64>,
+    /// Only log directories show these.
+    files: Option<LostFiles>,
     /// The brokers that have lost more of a partition than another replica.
     shorter_on: BTreeSet<i32>,
     memory: Memory,
@@ -73,7 +76,7 @@ enum Memory {
 }
 
 impl LostStart {
-    /// From files alone. `None` if every log starts at 0.
+    /// From files alone. `None` if every log starts at 0, and has lost no file.
     pub(crate) fn find(of: Coordinator, facts: &Facts) -> Option<Self> {
         let mut starts = BTreeMap::new();
         let mut shorter_on = BTreeSet::new();
@@ -83,9 +86,14 @@ impl LostStart {
             let shorter = partition.log_starts.iter().filter(|(_, start)| Some(*start) > lowest);
             shorter_on.extend(shorter.filter_map(|(broker, _)| *broker));
         }
-        (!starts.is_empty()).then(|| Self {
+        let losses: Vec<_> =
+            facts.partitions.values().flat_map(|partition| &partition.file_losses).cloned().collect();
+        let files = LostFiles::new(of, &losses);
+
+        (!starts.is_empty() || files.is_some()).then(|| Self {
             of,
             starts,
+            files,
             shorter_on,
             memory: Memory::Unknown("only the running cluster can show that".to_owned()),
             accepted_prefixes: Vec::new(),
@@ -146,12 +154,43 @@ impl LostStart {
 
     /// The lowest number of a partition that has lost records.
     pub(crate) fn first_partition(&self) -> i32 {
-        *self.starts.keys().next().expect("some partition has lost its start")
+        let with_lost_files = self.files.iter().flat_map(|files| &files.partitions);
+        *self.starts.keys().chain(with_lost_files).min().expect("some partition has lost records")
+    }
+
+    pub(crate) fn title(&self) -> &'static str {
+        if self.files.is_some() { "The log has lost segment files" } else { "The log has lost its start" }
+    }
+
+    /// The sentence to read before the [steps](Self::steps).
+    pub(crate) fn caution(&self) -> &'static str {
+        match self.files {
+            Some(_) => "Restart no broker, and move no leader, before a step says so.",
+            None => "Restart no broker, and move no leader, until the last step passes.",
+        }
+    }
+
+    /// When the [steps](Self::steps) take effect, as sentences.
+    pub(crate) fn effect(&self) -> &'static str {
+        match self.files {
+            Some(_) => "The state is saved at once, and is back in the log after the last step.",
+            None => {
+                "At once. The log start offset stays above 0, so from now on only a live cluster passes this check."
+            }
+        }
     }
 
     /// The evidence and its consequence, as sentences.
     pub(crate) fn describe(&self) -> String {
-        let first = self.first_partition();
+        match &self.files {
+            Some(files) if self.starts.is_empty() => files.describe(),
+            Some(files) => format!("{} {}", files.describe(), self.describe_retention()),
+            None => self.describe_retention(),
+        }
+    }
+
+    fn describe_retention(&self) -> String {
+        let first = *self.starts.keys().next().expect("retention has deleted records");
         let topic = self.of.topic();
         let mut place = match self.starts.len() {
             1 => format!("{topic}-{first}, which begins at offset {}", self.starts[&first]),
@@ -165,6 +204,7 @@ impl LostStart {
             place += &format!(" on {}", broker_names(&self.shorter_on));
             loss = "A failover or restart can lose what only the coordinator or another replica has";
         }
+
         let state = self.of.state_noun();
         let consequence = match &self.memory {
             Memory::Saved if self.accepted_ids > 0 => format!(
@@ -201,13 +241,26 @@ impl LostStart {
     /// The steps that write the coordinators' state to the log again. They must precede any restart or leader change.
     pub(crate) fn steps(&self, connection: &Connection) -> Vec<Step> {
         let mut steps = Vec::new();
-        if !self.is_only_compacted {
-            steps.push(connection.stop_retention(self.of.topic()));
+        if !self.starts.is_empty() {
+            if !self.is_only_compacted {
+                steps.push(connection.stop_retention(self.of.topic()));
+            }
+            match self.of {
+                Coordinator::Transaction => steps.extend(self.save_ids(connection.kafka())),
+                Coordinator::Group => steps.extend(commit_again::steps(
+                    connection.kafka(),
+                    self.group_options(Kind::ConsumerOffset).as_deref(),
+                    self.group_options(Kind::StreamsOffset).as_deref(),
+                )),
+            }
         }
-        match self.of {
-            Coordinator::Transaction => steps.extend(self.save_ids(connection.kafka())),
-            Coordinator::Group => steps.extend(self.save_offsets(connection.kafka())),
+
+        // The live check would pass, because it cannot see lost files.
+        if let Some(files) = &self.files {
+            steps.extend(files.steps(connection));
+            return steps;
         }
+
         // A restart loads both logs, so the check names no coordinator.
         let mut check = connection.redrive("profile");
         for prefix in &self.accepted_prefixes {
@@ -233,38 +286,6 @@ impl LostStart {
                  use (transactional.id.expiration.ms)"
             )),
         ]
-    }
-
-    fn save_offsets(&self, kafka: &str) -> Vec<Step> {
-        let tool = format!("kafka-consumer-groups.sh {kafka}");
-        let mut steps = Vec::new();
-        if let Some(groups) = self.group_options(Kind::ConsumerOffset) {
-            steps.push(Step::run(
-                "save the offsets that the coordinators hold",
-                format!("{tool} {groups} --describe > offsets.txt"),
-            ));
-            steps.push(Step::run(
-                format!("stop the groups' consumers, {COMMIT_AGAIN}"),
-                format!("{tool} {groups} {RESET}"),
-            ));
-        }
-        if let Some(groups) = self.group_options(Kind::StreamsOffset) {
-            // This tool does not list streams groups, but resets one that is named. Their own tool resets only input topics.
-            let command = match groups.as_str() {
-                ALL_GROUPS => format!(
-                    r"kafka-streams-groups.sh {kafka} --list | sed 's/^/--group=/' | tr '\n' '\0' | xargs -0 -r {tool} {RESET}"
-                ),
-                named => format!("{tool} {named} {RESET}"),
-            };
-            let action = match steps.is_empty() {
-                true => format!("stop the Streams applications, {COMMIT_AGAIN}"),
-                false => {
-                    "do the same for any groups with group.protocol=streams (Kafka 4.1 or newer)".to_owned()
-                }
-            };
-            steps.push(Step::run(action, command));
-        }
-        steps
     }
 
     /// The options that select the groups with unsaved offsets of one kind. `None` if it is known that there are none.

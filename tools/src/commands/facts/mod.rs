@@ -4,8 +4,10 @@
 //! whether a coordinator's state survives its next load, and [`Deadline`] when a coordinator ends a transaction.
 
 mod cluster;
+mod commit_again;
 mod deadline;
 mod directories;
+mod lost_files;
 mod lost_start;
 mod memory;
 mod settings;
@@ -13,6 +15,7 @@ mod topic;
 
 pub(crate) use deadline::Deadline;
 pub(crate) use directories::{Directories, METADATA_TOPIC, node_id};
+pub(crate) use lost_files::{FileLoss, LostFiles};
 pub(crate) use lost_start::{LossFlags, LostStart};
 pub(crate) use settings::{CLEANER_RATE, DIRTY_RATIO, SEGMENT_BYTES, Settings};
 pub(crate) use topic::{Facts, PartitionFacts, Subject, Unchecked, broker_names};

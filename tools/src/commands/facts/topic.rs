@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use super::lost_files::FileLoss;
 use super::settings::Settings;
 use crate::cluster::Replicas;
 use crate::output::row::ranges;
@@ -28,6 +29,8 @@ pub(crate) struct PartitionFacts {
     pub(crate) replica_bytes: BTreeMap<i32, u64>,
     /// The log start offset of each replica that is known, by node id. A mirror has no node id.
     pub(crate) log_starts: BTreeMap<Option<i32>, i64>,
+    /// The losses that endanger a running coordinator's state, or that would otherwise be taken for retention.
+    pub(super) file_losses: Vec<FileLoss>,
 }
 
 /// A fact that the input does not show.

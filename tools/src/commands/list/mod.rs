@@ -75,10 +75,9 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, &flags.query, console)?;
     let load = loader.run(false, console)?;
     let mut view = load.report(console);
-    if let Some(partitions) =
-        TopicPartitions::of_load(&load.replay.directories()?, view.topic, &args.load.partition)
-    {
-        partitions.warn(view.topic, "ids", console);
+    let dirs = load.replay.directories()?;
+    if let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition) {
+        partitions.warn(&dirs, view.topic, "ids", console);
         view.missing_partitions = Some(partitions.missing);
     }
     // An age filter asks what is overdue today, as in Kafka, including the time for which the broker has been down.

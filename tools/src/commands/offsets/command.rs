@@ -194,8 +194,10 @@ fn print(
     if named.is_empty()
         && let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition)
     {
-        partitions.warn(view.topic, "groups", console);
-        missing::hints(&dirs, &partitions, &groups).iter().for_each(|hint| console.say(Style::Warning, hint));
+        partitions.warn(&dirs, view.topic, "groups", console);
+        if let Some(hint) = missing::hint(&partitions, &groups) {
+            console.say(Style::Warning, hint);
+        }
         view.missing_partitions = Some(partitions.missing);
     }
     if !args.list_groups {

@@ -7,14 +7,16 @@ use std::collections::BTreeSet;
 use redrive::inspect::verify::{Finding, FindingKind as Kind, VerifyReport};
 use redrive::inspect::{Assignments, Origin};
 use redrive::internals::ColdCollect;
-use redrive::log_dir::LogDir;
+use redrive::log_dir::{DirectoryState, LogDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;
 
+use super::configuration::Configuration;
 use super::space::read_only_mount;
 use crate::commands::facts::{Directories, METADATA_TOPIC, node_id};
 use crate::input::coverage::Evidence;
+use crate::input::inactive::inactive_replicas;
 use crate::input::load::shown_path;
 
 pub(super) const UNAPPLIED_JOURNAL: &str =
@@ -51,8 +53,7 @@ pub(super) struct Scope<'a> {
     pub(super) is_filtered: bool,
     /// Whether the transaction log was loaded and compared with the data.
     pub(super) has_cross_check: bool,
-    /// Whether every directory was named by a `server.properties`.
-    pub(super) has_configuration: bool,
+    pub(super) configurations: &'a [Configuration],
     /// Why the free disk space may not be enough.
     pub(super) space_doubt: Option<String>,
 }
@@ -61,6 +62,7 @@ impl Scope<'_> {
     pub(super) fn checks(&self) -> Vec<Check> {
         let configuration = "server.properties was not given; pass it in place of the directories";
         let share_log = format!("the records of {SHARE_STATE_TOPIC} are not decoded");
+        let has_configuration = self.inputs.dirs.iter().all(|dir| self.configuration_of(dir).is_some());
         vec![
             Check::required("directories", self.directories()),
             Check::required("identity", self.identity()),
@@ -70,11 +72,15 @@ impl Scope<'_> {
             Check::required("transaction-log", self.transaction_log()),
             Check::required("group-log", self.group_log()),
             Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log)),
-            Check::optional("configuration", (!self.has_configuration).then(|| configuration.to_owned())),
+            Check::optional("configuration", (!has_configuration).then(|| configuration.to_owned())),
             Check::required("disk-space", self.space_doubt.clone()),
             Check::optional("remote-segments", self.remote_segments()),
             Check::optional("writable", read_only_mount(&self.inputs.dirs)),
         ]
+    }
+
+    fn configuration_of(&self, dir: &LogDir) -> Option<&Configuration> {
+        self.configurations.iter().find(|configuration| configuration.names(dir))
     }
 
     fn remote_segments(&self) -> Option<String> {
@@ -165,7 +171,12 @@ impl Scope<'_> {
         if self.inputs.assignments_of(id).is_some() {
             return None;
         }
-        let uses_zookeeper = |dir: &LogDir| dir.meta_properties().is_some_and(|meta| meta.version == 0);
+        let is_configured_for_kraft =
+            |dir| self.configuration_of(dir).is_some_and(|one| one.metadata_dir.is_some());
+        let uses_zookeeper = |dir| {
+            LogDir::meta_properties(dir).is_some_and(|meta| meta.version == 0)
+                && !is_configured_for_kraft(dir)
+        };
         Some(if self.dirs_of(broker).all(uses_zookeeper) {
             format!("broker {id} keeps its topic ids and assignments in ZooKeeper, which is not read")
         } else {
@@ -180,6 +191,10 @@ impl Scope<'_> {
         }
         let id = broker?;
         let assignments = self.inputs.assignments_of(id)?;
+        if let Some(reason) = self.strays(id, assignments) {
+            return Some(reason);
+        }
+
         let mut absent = assignments.hosted_by(id).cold_collect::<BTreeSet<_>>();
         let mut stray = Vec::new();
         let disks: Vec<_> =
@@ -203,6 +218,7 @@ impl Scope<'_> {
                 }
             }
         }
+
         if let Some(name) = stray.first() {
             return Some(format!(
                 "broker {id} will rename partitions that are not assigned to it to -stray ({} in total, such as {name})",
@@ -219,6 +235,24 @@ impl Scope<'_> {
         Some(format!(
             "partitions assigned to broker {id} are absent ({} in total, such as {name}); pass all of its log.dirs",
             absent.len()
+        ))
+    }
+
+    /// Describes the `-stray` directories that may have the only copy of their records. A replica that the cluster has moved
+    /// to other brokers does not.
+    fn strays(&self, id: i32, assignments: &Assignments) -> Option<String> {
+        let inactive = self.dirs_of(Some(id)).flat_map(inactive_replicas);
+        let mut strays = inactive.filter(|replica| {
+            let topic_id = Assignments::topic_id(replica.dir, &replica.partition);
+            let number = replica.partition.topic_partition.partition;
+            let hosts = topic_id.and_then(|topic_id| assignments.replicas(topic_id, number));
+            replica.state == DirectoryState::Stray && hosts.is_none_or(|hosts| hosts.contains(&id))
+        });
+        let name = strays.next()?.partition.topic_partition;
+        Some(format!(
+            "broker {id} serves no record of the partitions that it has renamed to -stray ({} in total, such as {name}); unless \
+             their topics were deleted on purpose, keep those directories",
+            strays.count() + 1
         ))
     }
 

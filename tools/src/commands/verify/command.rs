@@ -141,12 +141,16 @@ fn check(
     if files.counts().segments + files.errors() == 0 {
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }
-    files.findings.extend(configurations.iter().flat_map(|configuration| configuration.conflicts(&dirs)));
+
+    // The engine reads neither server.properties nor the state of a file system.
+    for configuration in configurations {
+        files.findings.extend(configuration.conflicts(&dirs));
+        files.findings.extend(configuration.missing_metadata_log(&dirs));
+    }
     for dir in dirs.iter().filter(|_| !is_filtered) {
         let refusal = super::store::refusal(dir, &files.findings);
         files.findings.extend(refusal);
     }
-    let has_configuration = dirs.iter().all(|dir| configurations.iter().any(|one| one.names(dir)));
     let Space { findings, doubt: space_doubt } = Space::of(&dirs);
     files.findings.extend(findings);
     let inputs = Directories::new(dirs);
@@ -154,15 +158,9 @@ fn check(
     retention::settle_future_timestamps(&mut files, &inputs);
     retention::check_coordinators(&mut files, &inputs);
     let has_cross_check = transactions.is_ok();
-    let checks = Scope {
-        files: &files,
-        inputs: &inputs,
-        is_filtered,
-        has_cross_check,
-        has_configuration,
-        space_doubt,
-    }
-    .checks();
+    let checks =
+        Scope { files: &files, inputs: &inputs, is_filtered, has_cross_check, configurations, space_doubt }
+            .checks();
     let prediction = Prediction::new(&files, transactions.as_ref().ok(), &inputs.dirs, &checks);
     Ok(Report {
         inputs,

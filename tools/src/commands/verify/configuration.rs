@@ -1,5 +1,7 @@
 //! Compares log directories with the `server.properties` that names them.
 
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use redrive::inspect::verify::{Finding, FindingKind, Severity};
@@ -10,6 +12,11 @@ use crate::commands::facts::{METADATA_TOPIC, node_id};
 use crate::failure::Failure;
 use crate::input::load::shown_path;
 use crate::input::paths::{broker_settings, canonical, log_dirs, split};
+use crate::output::text::counted;
+
+/// The settings that are read, besides the log directories.
+const SETTINGS: [&str; 5] =
+    ["metadata.log.dir", "node.id", "broker.id", "process.roles", "controller.quorum.voters"];
 
 /// The settings of one node that its directories must agree with.
 #[derive(Debug)]
@@ -20,6 +27,8 @@ pub(super) struct Configuration {
     log_dirs: Vec<PathBuf>,
     /// `metadata.log.dir`, or else the first of `log.dirs`. `None` for a ZooKeeper broker.
     pub(super) metadata_dir: Option<PathBuf>,
+    /// Whether the node is the only voter of a static quorum, so that no other node has the cluster's metadata.
+    is_only_controller: bool,
 }
 
 impl Configuration {
@@ -27,18 +36,26 @@ impl Configuration {
     pub(super) fn read_all(arguments: &[PathBuf]) -> Result<Vec<Self>, Failure> {
         let mut all = Vec::new();
         for path in arguments.iter().flat_map(|argument| split(argument)) {
-            let settings =
-                broker_settings(&path, &["metadata.log.dir", "node.id", "broker.id", "process.roles"])?;
+            let settings = broker_settings(&path, &SETTINGS)?;
             let log_dirs: Vec<_> = log_dirs(&settings).iter().map(|dir| canonical(dir)).collect();
             let Some(first) = log_dirs.first() else { continue };
+
             let setting =
                 |name: &str| settings.get(name).map(|value| value.trim()).filter(|value| !value.is_empty());
             // -1 is the default of both settings.
             let id = |name| setting(name)?.parse().ok().filter(|id| *id >= 0);
             let metadata_dir =
                 setting("metadata.log.dir").map_or(first.clone(), |dir| canonical(dir.as_ref()));
+            let node_id = id("node.id").or(id("broker.id"));
+
+            // A voter is written as ID@HOST:PORT.
+            let voters = setting("controller.quorum.voters").unwrap_or_default().split_terminator(',');
+            let voters: Vec<Option<i32>> =
+                voters.map(|voter| voter.split('@').next()?.trim().parse().ok()).collect();
+            let is_controller = setting("process.roles").is_some_and(|roles| roles.contains("controller"));
             all.push(Self {
-                node_id: id("node.id").or(id("broker.id")),
+                node_id,
+                is_only_controller: is_controller && node_id.is_some() && voters == [node_id],
                 metadata_dir: setting("process.roles").map(|_| metadata_dir),
                 log_dirs,
                 path,
@@ -76,9 +93,45 @@ impl Configuration {
         }
         conflicts
     }
+
+    /// An only controller without a metadata log starts a new cluster, in which no partition is assigned to its broker.
+    pub(super) fn missing_metadata_log(&self, dirs: &[LogDir]) -> Option<Finding> {
+        let path = self.metadata_dir.as_ref()?.join(format!("{METADATA_TOPIC}-0"));
+        let own: Vec<_> = dirs.iter().filter(|dir| self.names(dir)).collect();
+        let partitions: usize = own.iter().map(|dir| dir.partitions().len()).sum();
+        // A metadata log on another of the node's disks is a conflict.
+        let is_absent = |dir: &&LogDir| lacks_metadata(&dir.root().join(format!("{METADATA_TOPIC}-0")));
+        if !self.is_only_controller || partitions == 0 || !own.iter().all(is_absent) {
+            return None;
+        }
+
+        let reason = format!(
+            "{} makes this node the only controller, but it has no metadata log, so Kafka starts without topics and \
+             renames its {} to -stray",
+            shown_path(&self.path),
+            counted(partitions as u64, "partition"),
+        );
+        Some(error(&path, FindingKind::MissingMetadataLog(reason)))
+    }
+}
+
+/// Whether the directory of a metadata log is known to have neither a record nor a snapshot.
+fn lacks_metadata(directory: &Path) -> bool {
+    let has_records = |file: &Path| {
+        file.extension().is_some_and(|suffix| suffix == "log" || suffix == "checkpoint")
+            && !file.metadata().is_ok_and(|found| found.len() == 0)
+    };
+    match fs::read_dir(directory) {
+        Ok(mut files) => files.all(|file| file.is_ok_and(|file| !has_records(&file.path()))),
+        Err(error) => error.kind() == ErrorKind::NotFound && !directory.is_symlink(),
+    }
 }
 
 fn conflict(path: &Path, reason: String) -> Finding {
+    error(path, FindingKind::NodeConflict(reason))
+}
+
+fn error(path: &Path, kind: FindingKind) -> Finding {
     Finding {
         severity: Severity::Error,
         topic_partition: None,
@@ -86,6 +139,6 @@ fn conflict(path: &Path, reason: String) -> Finding {
         position: None,
         offset: None,
         is_repaired_at_start: false,
-        kind: FindingKind::NodeConflict(reason),
+        kind,
     }
 }

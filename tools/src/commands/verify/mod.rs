@@ -9,6 +9,7 @@ mod order;
 mod remedy;
 mod report;
 mod retention;
+mod running_broker;
 mod space;
 mod startup;
 mod store;

@@ -41,6 +41,7 @@ impl Urgency {
                 Kind::Identity(_) | Kind::NodeConflict(_) | Kind::QuorumState(_) | Kind::DiskFull(_),
             ) => Self::StopsNode,
             (Startup::Fails, _) if is_metadata(finding) => Self::StopsNode,
+            (_, Kind::MissingMetadataLog(_)) => Self::StopsStartup,
             (Startup::Fails, _) | (_, Kind::Unreadable(_)) => Self::StopsStartup,
             (
                 _,

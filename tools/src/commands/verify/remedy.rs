@@ -10,8 +10,8 @@ use redrive::log_dir::files::layout::{LEADER_EPOCHS, META_PROPERTIES};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 
-use super::retention;
 use super::startup::{is_log_damaged, is_metadata};
+use super::{retention, running_broker};
 use crate::commands::facts::{Directories, METADATA_TOPIC};
 use crate::commands::find_hanging::{Step, advice};
 use crate::output::console::shell_word;
@@ -92,6 +92,17 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
             ),
             Step::new("then follow \"Group coordinator cannot load\" in the runbook"),
         ],
+        (Kind::MissingMetadataLog(_), _) => vec![
+            Step::run(
+                "do not start the node; mount the disk that has the metadata log, correct metadata.log.dir, or restore that \
+                 directory from a backup",
+                format!("ls -ld {}", word(path)),
+            ),
+            Step::new(
+                "if a ZooKeeper broker wrote these partitions, start its release with its ZooKeeper again, and migrate the \
+                 cluster to KRaft (KIP-866)",
+            ),
+        ],
         (Kind::MisplacedGroup { .. }, _) => remedy.restore_misplaced_groups(),
         (Kind::ForeignName | Kind::MisleadingName | Kind::InactiveReplica(_), _) => {
             vec![Step::run(
@@ -111,7 +122,10 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
             );
             [replace].into_iter().chain(remedy.steps()).collect()
         }
-        (_, Origin::Broker) => remedy.rule_out_retention().into_iter().chain(remedy.steps()).collect(),
+        (_, Origin::Broker) => {
+            let steps = running_broker::save_first(finding, files, inputs, remedy.steps());
+            remedy.rule_out_retention().into_iter().chain(steps).collect()
+        }
         _ => remedy.steps(),
     }
 }

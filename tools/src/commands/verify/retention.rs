@@ -31,7 +31,7 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
     for of in Coordinator::ALL {
         let mut reports: Vec<_> =
             files.partitions.iter_mut().filter(|report| report.topic_partition.topic == of.topic()).collect();
-        let mut facts = inputs.facts(of, of.topic());
+        let mut facts = inputs.facts_without_losses(of);
         facts
             .partitions
             .retain(|number, _| reports.iter().any(|report| report.topic_partition.partition == *number));
@@ -96,7 +96,7 @@ pub(super) fn remedy(finding: &Finding, inputs: &Directories) -> Option<Vec<Step
             let mut steps = vec![Step::new(
                 "restart no broker that is still running; the files keep this error for good, so let the last step decide",
             )];
-            steps.extend(LostStart::find(of, &inputs.facts(of, of.topic()))?.steps(&connection));
+            steps.extend(LostStart::find(of, &inputs.facts_without_losses(of))?.steps(&connection));
             Some(steps)
         }
         _ => None,

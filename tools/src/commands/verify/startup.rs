@@ -39,7 +39,10 @@ impl Startup {
             _ if finding.is_latent() => Self::NeedsRepair,
             _ if finding.severity == Severity::Note || finding.is_repaired_at_start => Self::Ok,
             _ if finding.stops_startup() || fails_log_load(finding, dirs) => Self::Fails,
-            Kind::MissingFile | Kind::GroupLoad(_) | Kind::CoordinatorLogStart(_) => Self::LosesData,
+            Kind::MissingFile
+            | Kind::GroupLoad(_)
+            | Kind::CoordinatorLogStart(_)
+            | Kind::MissingMetadataLog(_) => Self::LosesData,
             _ if is_log_damaged(finding) && is_metadata(finding) => Self::Fails,
             _ if is_log_damaged(finding) => Self::LosesData,
             _ => Self::NeedsRepair,
@@ -73,11 +76,16 @@ impl Prediction {
             return Self { startup: Startup::Unknown, sentence };
         }
         let fails_group_load = files.all_findings().any(|finding| matches!(finding.kind, Kind::GroupLoad(_)));
+        let lacks_metadata =
+            files.all_findings().any(|finding| matches!(finding.kind, Kind::MissingMetadataLog(_)));
         let mut losses =
             files.all_findings().filter(|finding| Startup::after(finding, dirs) == Startup::LosesData);
         let is_only_retention = losses.all(|finding| matches!(finding.kind, Kind::CoordinatorLogStart(_)));
         let sentence = match worst {
             Startup::Fails => "a broker is likely to fail at startup",
+            Startup::LosesData if lacks_metadata => {
+                "a broker will start without its topics, and rename every partition to -stray"
+            }
             Startup::LosesData if fails_group_load => {
                 "a broker will not serve all its data: the group coordinator cannot load a partition"
             }

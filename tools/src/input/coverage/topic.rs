@@ -7,6 +7,7 @@ use redrive::log_dir::LogDir;
 use redrive::log_dir::files::Uuid;
 
 use crate::failure::{Failure, Status};
+use crate::input::inactive::warn_about_absent_partitions;
 use crate::input::manifest::read_manifests;
 use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
@@ -69,7 +70,7 @@ impl TopicPartitions {
     }
 
     /// Says which partitions of a coordinator's topic are missing. That is no fault: a broker has only its share of them.
-    pub(crate) fn warn(&self, topic: &str, contents: &str, console: &mut Console) {
+    pub(crate) fn warn(&self, dirs: &[LogDir], topic: &str, contents: &str, console: &mut Console) {
         if !self.missing.is_empty() {
             let sentence = format!(
                 "the {contents} in these partitions of {topic} are missing: {}; add the directories of the other brokers",
@@ -77,6 +78,7 @@ impl TopicPartitions {
             );
             console.say(Style::Warning, sentence);
         }
+        warn_about_absent_partitions(dirs, topic, &self.present, console);
     }
 
     /// Says which partitions are missing, or that this is unknown.

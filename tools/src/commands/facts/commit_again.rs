@@ -1,0 +1,42 @@
+//! The steps that make the group coordinators write the offsets in their memory to the log again.
+
+use crate::commands::find_hanging::Step;
+
+pub(super) const ALL_GROUPS: &str = "--all-groups";
+const RESET: &str = "--reset-offsets --all-topics --to-current --execute";
+const COMMIT_AGAIN: &str = "because Kafka skips a group with members, and commit the offsets again. That drops their leader \
+                            epochs and metadata, such as the partition time of Kafka Streams, so prefer a commit by the \
+                            application itself";
+
+/// `kafka` has the connection options of Kafka's tools. The groups of each protocol are given as the options that select them,
+/// or as `None` if none is affected.
+pub(super) fn steps(kafka: &str, consumer_groups: Option<&str>, streams_groups: Option<&str>) -> Vec<Step> {
+    let tool = format!("kafka-consumer-groups.sh {kafka}");
+    let mut steps = Vec::new();
+    if let Some(groups) = consumer_groups {
+        steps.push(Step::run(
+            "save the offsets that the coordinators hold",
+            format!("{tool} {groups} --describe > offsets.txt"),
+        ));
+        steps.push(Step::run(
+            format!("stop the groups' consumers, {COMMIT_AGAIN}"),
+            format!("{tool} {groups} {RESET}"),
+        ));
+    }
+
+    if let Some(groups) = streams_groups {
+        // This tool does not list streams groups, but resets one that is named. Their own tool resets only input topics.
+        let command = match groups {
+            ALL_GROUPS => format!(
+                r"kafka-streams-groups.sh {kafka} --list | sed 's/^/--group=/' | tr '\n' '\0' | xargs -0 -r {tool} {RESET}"
+            ),
+            named => format!("{tool} {named} {RESET}"),
+        };
+        let action = match steps.is_empty() {
+            true => format!("stop the Streams applications, {COMMIT_AGAIN}"),
+            false => "do the same for any groups with group.protocol=streams (Kafka 4.1 or newer)".to_owned(),
+        };
+        steps.push(Step::run(action, command));
+    }
+    steps
+}

@@ -1,0 +1,80 @@
+//! The steps that precede the repair of a damaged log while its broker is still running.
+//!
+//! The broker may be all that has the lost records: in files that were deleted but are still open, or in a coordinator's memory.
+//! Every repair stops it, so they must be saved first.
+
+use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
+use redrive::log_dir::PartitionDir;
+
+use super::startup::{is_log_damaged, is_metadata};
+use crate::commands::facts::{Directories, FileLoss, LostFiles};
+use crate::commands::find_hanging::{Connection, Step};
+use crate::input::coordinator::Coordinator;
+
+/// Returns the whole remedy for a finding, given the steps that `repair` its log once the broker has stopped.
+pub(super) fn save_first(
+    finding: &Finding,
+    files: &VerifyReport,
+    inputs: &Directories,
+    repair: Vec<Step>,
+) -> Vec<Step> {
+    let Some(name) = finding.topic_partition.as_ref().filter(|_| !is_metadata(finding)) else {
+        return repair;
+    };
+    let losses_of = |is_wanted: &dyn Fn(&PartitionReport) -> bool| -> Vec<FileLoss> {
+        let reports = files.partitions.iter().filter(|report| is_wanted(report));
+        reports.flat_map(|report| losses(report, inputs)).collect()
+    };
+    // The finding may be about a checkpoint of the log directory.
+    let own = losses_of(&|report| {
+        report.topic_partition == *name
+            && report.path.parent().is_some_and(|root| finding.path.starts_with(root))
+    });
+    if own.is_empty() {
+        return repair;
+    }
+
+    let connection = Connection::unknown();
+    let Some(of) = Coordinator::of_topic(&name.topic) else {
+        let copy = own.iter().all(|loss| loss.is_deleted).then(|| {
+            let mirror = connection.redrive("mirror").option("--topic", &name.topic);
+            Step::run(
+                "the broker reads deleted files until it stops, so first copy the topic from the cluster",
+                format!("{mirror} --out \"${{NEW_DIR:?}}\""),
+            )
+        });
+        return copy.into_iter().chain(repair).collect();
+    };
+
+    // One restart serves all partitions of a coordinator's topic, so they share their steps.
+    match LostFiles::new(of, &losses_of(&|report| report.topic_partition.topic == name.topic)) {
+        Some(lost) if lost.is_only_deleted => lost.steps(&connection),
+        Some(lost) => lost.save_steps(&connection).into_iter().chain(repair).collect(),
+        None => repair,
+    }
+}
+
+/// The signs of lost records in a partition, if its broker is running.
+fn losses(report: &PartitionReport, inputs: &Directories) -> Vec<FileLoss> {
+    let partition =
+        PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() };
+    let Some(dir) = inputs.dir_of(&partition).filter(|dir| dir.is_held()) else { return Vec::new() };
+    let loss = |finding: &Finding| match &finding.kind {
+        Kind::MissingRecords { offsets, evidence } => {
+            FileLoss::missing(dir, &partition, offsets.start, evidence)
+        }
+        Kind::CheckpointBeyondLog { end, .. }
+        | Kind::SnapshotBeyondLog { end }
+        | Kind::EpochBeyondLog { end, .. } => FileLoss::missing(dir, &partition, *end, &finding.path),
+        _ => FileLoss::corrupt(dir, &partition, &finding.path),
+    };
+
+    // Only the first missing range has a finding, so a short segment after it shows only in its index.
+    let is_damaged = report.findings.iter().any(is_log_damaged);
+    let is_sign = |finding: &&Finding| match finding.kind {
+        Kind::IndexBeyondLog { .. } => is_damaged && !finding.is_repaired_at_start,
+        Kind::ReplicaDiverges(_) => false,
+        _ => is_log_damaged(finding),
+    };
+    report.findings.iter().filter(is_sign).map(loss).collect()
+}
