@@ -147,11 +147,10 @@ impl Advisor<'_> {
     }
 
     pub(crate) fn save_state(&self, lost: &LostStart) -> Action {
-        let caution = "Restart no broker, and move no leader, until the last step passes.";
         Action::new(
-            with_caution(lost.steps(self.tools).iter().map(sentence).collect(), caution),
+            with_caution(lost.steps(self.tools).iter().map(sentence).collect(), lost.caution()),
             Delay::None,
-            "At once. The log start offset stays above 0, so from now on only a live cluster passes this check.",
+            lost.effect(),
         )
     }
 

@@ -308,7 +308,7 @@ impl Diagnosis<'_> {
         let lost = self.lost_start.filter(|lost| lost.is_at_risk())?;
         Some(Candidate {
             cause: STATE_AT_RISK,
-            title: "The log has lost its start",
+            title: lost.title(),
             evidence: lost.describe(),
             action: self.advisor.save_state(lost),
             own_seconds: 0.0,
