@@ -4,6 +4,7 @@
 
 mod abort;
 mod broker_log;
+mod broker_log_exports;
 mod broker_log_groups;
 mod checkpoint;
 mod cluster;
@@ -45,6 +46,7 @@ mod profile_kafka;
 mod profile_progress;
 mod read;
 mod read_latest;
+mod read_old_formats;
 mod recover;
 mod recover_store;
 mod refusals;

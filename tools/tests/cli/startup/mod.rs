@@ -3,6 +3,7 @@
 mod answers;
 mod broker;
 mod causes;
+mod lost_data;
 mod mutations;
 pub(crate) mod node;
 mod oracle;

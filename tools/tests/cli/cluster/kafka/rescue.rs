@@ -1,9 +1,9 @@
-//! The runbook's procedures for consumer groups, run as written against real brokers.
+//! The runbook's procedures and the printed remedies for consumer groups, run as written against real brokers.
 
 use std::fs::{self, File, Permissions};
 use std::num::NonZero;
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use std::{env, thread};
@@ -16,6 +16,7 @@ use redrive_wire::{Client, Producer, Protocol};
 use super::groups::{commit_offsets, fetch_offsets, now_ms};
 use crate::cluster::session::Session;
 use crate::common::{Run, finish, wait_for};
+use crate::profile_kafka::column;
 use crate::startup::records::{Record, commit, encode_word, group_record};
 
 /// The broker that keeps the last replica.
@@ -50,6 +51,8 @@ struct Operator {
     session: Session,
     /// The assignments that the runbook leaves to its reader.
     variables: String,
+    /// The broker that the runbook restarts.
+    broker: i32,
 }
 
 impl Operator {
@@ -76,6 +79,7 @@ impl Operator {
         fs::create_dir(session.path("bin")).unwrap();
         for (script, class) in [
             ("kafka-consumer-groups.sh", "consumer.group.ConsumerGroupCommand"),
+            ("kafka-streams-groups.sh", "streams.StreamsGroupCommand"),
             ("kafka-reassign-partitions.sh", "reassign.ReassignPartitionsCommand"),
         ] {
             let java = kafka.java(&[]);
@@ -88,7 +92,7 @@ impl Operator {
             .unwrap();
             fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
         }
-        Self { variables: format!("BROKERS={}", session.bootstrap), cluster, session }
+        Self { variables: format!("BROKERS={}", session.bootstrap), cluster, session, broker: brokers as i32 }
     }
 
     fn shell(&self, line: &str) -> Run {
@@ -118,14 +122,32 @@ impl Operator {
         let blocks = section.split("```text\n").skip(1).map(|rest| rest.split("```").next().unwrap());
         for line in blocks.flat_map(str::lines).filter(|line| !line.starts_with(char::is_uppercase)) {
             match line {
-                "systemctl stop kafka" => self.cluster.broker(BROKER).stop().unwrap(),
-                "systemctl start kafka" => self.cluster.broker(BROKER).restart().unwrap(),
+                "systemctl stop kafka" => self.cluster.broker(self.broker).stop().unwrap(),
+                "systemctl start kafka" => self.cluster.broker(self.broker).restart().unwrap(),
                 _ => {
                     let status =
                         line.split_once("  # exits ").map_or(0, |(_, status)| status.parse().unwrap());
                     let run = self.shell(line).expect(status);
                     after(self, &run);
                 }
+            }
+        }
+    }
+
+    /// Runs the steps of a remedy that redrive has printed as JSON. `field` has a step's text.
+    fn apply(&mut self, steps: &serde_json::Value, field: &str) {
+        for step in steps.as_array().unwrap() {
+            let text = step[field].as_str().unwrap().to_lowercase();
+            if let Some(command) = step["command"].as_str() {
+                // grep finds no row, and a lenient export says that it has skipped records.
+                let status = i32::from(command.contains("| grep") || command.contains("--lenient"));
+                self.shell(&command.replace("HOST:PORT", "$BROKERS")).expect(status);
+            } else if text.starts_with("restart the broker") {
+                self.cluster.broker(self.broker).stop().unwrap();
+                self.cluster.broker(self.broker).restart().unwrap();
+            } else {
+                assert!(text.contains("follow \"repair the partition\""), "{text}");
+                self.follow("Repair the partition", |_, _| {});
             }
         }
     }
@@ -259,4 +281,73 @@ fn the_runbook_restores_a_deleted_group_and_one_that_was_reset() {
         assert!(printed.contains(change), "{printed}");
         assert_eq!(operator.consume("billing"), 40);
     }
+}
+
+/// Starts a broker on which each of six groups has committed 10 plus its number, in a closed segment of its own. `late` has
+/// committed 70 in the active segment. Returns the partition's segments, oldest first.
+fn start_with_old_segments(kafka: &Kafka) -> (Operator, Vec<PathBuf>) {
+    let mut operator = Operator::start(kafka, 1, 1);
+    let planted = operator.session.path("planted");
+    let segment = |number: i64| {
+        let commit = batch(commit(&format!("idle-{number}"), 0, 10 + number));
+        let spec =
+            BatchSpec { base_offset: number, partition_leader_epoch: 0, base_timestamp: now_ms(), ..commit };
+        SegmentFile { base_offset: number, bytes: spec.encode() }
+    };
+    let mut segments: Vec<_> = (0..6).map(segment).collect();
+    segments.push(SegmentFile { base_offset: 6, bytes: Vec::new() });
+    write_partition(&planted.join("__consumer_offsets-0"), &segments).unwrap();
+    operator.cluster.create_offsets_log(Some(&planted)).unwrap();
+    commit_offsets(&operator.cluster, "late", &[70]);
+
+    let log_dir = operator.cluster.broker(1).log_dir();
+    wait_for("the checkpoint of the high watermark", || {
+        let checkpoint = fs::read_to_string(log_dir.join("replication-offset-checkpoint"));
+        checkpoint.is_ok_and(|text| text.contains("__consumer_offsets 0 7"))
+    });
+    operator.variables += &format!(" PARTITIONS=0 BROKER=1 LOG_DIR={}", log_dir.display());
+    operator.shell("redrive verify $LOG_DIR").expect(0);
+    (operator, (0..=6).map(|base| log_dir.join(format!("__consumer_offsets-0/{base:020}.log"))).collect())
+}
+
+/// Checks the offsets after one more restart, so that they come from the log.
+fn assert_no_offset_is_lost(operator: &mut Operator) {
+    operator.cluster.broker(1).stop().unwrap();
+    operator.cluster.broker(1).restart().unwrap();
+    wait_for("the load", || fetch_offsets(&operator.cluster, "late").0 == 0);
+    assert_eq!(fetch_offsets(&operator.cluster, "late"), (0, vec![70]));
+    for number in 0..6 {
+        assert_eq!(fetch_offsets(&operator.cluster, &format!("idle-{number}")), (0, vec![10 + number]));
+    }
+}
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
+fn the_printed_steps_lose_no_offset_after_segments_were_deleted_under_a_running_broker() {
+    let (mut operator, segments) = start_with_old_segments(&Kafka::for_test());
+    // The four oldest, and the active one, which is old too on an idle partition.
+    segments[..4].iter().chain(segments.last()).for_each(|path| fs::remove_file(path).unwrap());
+    operator.shell("redrive profile --bootstrap-server $BROKERS --runs 0").expect(0);
+
+    let profile = operator.shell("redrive profile $LOG_DIR --runs 0 --format json").expect(1).json();
+    let finding = &profile["consumerOffsets"]["findings"][0];
+    assert!(finding["evidence"].as_str().unwrap().contains("cannot see this loss"), "{finding}");
+    let verify = operator.shell("redrive verify $LOG_DIR --format ndjson").expect(1).lines();
+    let missing = verify.iter().find(|finding| finding["kind"] == "missing-records").unwrap();
+    assert_eq!(column(&missing["remedy"], "command"), column(&finding["steps"], "command"));
+
+    operator.apply(&finding["steps"], "text");
+    assert_no_offset_is_lost(&mut operator);
+}
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
+fn the_printed_steps_lose_no_offset_after_segments_were_emptied_under_a_running_broker() {
+    let (mut operator, segments) = start_with_old_segments(&Kafka::for_test());
+    segments[..4].iter().for_each(|path| fs::write(path, []).unwrap());
+
+    let verify = operator.shell("redrive verify $LOG_DIR --format ndjson").expect(1).lines();
+    let missing = verify.iter().find(|finding| finding["kind"] == "missing-records").unwrap();
+    operator.apply(&missing["remedy"], "action");
+    assert_no_offset_is_lost(&mut operator);
 }

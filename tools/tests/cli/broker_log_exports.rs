@@ -1,0 +1,258 @@
+//! `redrive profile --broker-log` on a log service's exports: the windows are those of the file, or the export is refused.
+
+use std::fs;
+
+use redrive_tests::logs::Rng;
+use serde_json::{Value, json};
+
+use crate::common::Run;
+use crate::profile_kafka::profile;
+
+/// 2026-11-30 19:00:00 UTC. The broker's own time zone is one hour ahead.
+const START_MS: u64 = 1_796_065_200_000;
+
+/// A line of the broker.
+#[derive(Clone)]
+struct Line {
+    /// After [`START_MS`].
+    ms: u64,
+    message: String,
+}
+
+impl Line {
+    fn clock(&self, hour: u64) -> String {
+        format!("{hour}:{:02}:{:02}", self.ms / 60_000, self.ms / 1000 % 60)
+    }
+
+    /// As the broker wrote it.
+    fn text(&self) -> String {
+        format!("[2026-11-30 {},{:03}] INFO {} (kafka)", self.clock(20), self.ms % 1000, self.message)
+    }
+
+    fn unix_ms(&self) -> u64 {
+        START_MS + self.ms
+    }
+
+    fn iso(&self) -> String {
+        format!("2026-11-30T{}.{:03}Z", self.clock(19), self.ms % 1000)
+    }
+}
+
+/// Both coordinators load three partitions in 45 s and in 9 s. Later the process crashes 7 s into a load, and restarts.
+fn broker_log() -> Vec<Line> {
+    let mut lines = Vec::new();
+    let mut log = |ms, message: String| lines.push(Line { ms, message });
+    let elected = "[TransactionCoordinator id=1] Elected as the txn coordinator for partition";
+    let manager = "[Transaction State Manager 1]:";
+    for partition in 0..3 {
+        let source = format!("transaction metadata from __transaction_state-{partition}");
+        let wait = partition * 15_000;
+        let end = wait + 15_000;
+        let times =
+            format!("in {end} milliseconds, of which {wait} milliseconds was spent in the scheduler.");
+        log(0, format!("{elected} {partition} at epoch 2"));
+        log(wait, format!("{manager} Loading {source} at epoch 2"));
+        log(end, format!("{manager} Finished loading 9 {source} {times}"));
+        log(end, format!("{manager} Completed loading {source} for coordinator epoch 2"));
+
+        let source = format!("loading of metadata from __consumer_offsets-{partition} with epoch 2");
+        let wait = partition * 3000;
+        let end = wait + 3000;
+        let times = format!(
+            "in {end}ms where {wait}ms was spent in the scheduler. Loaded 5 records which total to 9 bytes."
+        );
+        log(0, format!("[GroupCoordinator id=1] Scheduling {source}"));
+        log(end, format!("[GroupCoordinator id=1] Finished {source} {times}"));
+    }
+    log(100_000, format!("{elected} 0 at epoch 4"));
+    log(107_000, "[BrokerLifecycleManager id=1] Unable to send a \"heartbeat\", retrying.".to_owned());
+    log(300_000, "Registered `kafka:type=kafka.Log4jController` MBean".to_owned());
+    log(310_000, "[TransactionCoordinator id=1] Starting up.".to_owned());
+    lines.sort_by_key(|line| line.ms);
+    lines
+}
+
+fn run(export: &str) -> Run {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("export"), export).unwrap();
+    profile(dir.path(), "--broker-log=export --format=json")
+}
+
+/// Both coordinators' windows, without their start, which is in the time zone of the export.
+fn windows(export: &str) -> Value {
+    let report = run(export).expect(0).json();
+    let mut windows = Vec::new();
+    for part in [&report, &report["consumerOffsets"]] {
+        assert_eq!(part["unparsedLines"], 0);
+        let observed = part["observedWindows"].as_array().unwrap();
+        windows.extend(
+            observed.iter().map(|window| json!([window["seconds"], window["broker"], window["partitions"]])),
+        );
+    }
+    windows.into()
+}
+
+fn each(lines: &[Line], record: impl Fn(&Line) -> Value) -> Value {
+    lines.iter().map(record).collect()
+}
+
+fn rows(header: &str, lines: &[Line], row: impl Fn(&Line) -> String) -> String {
+    lines.iter().fold(header.to_owned(), |text, line| text + &row(line) + "\n")
+}
+
+fn quoted(field: &str) -> String {
+    format!("\"{}\"", field.replace('"', "\"\""))
+}
+
+/// A line with its own time, or a bare message.
+type Content = fn(&Line) -> String;
+
+/// The same lines in each format.
+fn exports(lines: &[Line], content: Content) -> Vec<(&'static str, String)> {
+    let events = each(
+        lines,
+        |line| json!({"message": content(line), "timestamp": line.unix_ms(), "ingestionTime": 1_796_070_000_000_u64}),
+    );
+    let insights = each(
+        lines,
+        |line| json!([{"field": "@timestamp", "value": line.iso().replace('T', " ")}, {"field": "@message", "value": content(line)}]),
+    );
+    let loki = each(lines, |line| json!([format!("{}000000", line.unix_ms()), content(line)]));
+    let loki_json = each(lines, |line| {
+        json!(["1796070000000000000", json!({"ts": line.iso(), "msg": content(line)}).to_string()])
+    });
+    let hits = each(lines, |line| {
+        let source =
+            json!({"@timestamp": line.iso(), "message": line.message, "event": {"original": content(line)}});
+        let highlight = json!({"message": [line.message.replace("loading", "<em>loading</em>")]});
+        json!({"_source": source, "highlight": highlight, "sort": [line.unix_ms()]})
+    });
+    let fields =
+        each(lines, |line| json!({"fields": {"message": [content(line)], "@timestamp": [line.iso()]}}));
+    let kibana_time = |line: &Line| format!("\"Nov 30, 2026 @ {}.{:03}\"", line.clock(19), line.ms % 1000);
+    vec![
+        ("CloudWatch", format!("{:#}", json!({"events": events, "searchedLogStreams": []}))),
+        ("CloudWatch on one line", json!({"events": events}).to_string()),
+        ("an escaped equals sign", events.to_string().replace('=', r"\u003d")),
+        (
+            "Logs Insights",
+            format!(
+                "{:#}",
+                json!({"results": insights, "statistics": {"recordsMatched": lines.len() as f64}})
+            ),
+        ),
+        ("Loki", json!({"data": {"result": [{"stream": {"app": "kafka"}, "values": loki}]}}).to_string()),
+        ("Loki with a JSON layout", json!({"data": {"result": [{"values": loki_json}]}}).to_string()),
+        (
+            "logcli",
+            rows("", lines, |line| json!({"line": content(line), "timestamp": line.iso()}).to_string()),
+        ),
+        ("Elasticsearch", format!("{:#}", json!({"hits": {"total": {"value": lines.len()}, "hits": hits}}))),
+        ("Elasticsearch's fields", json!({"hits": {"hits": fields}}).to_string()),
+        (
+            "CSV",
+            rows("timestamp,message\n", lines, |line| {
+                format!("{},{}", line.unix_ms(), quoted(&content(line)))
+            }),
+        ),
+        (
+            "CSV without quotes",
+            rows("Time,Line\n", lines, |line| format!("{},{}", line.unix_ms(), content(line))),
+        ),
+        (
+            "Kibana's CSV, with stack traces",
+            rows("\u{feff}message;\"@timestamp\"\n", lines, |line| {
+                format!("{};{}", quoted(&(content(line) + "\n\tat kafka.Log")), kibana_time(line))
+            }),
+        ),
+    ]
+}
+
+fn plain(lines: &[Line]) -> String {
+    rows("", lines, Line::text)
+}
+
+#[test]
+fn every_export_in_any_order_gives_the_windows_of_the_file() {
+    let oldest_first = broker_log();
+    let expected = windows(&plain(&oldest_first));
+    let seconds: Vec<_> = expected.as_array().unwrap().iter().map(|window| window[0].clone()).collect();
+    assert_eq!(seconds, [45.0, 7.0, 9.0]);
+
+    let newest_first: Vec<_> = oldest_first.iter().rev().cloned().collect();
+    let mut ties_oldest_first = oldest_first.clone();
+    ties_oldest_first.sort_by_key(|line| std::cmp::Reverse(line.ms));
+    let mut shuffled = oldest_first.clone();
+    let mut rng = Rng::new(1);
+    (1..shuffled.len()).for_each(|at| shuffled.swap(at, rng.below(at as u64 + 1) as usize));
+
+    let bare: Content = |line| line.message.clone();
+    let cases: [(&str, &[Line], Content); 5] = [
+        ("oldest first", &oldest_first, Line::text),
+        ("newest first", &newest_first, Line::text),
+        ("newest first, without own times", &newest_first, bare),
+        ("newest first, except within a millisecond", &ties_oldest_first, Line::text),
+        ("by relevance, without own times", &shuffled, bare),
+    ];
+    for (order, lines, content) in cases {
+        assert_eq!(windows(&plain(lines)), expected, "text, {order}");
+        for (format, export) in exports(lines, content) {
+            assert_eq!(windows(&export), expected, "{format}, {order}");
+        }
+    }
+}
+
+#[test]
+fn text_between_json_lines_and_a_log_inside_one_string_are_read() {
+    let lines = broker_log();
+    let expected = windows(&plain(&lines));
+    let mixed = rows("{\n[\n", &lines, |line| match line.ms % 2000 {
+        0 => format!("{{\"log\":\"{}", line.text().replace('"', "'")),
+        _ => line.text(),
+    });
+    assert_eq!(windows(&mixed), expected);
+
+    let filler = "a line of something else\n".repeat(50_000);
+    assert_eq!(windows(&json!({"output": filler + &plain(&lines)}).to_string()), expected);
+}
+
+#[test]
+fn several_messages_on_one_line_of_an_unknown_format_are_counted_as_unparsed() {
+    let lines = broker_log();
+    let finished = lines.iter().filter(|line| line.message.contains("Finished loading 9"));
+    let export =
+        plain(&lines) + &finished.map(|line| format!("<td>{}</td>", line.text())).collect::<String>();
+    assert_eq!(run(&export).expect(0).json()["unparsedLines"], 1);
+}
+
+#[test]
+fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
+    let lines = broker_log();
+    let events = each(&lines, |line| json!({"message": line.text()}));
+    let first_page = json!({"events": events, "nextToken": "abc"}).to_string();
+    let whole = json!({"events": events}).to_string();
+    for (export, reason) in [
+        (first_page.clone(), "its last page has a nextToken"),
+        (
+            json!({"hits": {"total": {"value": 500}, "hits": events}}).to_string(),
+            "it has 22 of the 500 results",
+        ),
+        (
+            json!({"results": events, "statistics": {"recordsMatched": 23.0}}).to_string(),
+            "it has 22 of the 23 results",
+        ),
+        (whole[..=whole.rfind("},").unwrap()].to_owned(), "it ends early"),
+        (
+            each(&lines, |line| json!({"time": "11/30/2026", "message": line.message})).to_string(),
+            "the order of its lines is unknown",
+        ),
+        ("[".repeat(63) + &events.to_string(), "more than 64 levels deep"),
+    ] {
+        let refusal = run(&export).expect(3).stderr;
+        assert!(refusal.contains(reason), "{reason}: {refusal}");
+    }
+
+    let expected = windows(&plain(&lines));
+    assert_eq!(windows(&(first_page + "\n{\"events\": []}")), expected);
+    assert_eq!(windows(&("[".repeat(62) + &events.to_string() + &"]".repeat(62))), expected);
+}
