@@ -87,6 +87,7 @@ impl Client {
         let timeout_ms =
             timeout_ms.transpose().map_err(|_| "request.timeout.ms must be a positive number")?;
         let request_timeout = Duration::from_millis(timeout_ms.map_or(10_000, NonZero::get).into());
+
         let uses_sasl = protocol.starts_with("SASL");
         if token_command.is_some() && !uses_sasl {
             return Err("--token-command needs security.protocol=SASL_SSL or SASL_PLAINTEXT".to_owned());
@@ -168,6 +169,7 @@ impl Client {
                 Box::new(StreamOwned::new(tls.connect(host(address)).map_err(ClusterError::Fatal)?, socket))
             }
         };
+
         let mut connection = Connection::with_client_id(stream, &self.id)
             .map_err(|error| self.explain(error, has_answered))?;
         let login = self.sasl.as_ref().zip(opening);
@@ -264,6 +266,7 @@ impl Broker<'_> {
             let is_connecting = current.is_none();
             *self.channel.wait.lock() = Wait { is_connecting, ..Wait::default() };
             let mut session = current.take().map_or_else(|| self.open(), Ok)?;
+
             let version = match session.connection.version::<R>(versions.clone()) {
                 Ok(version) => version,
                 Err(error) => {

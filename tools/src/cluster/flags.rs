@@ -51,11 +51,13 @@ impl ClusterFlags {
     fn new_client(&self, forced_exit: ForcedExit, console: &mut Console) -> Result<Client, Failure> {
         let servers = self.bootstrap_server.as_deref().unwrap_or_default().trim_end_matches(',');
         let bootstrap = servers.split(',').map(address).collect::<Result<_, _>>()?;
+
         let path = self.command_config.as_deref();
         let bytes = path.map(read_file).transpose().map_err(Failure::Input)?.unwrap_or_default();
         let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
         let invalid = |text| Failure::Usage(in_file(text));
         let mut properties = Properties::parse(&bytes, java_properties).map_err(invalid)?;
+
         let client = Client::new(
             bootstrap,
             &mut properties,
@@ -66,6 +68,7 @@ impl ClusterFlags {
         for warning in &properties.warnings {
             console.say(Style::Warning, in_file(warning.clone()));
         }
+
         let mut client = client.map_err(invalid)?;
         client.retry_timeout = self.timeout;
         if let Some(unused) = properties.unused() {

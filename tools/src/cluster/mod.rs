@@ -2,6 +2,9 @@
 //!
 //! FindCoordinator would create the coordinator's topic, so only a probe of named ids sends it. A coordinator is the
 //! leader of its partition, so Metadata is enough.
+//!
+//! `flags` makes a `client`, which has the connections and the retry policy. `topology` finds the brokers and the leaders, and
+//! `configs`, `log_dirs` and `log_starts` each ask one broker one question.
 
 mod client;
 pub(crate) mod configs;

@@ -27,7 +27,7 @@ pub(crate) struct Topology {
     pub(crate) brokers: BTreeMap<i32, String>,
     /// In the order of [`Self::partitions`]. Empty only if there are named topics.
     pub(crate) leaders: Vec<Leader>,
-    /// In the same order.
+    /// In the order of [`Self::partitions`].
     pub(crate) replicas: Vec<Replicas>,
     /// The other topics that were asked for.
     pub(crate) named: Vec<NamedTopic>,
@@ -95,7 +95,7 @@ pub(crate) struct Bootstrap<'a> {
     client: &'a Client,
     coordinators: Vec<Coordinator>,
     named: Vec<String>,
-    /// The one that answered last is first.
+    /// The address that answered last is first.
     addresses: Vec<String>,
 }
 
@@ -207,6 +207,7 @@ impl Topology {
                 _ => usable.push(of),
             }
         }
+
         // With one topic there is nothing to fall back on, and the command reports a denial itself.
         if obstacles.is_empty() {
             for of in Coordinator::ALL {
@@ -217,12 +218,14 @@ impl Topology {
                 }
             }
         }
+
         if usable.is_empty() {
             let reasons = obstacles.iter().map(|(_, error)| error.to_string()).collect::<Vec<_>>().join(". ");
             let is_denied = obstacles.iter().any(|(_, error)| matches!(error, ClusterError::Fatal(_)));
             let error = if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Absent(reasons) };
             return Err(if_hidden(error).at(broker.address()));
         }
+
         let absent =
             obstacles.iter().find(|(_, error)| matches!(error, ClusterError::Absent(_))).map(|(of, _)| *of);
         let omission =
@@ -257,6 +260,7 @@ impl Topology {
         if response.brokers.len() > BROKERS_MAX {
             return Err(invalid_metadata());
         }
+
         let named = named.iter().map(|name| take_named(&mut response, name)).collect::<Result<_, _>>()?;
         let mut topics = Vec::new();
         let mut partitions = Vec::new();

@@ -58,6 +58,7 @@ impl Clock {
         let times = snapshots.filter_map(|(log, _)| {
             log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment, has_offsets))
         });
+
         let origin = if has_offsets {
             "the last write to __consumer_offsets"
         } else {
@@ -87,6 +88,7 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool
         let start = end.saturating_sub(window);
         let mut bytes = vec![0; (end - start) as usize];
         file.read_at(start, &mut bytes).ok()?;
+
         // Preallocated space holds no batches.
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         let (mut at, mut newest) = (0, None);
@@ -106,6 +108,7 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool
                 }
             }
         }
+
         if newest.is_some() || start == 0 || mismatches == MISMATCHES_MAX {
             return newest;
         }

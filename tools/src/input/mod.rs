@@ -1,4 +1,7 @@
 //! Input shared by the commands: paths, option values and log loading.
+//!
+//! `paths` turns arguments into directories. `load` replays a coordinator's topic from them, `partition` opens a single log, and
+//! `coverage` says what either did not see.
 
 pub(crate) mod clock;
 pub(crate) mod coordinator;

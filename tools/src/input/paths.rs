@@ -84,6 +84,7 @@ pub(crate) fn resolve(
     let mut seen = HashSet::new();
     resolved.retain(|path| seen.insert(canonical(path)));
     resolved.iter().try_for_each(|path| check_complete(&canonical(path)))?;
+
     tracing::debug!(?arguments, ?resolved, "resolved the input paths");
     if access != Access::Write {
         warn_about_journals(&resolved, console);
@@ -142,6 +143,7 @@ pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Res
     }));
     partitions.dedup_by(|one, other| one.parent() == other.parent());
     warn_about_journals(&partitions, console);
+
     for path in &paths {
         let is_config = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
         if !path.is_dir() && !is_config {
@@ -150,6 +152,7 @@ pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Res
             files.push(path.clone());
             continue;
         }
+
         let before = files.len();
         let dirs = match path.is_dir() && list(path)?.iter().any(is_segment) {
             true => vec![path.clone()],
@@ -382,6 +385,7 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
             let advice = "it holds segments, so name it after their partition, such as __transaction_state-0";
             hint.get_or_insert(not_a_log_dir(&path, advice));
         }
+
         for entry in entries {
             // Hidden directories include file system snapshots, which hold old copies of the same logs, as backups do.
             let name = file_name(&entry);
@@ -400,6 +404,7 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
             ));
         }
     }
+
     if found.is_empty() {
         let advice = "found no segments, checkpoint files or meta.properties in or below it; pass an entry of the \
                       broker's log.dirs";

@@ -37,7 +37,7 @@ impl Deadline {
     }
 
     /// Whether a working coordinator would have ended the transaction. Markers do not wait for a long timeout, so
-    /// `decided_ms_max` limits that of a decided transaction.
+    /// `decided_ms_max` limits the timeout of a decided transaction.
     pub(crate) fn is_missed(self, now_ms: i64, decided_ms_max: i64) -> bool {
         let Some(mut at_ms) = self.at_ms() else { return false };
         if self.is_decided {

@@ -85,6 +85,7 @@ impl Comparison<'_> {
         let count = NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN);
         let leader_of = |partition: i32| topology.leaders.get(partition as usize).map(|leader| leader.id);
         let leaders: BTreeSet<_> = self.starts.keys().map(|partition| leader_of(*partition)).cold_collect();
+
         let mut keys = Keys::new();
         for leader in leaders {
             let Some(address) = leader.and_then(|id| topology.brokers.get(&id)) else {
@@ -93,6 +94,7 @@ impl Comparison<'_> {
                     self.of.topic()
                 )));
             };
+
             let broker = &mut self.client.broker(address);
             let is_wanted = |name: &str| {
                 let partition = partition_for(name.as_bytes(), count);
@@ -160,6 +162,7 @@ fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<(String, Kind)>
     if test.transaction_states.iter().any(|state| state.error_code == denied) {
         return Err(hidden("transactional id"));
     }
+
     let listed = broker.call(&ListTransactionsRequest::default(), 0..=0)?;
     broker.throttle(listed.throttle_time_ms);
     ClusterError::check(listed.error_code)?;
@@ -179,6 +182,7 @@ fn list_groups(broker: &mut Broker<'_>) -> Result<(Vec<String>, BTreeSet<String>
     if broker.call(&request, 8..=9)?.groups.iter().any(|group| group.error_code == denied) {
         return Err(hidden("group"));
     }
+
     let listed = broker.call(&ListGroupsRequest::default(), 0..=4)?;
     broker.throttle(listed.throttle_time_ms);
     ClusterError::check(listed.error_code)?;

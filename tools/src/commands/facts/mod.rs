@@ -2,6 +2,9 @@
 //!
 //! [`Facts`] come from a live cluster or from [`Directories`], and list what the input does not show. [`LostStart`] decides
 //! whether a coordinator's state survives its next load, and [`Deadline`] when a coordinator ends a transaction.
+//!
+//! Read `topic` and `settings` for what is gathered, `cluster` and `directories` for how, and then `lost_start`, which uses
+//! `memory`, `lost_files` and `commit_again`.
 
 mod cluster;
 mod commit_again;

@@ -86,6 +86,7 @@ impl Settings {
         if !is_compacted || waits_longer {
             return f64::INFINITY;
         }
+
         let ratio = self
             .topic_on(broker, "min.cleanable.dirty.ratio")
             .or(self.topic_max("min.cleanable.dirty.ratio"));
@@ -101,6 +102,7 @@ impl Settings {
             ],
             Coordinator::Group => &[("offsets.retention.minutes", "expire offsets")],
         };
+
         let mut sentences = Vec::new();
         for (name, effect) in of_brokers {
             sentences.extend(difference(self.brokers.iter(), name, effect));

@@ -59,6 +59,7 @@ fn fast_row<'a>(
     number(out, r#","transactionTimeoutMs":"#, fields.transaction_timeout_ms);
     out.extend_from_slice(br#","transactionStatus":""#);
     out.extend_from_slice(view.state().name().as_bytes());
+
     out.extend_from_slice(br#"","transactionPartitions":["#);
     sorter.for_each(view, |topic, ids| {
         is_utf8 &= string(out, r#"{"topic":"#, topic);
@@ -71,6 +72,7 @@ fn fast_row<'a>(
         out.extend_from_slice(b"]},");
     });
     out.pop_if(|last| *last == b',');
+
     number(out, r#"],"transactionLastUpdateTimestampMs":"#, fields.last_update_timestamp_ms);
     number(out, r#","transactionStartTimestampMs":"#, fields.start_timestamp_ms);
     number(out, r#","clientTransactionVersion":"#, fields.client_transaction_version);

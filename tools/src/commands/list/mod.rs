@@ -1,4 +1,6 @@
 //! `redrive list`: one row per transactional id, like `kafka-transactions.sh list`.
+//!
+//! `filters` selects the ids, `pages` formats them in parallel, and `table` or `json` writes each page.
 
 mod filters;
 mod json;
@@ -80,6 +82,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         partitions.warn(&dirs, view.topic, "ids", console);
         view.missing_partitions = Some(partitions.missing);
     }
+
     // An age filter asks what is overdue today, as in Kafka, including the time for which the broker has been down.
     let is_current = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
     let clock = loader.current_clock(flags.query.now, is_current)?;
@@ -93,6 +96,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         false => Markers::default(),
     };
     let status = if markers.tell_unreadable(console) { Status::FoundWrong } else { view.status() };
+
     let pool = load.pool()?;
     let write_rows = |out: &mut dyn Write| {
         pages::write(
@@ -120,6 +124,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
             Format::Ndjson => Ok(()),
         }
     };
+
     let written = write(&mut *console.out);
     load.check_interrupt()?;
     let status = console.finish(written, status)?;

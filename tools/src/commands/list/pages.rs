@@ -57,6 +57,7 @@ pub(super) fn write(
         buffer.clear();
         Ok(buffer)
     };
+
     pool.in_place_scope_fifo(|scope| {
         let mut in_flight = VecDeque::new();
         let mut submit = |page: Page| -> io::Result<()> {
@@ -68,6 +69,8 @@ pub(super) fn write(
             scope.spawn_fifo(move |_| drop(sender.send(format(&page, &mut buffer).map(|()| buffer))));
             Ok(())
         };
+
+        // Only as many partitions as there are threads are selected at a time, which bounds the memory.
         let (mut page, mut rows) = (Page::default(), 0);
         for group in load.numbered_maps().chunks(threads) {
             check_interrupt()?;
@@ -90,6 +93,7 @@ pub(super) fn write(
                 }
             }
         }
+
         if !page.parts.is_empty() {
             submit(page)?;
         }

@@ -38,6 +38,7 @@ pub(super) struct Past {
     pub(super) epochs: Vec<(i32, Option<i32>)>,
 }
 
+/// The pass over one partition. Its *cut* is the first record after the time, at which the second load stops.
 struct Search<'a> {
     time_ms: i64,
     selection: &'a Selection<'a>,
@@ -81,6 +82,7 @@ pub(super) fn load(
 ) -> Result<Past, Failure> {
     let view = LoadView::from(&current);
     let searches = read_partitions(loader, &view, || Search::new(time_ms, selection))?;
+
     let directories = loader.replay.directories()?;
     let is_from_broker =
         |directory: &LogDir| matches!(Manifest::read(directory.root(), Coordinator::Group), Ok(None));
@@ -96,6 +98,7 @@ pub(super) fn load(
             }
         }
     }
+
     let epochs = searches.iter().map(|search| (search.partition, search.pass.epoch)).collect();
     let ends: Vec<_> = searches
         .into_iter()
@@ -263,6 +266,7 @@ impl Pass for Search<'_> {
         if self.cut.is_none() {
             self.epoch = Some(batch.partition_leader_epoch());
         }
+
         // Any key can show how far the cleaner has come.
         let is_tracked = |_: &OffsetKey<'_>| true;
         self.positions.apply(batch, record, is_tracked, |Update { key, before, after }| {
@@ -270,6 +274,7 @@ impl Pass for Search<'_> {
             if before.is_some_and(|before| before.log_offset >= self.last_gap) {
                 self.first_duplicate.get_or_insert(after.log_offset);
             }
+
             if !self.selection.has(&key) {
                 return;
             }

@@ -117,6 +117,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
             "--identity and --checkpoint are only for the transaction log".to_owned(),
         ));
     }
+
     let directories = resolve(&args.directories, Access::Records, console)?;
     let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
     let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
@@ -124,6 +125,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
         mirror.as_ref().map(|mirror| compare_with_memory(args, mirror, console)).transpose()?.flatten();
     let loader = open(args, mirror.as_ref(), &directories, console)?;
     let loaded = loader.run_offsets(console)?;
+
     let selection = Selection { groups: &args.groups, topics: &args.topics };
     if args.history {
         warn_about_load(&LoadView::from(&loaded), console);
@@ -132,6 +134,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     let Some(time_ms) = args.as_of else {
         return print(args, &loader, &loaded, mirror, lost_start.as_ref(), &[], console);
     };
+
     console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
     let mut past = as_of::load(&loader, loaded, time_ms, &selection, console)?;
     if let (Some(lost), Some(mirror)) = (&lost_start, &mirror) {
@@ -369,10 +372,12 @@ fn prepare_reset(
             format!("left out {offsets} with a negative value, which means none, or an invalid topic"),
         );
     }
+
     if !is_complete {
         let risk = "rows may be missing or wrong, and a partition without a row starts at auto.offset.reset; check the file";
         console.say(Style::Warning, risk);
     }
+
     let empty = groups.iter().filter(|it| is_named && it.group.offsets.is_empty());
     empty
         .map(|it| {

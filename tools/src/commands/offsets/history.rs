@@ -106,6 +106,7 @@ pub(super) fn print(
         changes: Vec::new(),
         compacted_until_ms: None,
     };
+
     let mut changes = Vec::new();
     let mut problems = Vec::new();
     let mut compacted_until_ms = None;
@@ -187,12 +188,14 @@ impl Pass for History<'_> {
         if follows_gap {
             self.compacted_until_ms = Some(timestamp_ms);
         }
+
         let key = record.key.filter(|_| !batch.is_control()).unwrap_or_default();
         if let Ok(Key::Group { record_type, group }) = Key::parse(key)
             && self.selection.has_group(group)
         {
             self.groups.entry_ref(group).or_default().update_members(record_type, key, record.value);
         }
+
         let is_tracked = |key: &OffsetKey<'_>| self.selection.has(key);
         self.positions.apply(batch, record, is_tracked, |update| {
             let Some(change) = self.groups.entry_ref(update.key.group).or_default().classify(&update) else {

@@ -1,6 +1,6 @@
 //! Follows a partition of `__consumer_offsets` in log order, to see each change of a committed offset.
 //!
-//! A load gives only the final state. The rule is the same: a key's offset is its value with the highest log offset
+//! A load gives only the final state. This pass follows the load's rule: a key's offset is its value with the highest log offset
 //! among the plain and the committed ones, unless a tombstone is higher still.
 
 use hashbrown::HashMap;
@@ -23,9 +23,9 @@ type EncodedKey = Box<[u8]>;
 pub(super) struct Position {
     /// The consumer's offset, or `None` after a tombstone.
     pub(super) offset: Option<i64>,
-    /// Where its record is.
+    /// The offset of the key's record in the log.
     pub(super) log_offset: Offset,
-    /// Where it took effect: at its record, or at the marker of its transaction.
+    /// The offset at which the record took effect: its own, or that of the marker of its transaction.
     pub(super) applied_at: Offset,
 }
 
@@ -58,6 +58,7 @@ impl Positions {
         if batch.is_control() {
             return self.end_transaction(batch.producer_id(), record, visit);
         }
+
         let Some(Ok(Key::Offset(key))) = record.key.map(Key::parse) else { return };
         self.encoded_key.clear();
         // Record types 0 and 1 share their keys, and encoding gives both the same bytes.
@@ -67,7 +68,8 @@ impl Positions {
         let Ok(commit) = record.value.map(OffsetCommit::parse).transpose() else { return };
         let offset = commit.map(|commit| commit.offset);
         let after = Position { offset, log_offset: record.offset, applied_at: record.offset };
-        // As in Kafka 4.x, the producer id decides, and a tombstone never waits.
+
+        // As in Kafka 4.x, a commit with a producer id waits for its marker, and a tombstone never waits.
         if batch.producer_id().is_some() && offset.is_some() {
             self.pending.entry(batch.producer_id()).or_default().push((self.encoded_key[..].into(), after));
             return;

@@ -82,6 +82,7 @@ impl Ranges {
                 console.say(Style::Bad, describe(group, offset, range));
             }
         }
+
         let mut status = Status::Fine;
         let mut unknown = self.0.iter().filter_map(|(name, range)| Some((name, range.as_ref().err()?)));
         if let Some((name, reason)) = unknown.next() {
@@ -93,6 +94,7 @@ impl Ranges {
             );
             status = Status::Unreadable;
         }
+
         if outside > 0 {
             let sentence = format!(
                 "found {} out of range, where a consumer follows auto.offset.reset and so skips records, repeats them or \
@@ -123,6 +125,7 @@ fn read_range(
             "a mirror's partitions are copies of different moments; pass --bootstrap-server".to_owned()
         );
     }
+
     let copy = replica.dir.open_log(replica.partition).map_err(|error| error.to_string())?;
     if evidence.of_log(replica.dir, replica.partition, &copy).hidden().any(|reason| reason != Reason::Remote)
     {

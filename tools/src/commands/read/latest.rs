@@ -169,6 +169,7 @@ pub(super) fn run(
         sum: Summary::default(),
         rows: Vec::new(),
     };
+
     let written = match request.whole_topic {
         Some(topic) => {
             let inputs = Inputs::open(&request.input.directory, &TopicPartition::new(topic, 0), console)?;
@@ -249,6 +250,7 @@ impl Run<'_> {
             write_json(out, &partitions.missing)?;
             out.write_all(b",\"partitions\":[")?;
         }
+
         self.shared_keys = (partitions.present.len() > 1 && !self.flags.summary).then(SharedKeys::new);
         for (index, &number) in partitions.present.iter().enumerate() {
             if self.left == 0 && matches!(self.flags.view(), View::Records) {
@@ -412,6 +414,7 @@ impl Run<'_> {
         if format == Format::Json {
             out.write_all(b",\"records\":[")?;
         }
+
         let (records, mut error) = match records {
             Ok(records) => (Some(records), None),
             Err(error) => (None, Some(error)),

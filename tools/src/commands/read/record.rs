@@ -106,6 +106,7 @@ impl<'a> RecordJson<'a> {
                 coordinator_epoch,
             });
         }
+
         let headers = record.headers().map(|header| HeaderJson {
             key: decode_utf8(header.key),
             key_base64: base64_unless_text(header.key),
@@ -153,6 +154,7 @@ pub(super) fn write_text(
         let epoch = coordinator_epoch.map_or_else(String::new, |epoch| format!(" coordinator epoch {epoch}"));
         return writeln!(out, "{}  {producer}{epoch}", paint.style(Style::Bold, name));
     }
+
     let chars_max = if payload == Payload::FullText { usize::MAX } else { CHARS_MAX };
     let shown = |bytes: Option<&[u8]>| {
         bytes.map_or_else(|| paint.style(Style::Dim, "null"), |bytes| quoted(bytes, chars_max))

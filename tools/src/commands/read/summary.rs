@@ -15,7 +15,7 @@ const LARGEST_COUNT: usize = 10;
 /// The longest key in text, in characters.
 const KEY_CHARS_MAX: usize = 80;
 
-/// Of one partition, or the sum of several.
+/// The summary of one partition, or the sum of several.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Summary {

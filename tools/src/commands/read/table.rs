@@ -36,6 +36,7 @@ pub(super) fn load(
     let log = &partition.copy.log;
     let checkpoint = may_cache.then(|| mirror_checkpoint(log, settings.isolation)).flatten();
     let resumed = checkpoint.as_ref().and_then(|checkpoint| resume(log, settings, checkpoint));
+
     // The run that wrote the checkpoint has checked the indexes before its end.
     let unchecked = match resumed.as_ref().map(TableSnapshot::checkpoint) {
         Some(checkpoint) if checkpoint.is_used => checkpoint.end_offset,
@@ -45,6 +46,7 @@ pub(super) fn load(
         Isolation::ReadCommitted => check_transaction_indexes(partition, unchecked, console),
         Isolation::ReadUncommitted => Status::Fine,
     };
+
     // A table that was loaded with a wrong index may have aborted records.
     let table =
         resumed.filter(|_| status == Status::Fine).map_or_else(|| TableSnapshot::load(log, settings), Ok);

@@ -133,6 +133,7 @@ impl Scope<'_> {
         if self.is_partial() {
             return Some(only_some());
         }
+
         let mut absent = self.inputs.dirs.iter().flat_map(LogDir::absent_partitions);
         if let Some((name, _)) = absent.next() {
             let count = absent.count() + 1;
@@ -149,6 +150,7 @@ impl Scope<'_> {
             let path = shown_path(&finding.path);
             return Some(format!("{path} has lost its last records, or was truncated into a compaction gap"));
         }
+
         let is_beyond_log = |finding: &&Finding| {
             matches!(
                 finding.kind,
@@ -171,6 +173,7 @@ impl Scope<'_> {
         if self.inputs.assignments_of(id).is_some() {
             return None;
         }
+
         let is_configured_for_kraft =
             |dir| self.configuration_of(dir).is_some_and(|one| one.metadata_dir.is_some());
         let uses_zookeeper = |dir| {

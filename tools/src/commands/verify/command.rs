@@ -1,3 +1,5 @@
+//! The options of `verify`, and the run of its checks.
+
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -82,6 +84,7 @@ pub(crate) fn run_with(
             args.directories.push(dir.clone());
         }
     }
+
     let report = check(&args, &configurations, flags, Bar::new("verify", console.shows_progress))?;
     if report.files.is_moving {
         console.say(Style::Warning, RUNNING_BROKER);
@@ -106,6 +109,7 @@ fn check(
         bar.bytes(progress.bytes, progress.bytes_total);
         bar.partitions(progress.partitions, progress.partitions_total);
     };
+
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = inspector.directories().to_vec();
     let is_filtered = args.topic.is_some() || !args.partition.is_empty();
@@ -138,6 +142,7 @@ fn check(
         let files = verify.run(&cancel.flag(), progress)?;
         (files, Err("only some partitions were selected"))
     };
+
     if files.counts().segments + files.errors() == 0 {
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }
@@ -153,10 +158,12 @@ fn check(
     }
     let Space { findings, doubt: space_doubt } = Space::of(&dirs);
     files.findings.extend(findings);
+
     let inputs = Directories::new(dirs);
     settle_uncertain_ends(&mut files, &inputs);
     retention::settle_future_timestamps(&mut files, &inputs);
     retention::check_coordinators(&mut files, &inputs);
+
     let has_cross_check = transactions.is_ok();
     let checks =
         Scope { files: &files, inputs: &inputs, is_filtered, has_cross_check, configurations, space_doubt }

@@ -157,14 +157,17 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     write_json(out, &open.0)?;
     out.write_all(b",\"undecidedTransactions\":")?;
     write_json(out, &open.1)?;
+
     out.write_all(b",\"findings\":[")?;
     let mut elements = Elements::default();
     report.rows(files.findings.iter()).try_for_each(|row| elements.push(out, &FindingJson::from(row)))?;
+
     out.write_all(b"],\"leftOut\":[")?;
     let mut elements = Elements::default();
     for left_out in report.left_out(files.left_out.iter()) {
         elements.push(out, &LeftOutJson::from(left_out))?;
     }
+
     out.write_all(b"],\"partitions\":[")?;
     let mut elements = Elements::default();
     for partition in &files.partitions {

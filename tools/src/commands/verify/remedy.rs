@@ -26,6 +26,7 @@ pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Directories) -> Vec<Step
     steps
 }
 
+/// The steps that repair what a finding is about. They are empty if there is nothing to do.
 pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directories) -> Vec<Step> {
     if let Some(steps) = retention::remedy(finding, inputs) {
         return steps;
@@ -35,6 +36,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
     if (finding.severity == Severity::Note || finding.is_repaired_at_start) && !is_actionable_note {
         return Vec::new();
     }
+
     let (path, name) = (&finding.path, finding.topic_partition.as_ref());
     let dirs = inputs.dirs.iter().filter(|dir| path.starts_with(dir.root()));
     let Some(dir) = dirs.max_by_key(|dir| dir.root()) else { return Vec::new() };
@@ -47,8 +49,10 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
     if matches!(finding.kind, Kind::Unreadable(_)) {
         return check_access(path);
     }
+
     // The remedy for one program's directory can destroy another's data.
     let Ok(origin) = Origin::try_of(dir) else { return check_access(dir.root()) };
+
     let first = files.partitions.partition_point(|report| Some(&report.topic_partition) < name);
     let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
     let remedy =
@@ -130,6 +134,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
     }
 }
 
+/// A finding, with what its remedy depends on.
 struct Remedy<'a> {
     finding: &'a Finding,
     files: &'a VerifyReport,
@@ -157,7 +162,7 @@ impl Remedy<'_> {
         })
     }
 
-    /// The same for all misplaced groups of a partition, so that it is printed and run once.
+    /// The steps are the same for all misplaced groups of a partition, so that they are printed and run once.
     fn restore_misplaced_groups(&self) -> Vec<Step> {
         let path = &self.finding.path;
         let mut save = export(path);
@@ -185,11 +190,13 @@ impl Remedy<'_> {
         ]
     }
 
+    /// The repair of a finding in a partition, or else in the log directory.
     fn steps(&self) -> Vec<Step> {
         let Some(report) = self.replicas.iter().find(|report| report.path.parent() == Some(self.dir.root()))
         else {
             return self.for_directory();
         };
+
         let Finding { path, kind, .. } = self.finding;
         let (partition, topic) = (word(&report.path), &report.topic_partition.topic);
         match kind {
@@ -263,6 +270,7 @@ impl Remedy<'_> {
         }
     }
 
+    /// The repair of a finding that is about no partition of the log directory.
     fn for_directory(&self) -> Vec<Step> {
         let path = &self.finding.path;
         match &self.finding.kind {
@@ -339,6 +347,7 @@ impl Remedy<'_> {
         })
     }
 
+    /// The repair of a log whose records are corrupt or missing, which depends on whether another replica has them.
     fn for_damaged_log(&self, report: &PartitionReport) -> Vec<Step> {
         let partition = word(&report.path);
         let is_damaged = |replica: &PartitionReport| replica.findings.iter().any(is_log_damaged);
@@ -358,6 +367,7 @@ impl Remedy<'_> {
                 Step::new("then follow \"Repair the partition\" in the runbook, which commits them again"),
             ];
         }
+
         if has_no_source {
             return vec![
                 self.offline(

@@ -41,6 +41,7 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
                 facts.partitions.remove(&report.topic_partition.partition);
             }
         }
+
         let Some((number, kind)) = finding_about(of, &facts) else { continue };
         // Of several replicas, the finding is about the one that has lost most.
         let log_start = |report: &PartitionReport| {
@@ -49,6 +50,7 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
         };
         let replicas = reports.iter_mut().filter(|report| report.topic_partition.partition == number);
         let Some(report) = replicas.min_by_key(|report| Reverse(log_start(report))) else { continue };
+
         let finding = Finding {
             severity: kind.severity(),
             topic_partition: Some(report.topic_partition.clone()),
@@ -62,7 +64,7 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
     }
 }
 
-/// Also returns the first partition that the finding is about.
+/// The finding about a coordinator's topic, after the number of the first partition that it concerns.
 fn finding_about(of: Coordinator, facts: &Facts) -> Option<(i32, Kind)> {
     if let Some(lost) = LostStart::find(of, facts) {
         let text = lost.describe().trim_end_matches('.').to_owned();

@@ -73,6 +73,7 @@ fn exhausted(dir: &LogDir) -> Result<Option<&'static str>, String> {
     let bytes = (found.blocks() > 0).then(|| found.blocks_available().saturating_mul(found.fragment_size()));
     let inodes = (found.files() > 0).then(|| found.files_available());
     let files = dir.partitions().len() as u64 * FILES_PER_PARTITION + OTHER_FILES;
+
     match (bytes, inodes) {
         // An image of a disk is always full. A read-only mount of the disk itself shows its real space.
         (Some(0), _) | (_, Some(0)) if found.flags().contains(FsFlags::ST_RDONLY) => {

@@ -34,7 +34,7 @@ impl Startup {
     /// The outcome of one finding alone.
     pub(super) fn after(finding: &Finding, dirs: &[LogDir]) -> Self {
         match finding.kind {
-            // The checks name these.
+            // These findings make a required check incomplete instead.
             Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_) => Self::Ok,
             _ if finding.is_latent() => Self::NeedsRepair,
             _ if finding.severity == Severity::Note || finding.is_repaired_at_start => Self::Ok,
@@ -64,6 +64,8 @@ impl Prediction {
         let best = if has_misplaced_id { Startup::NeedsRepair } else { Startup::Ok };
         let worst =
             files.all_findings().map(|finding| Startup::after(finding, dirs)).fold(best, Startup::max);
+
+        // A check that did not run cannot make a bad outcome better, but it puts a good one in doubt.
         let is_only_latent = !has_misplaced_id && files.errors() == 0;
         let unchecked = checks.iter().filter(|check| check.required).find_map(|check| check.reason.clone());
         let doubt = match worst {
@@ -75,6 +77,7 @@ impl Prediction {
             let sentence = format!("cannot tell whether a broker will start with all its data: {why}");
             return Self { startup: Startup::Unknown, sentence };
         }
+
         let fails_group_load = files.all_findings().any(|finding| matches!(finding.kind, Kind::GroupLoad(_)));
         let lacks_metadata =
             files.all_findings().any(|finding| matches!(finding.kind, Kind::MissingMetadataLog(_)));

@@ -36,6 +36,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     if errors + notes > 0 {
         writeln!(out)?;
     }
+
     let counts = files.counts();
     writeln!(
         out,
@@ -59,6 +60,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         counted(counts.snapshots, "producer snapshot"),
         count(counts.snapshots_compared),
     )?;
+
     match transactions {
         Ok(CrossCheck { distinct_open: open, distinct_undecided: undecided, .. }) => {
             let undecided = match undecided {
@@ -72,6 +74,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
             wrap.write(out, "  ", 4, &format!("transactions not checked against the coordinators: {reason}"))?
         }
     }
+
     let sentence = &report.prediction.sentence;
     let mut listed = BTreeSet::new();
     for reason in report.checks.iter().filter_map(|check| check.reason.as_ref()) {
@@ -81,6 +84,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
         }
     }
     wrap.paragraph(out, 2, &sanitize(sentence))?;
+
     let verdict = match errors {
         0 if report.has_unchecked_records() => paint.style(Style::Warning, "not fully checked"),
         0 => paint.style(Style::Good, "no errors"),
@@ -103,6 +107,7 @@ fn write_findings(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap
         *seen += 1;
         *seen <= ROUTINE_NOTES_MAX
     });
+
     for (number, row) in rows.iter().enumerate() {
         write_row(out, row, paint, wrap)?;
         // Consecutive findings with the same remedy share it.
@@ -110,6 +115,7 @@ fn write_findings(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap
             row.remedy.iter().try_for_each(|step| step.write(out, INDENT, wrap))?;
         }
     }
+
     for (kind, total) in routine.into_iter().filter(|(_, total)| *total > ROUTINE_NOTES_MAX) {
         let more = counted(total - ROUTINE_NOTES_MAX, "more note");
         wrap.write(out, "…      ", INDENT, &format!("{more} [{kind}]; --format ndjson lists all"))?;

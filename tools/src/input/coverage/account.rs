@@ -20,7 +20,7 @@ use crate::process::memory;
 pub(crate) enum Reason {
     /// They are below the log start offset.
     Deleted,
-    /// The same in a coordinator's log, where they may have been live state that the coordinator still holds.
+    /// They are below the log start offset of a coordinator's log, and so may have been live state that the coordinator still holds.
     #[serde(rename = "deleted")]
     DeletedState,
     /// An append did not finish.

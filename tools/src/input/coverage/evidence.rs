@@ -101,6 +101,7 @@ impl Evidence {
                 return coverage;
             }
         };
+
         let mut coverage = self.around(name, path, stats.log_start_offset..stats.log_end_offset, None);
         coverage.count_deleted_as_state();
         let skipped = &stats.skipped;
@@ -179,6 +180,7 @@ impl Evidence {
             coverage.add(Reason::NotGiven, None..None, "only the given segments were read");
             return coverage;
         }
+
         let directory = self.directory(path);
         let known_start = directory.log_start(name, path, local_start);
         let start = known_start.unwrap_or(local_start);
@@ -200,6 +202,7 @@ impl Evidence {
             );
             coverage.add(Reason::Remote, Some(start)..Some(local_start), message);
         }
+
         let mut mirrored =
             directory.manifests.get(&name.topic).into_iter().flat_map(|topic| &topic.partitions);
         if let Some(state) = mirrored.find(|state| state.partition == name.partition)
@@ -212,6 +215,7 @@ impl Evidence {
             };
             coverage.add_as(status, Reason::MissedByMirror, offsets, format!("{name}: {missed}"));
         }
+
         match &directory.journal {
             Some(JournalStatus::Unapplied(partitions)) if partitions.contains(name) => {
                 coverage.add(

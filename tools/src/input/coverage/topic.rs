@@ -52,9 +52,12 @@ impl TopicPartitions {
                 paths.join(", ")
             )));
         };
+
         let counts = dirs.iter().filter_map(|dir| stated_count(dir, topic, topic_id.map(|(id, _)| id)));
         // A topic only gains partitions, so a lower count is out of date.
         let count = counts.max().filter(|count| *count > last_present.unsigned_abs());
+
+        // Every partition up to the highest that any file mentions must exist.
         let absent = dirs.iter().flat_map(LogDir::absent_partitions).filter(|(name, _)| name.topic == topic);
         let last_checkpointed = absent.map(|(name, _)| name.partition).max().unwrap_or(0);
         let last_counted = count.map_or(0, |count| i32::try_from(count - 1).unwrap_or(i32::MAX));

@@ -49,7 +49,7 @@ impl CleanerLog {
         self.in_file.insert(event, (time.map(|time| time.ms), self.count));
     }
 
-    /// `broker` is the only one that the file names, if there is such a broker.
+    /// Attributes the events of the current file to `broker`, which is `None` unless the file names exactly one broker.
     pub(super) fn end_file(&mut self, broker: Option<i32>) {
         for (event, position) in std::mem::take(&mut self.in_file) {
             let last = self.by_broker.entry((broker, event)).or_insert(position);

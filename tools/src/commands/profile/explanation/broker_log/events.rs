@@ -101,15 +101,18 @@ pub(super) fn says(text: &str, prefix: &str, start: &str) -> bool {
     message.is_some_and(|(_, message)| message.trim_start_matches([':', ' ']).starts_with(start))
 }
 
+/// Returns the event of a line, or `None` if the line is about something else.
 pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     if !text.contains("ransaction") && !text.contains("txn coord") {
         return Ok(None);
     }
+
     let says = |prefix, start| says(text, prefix, start);
     let is_group_load = text.contains("__consumer_offsets") || text.contains("__share_group_state");
     let is_about_load = PHRASES.iter().any(|phrase| text.contains(phrase)) && !is_group_load
         || ["Loading", "Finished", "Completed"].iter().any(|start| says(MANAGER, start))
         || says(COORDINATOR, "Elected");
+
     Ok(if text.contains(FAILURE) || text.contains("Attempted to load transaction metadata from") {
         Some(Event::Failed)
     } else if says(COORDINATOR, "Shutting down.") {

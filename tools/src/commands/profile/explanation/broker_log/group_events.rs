@@ -41,12 +41,14 @@ pub(super) fn broker(text: &str) -> Option<i32> {
     node_id(text, &PREFIXES)
 }
 
+/// Returns the event of a line, or `None` if the line is about something else.
 pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     if !text.contains("[Group") && !text.contains("oading") && !text.contains(TOPIC)
         || text.contains("__share_group_state")
     {
         return Ok(None);
     }
+
     let has = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     let starts = |start| PREFIXES.iter().any(|prefix| says(text, prefix, start));
     let loader = |verb: &str| {
@@ -54,6 +56,7 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
         SUBJECTS.iter().find(|(subject, _)| rest.starts_with(subject)).map(|(_, loader)| *loader)
     };
     let partition = numbers(text, [TOPIC]).map(|[partition]| partition);
+
     let step =
         if let Some(loader) = loader("Scheduling loading of ").or_else(|| loader("Scheduling loading ")) {
             Step::Scheduled(loader)
@@ -73,12 +76,13 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
             let lifecycle = [("Shutting down.", Event::ShuttingDown), ("Starting up.", Event::Restarted)];
             return Ok(lifecycle.into_iter().find(|(start, _)| starts(start)).map(|(_, event)| event));
         };
+
     let epoch =
         [" with epoch ", " for epoch "].iter().find_map(|label| numbers(text, [label])).map(|[epoch]| epoch);
     Ok(Some(Event::Group(GroupEvent { partition: partition.ok_or(Unparsed)?, epoch, step })))
 }
 
-/// The coordinator has the state that the end of an earlier load gave it.
+/// Reads a line about an ignored load. It names the state in which the end of an earlier load has left the coordinator.
 fn ignored(text: &str) -> Option<Step> {
     let (state, _) = text.split_once(" context is in ")?.1.split_once(" state")?;
     Some(match state {
@@ -95,6 +99,7 @@ fn finished(text: &str, loader: Loader) -> Option<Step> {
         message.split_once(label)?.1.split_once(unit)?.0.parse().ok()
     };
     let ms = |label, unit| u32::try_from(before(label, unit)?).ok();
+
     let (total, wait) = match loader {
         Loader::Group3 if text.contains(", of") => {
             (ms(" in ", " milliseconds")?, ms(", of which ", " milli")?)
@@ -103,7 +108,7 @@ fn finished(text: &str, loader: Loader) -> Option<Step> {
         _ if text.contains(" and LoadSummary") => {
             return Some(Step::Finished { loader, times_ms: None, records: None });
         }
-        // Builds before 3.8 exchange the partition and the total.
+        // Builds before 3.8 print the partition and the total in each other's place.
         _ => (ms(" in ", "ms ").or_else(|| ms("metadata from ", " in "))?, ms(" where ", "ms ")?),
     };
     Some(Step::Finished {

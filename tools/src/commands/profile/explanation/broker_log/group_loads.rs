@@ -47,6 +47,7 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     loads
 }
 
+/// Applies an event to its partition's `queue` of elections, and adds the loads that it ends to `loads`.
 fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads: &mut Vec<Load>) {
     let GroupEvent { partition, epoch, step } = event;
     let (times_ms, records) = match step {
@@ -55,11 +56,13 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         Step::Finished { times_ms, records, .. } => (times_ms, records),
         Step::Failed | Step::Stopped | Step::Ignored => (None, None),
     };
-    // The loader takes the elections in order, so this ends every one up to its epoch, or else the first.
+
+    // The loader takes the elections in order, so the event ends every election up to its epoch, or else the first.
     let count = epoch.map_or(queue.len().min(1), |_| queue.iter().take_while(|it| it.epoch <= epoch).count());
     let mut ended: Vec<_> = queue.drain(..count).collect();
     let own = ended.pop();
     loads.extend(ended.iter().map(|it| it.cut_short(partition, now, Outcome::Interrupted)));
+
     let mut load = Load { partition, start: now, records, failed: step == Step::Failed, ..Load::default() };
     match (times_ms, own.filter(|own| own.at.is_some())) {
         (Some((total_ms, wait_ms)), _) => {
@@ -70,6 +73,7 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         (None, None) if load.failed => {}
         (None, None) => load.outcome = Outcome::Unfinished,
     }
+
     if step == Step::Ignored && load.outcome == Outcome::Finished {
         load.outcome = Outcome::Ignored;
     }

@@ -53,12 +53,13 @@ struct Pending {
     loading: Option<Option<Time>>,
     /// The time of a resignation or shutdown.
     stopped: Option<Option<Time>>,
-    /// The index of its entry, once it has a "Finished" message, and the time of that.
+    /// The load's index in [`Tracker::loads`] once it has a "Finished" message, and the time of that message.
     finished: Option<(usize, Option<Time>)>,
     /// The index of an interrupted load of the partition, whose "Finished" message can still come.
     previous: Option<usize>,
 }
 
+/// The loads of one broker so far.
 #[derive(Default)]
 struct Tracker {
     loads: Vec<Load>,
@@ -150,6 +151,7 @@ impl Tracker {
         }
     }
 
+    /// Records a "Finished" message. The load stays pending until Kafka has installed its map.
     fn finish(&mut self, mut load: Load, time: Option<Time>) {
         let pending = self.pending.get_mut(&load.partition).filter(|pending| pending.finished.is_none());
         let Some(pending) = pending else {
@@ -159,6 +161,7 @@ impl Tracker {
                 .insert(load.partition, Pending { epoch: UNKNOWN_EPOCH, finished, ..Pending::default() });
             return self.loads.push(load);
         };
+
         if pending.stopped.is_some() || pending.previous.is_some() {
             load.outcome = Outcome::Interrupted;
         }
@@ -170,13 +173,14 @@ impl Tracker {
         self.loads.push(load);
     }
 
-    /// Ends the partition's pending load. Returns the index of its entry if it had no "Finished" message.
+    /// Ends the partition's pending load. Returns its index in `loads` if it had no "Finished" message.
     fn end(&mut self, partition: i32, time: Option<Time>, outcome: Outcome) -> Option<usize> {
         let pending = self.pending.remove(&partition)?;
         let (time, outcome) = match pending.stopped {
             Some(stopped) if outcome != Outcome::Finished => (stopped, Outcome::Interrupted),
             _ => (time, outcome),
         };
+
         if let Some((index, finished)) = pending.finished {
             let (load, install_ms) = (&mut self.loads[index], elapsed_ms(finished, time));
             let is_paired = self.has_completions && pending.epoch != UNKNOWN_EPOCH;
@@ -189,6 +193,8 @@ impl Tracker {
             }
             return None;
         }
+
+        // Without a "Finished" message, only the times of the lines show how long the load ran.
         let (start, total_ms) = (pending.elected, elapsed_ms(pending.elected, time));
         let wait_ms = pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading).min(total_ms));
         let outcome = if start.is_some() { outcome } else { Outcome::Unfinished };

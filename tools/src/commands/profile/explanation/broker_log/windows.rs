@@ -74,7 +74,7 @@ pub(crate) struct Lockout {
 }
 
 impl Lockout {
-    /// A load that fails after a resignation or a shutdown locks nothing out.
+    /// Returns the longest lockout. A load that fails after a resignation or a shutdown locks nothing out.
     pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
         let (mut open, mut ended) = (BTreeMap::new(), Vec::new());
         for window in windows {
@@ -96,6 +96,7 @@ impl Lockout {
                 }
             }
         }
+
         let length = |lockout: &Self| lockout.seconds.unwrap_or(f64::INFINITY);
         ended
             .into_iter()
@@ -104,6 +105,7 @@ impl Lockout {
     }
 }
 
+/// Returns the windows of one broker, by start time.
 pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> {
     loads.cold_sort_by_key(|load| load.start.map(|start| start.ms));
     let mut end_ms = i64::MIN;
@@ -113,6 +115,8 @@ pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Lo
             // The loader can outrun the elections, which leaves short gaps.
             b_start.ms <= end_ms + if b_start.is_coarse { 1100 } else { 100 }
         }
+
+        // Without times, a long wait in the queue shows that a load followed the previous one.
         (None, None) => a.partition != b.partition && b.wait_ms >= a.total_ms / 2,
         _ => false,
     };
@@ -123,6 +127,7 @@ fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window
     let start = loads[0].start;
     let delay = |load: &Load| elapsed_ms(start, load.start);
     loads.cold_sort_by_key(|load| (delay(load) + load.wait_ms, delay(load) + load.total_ms));
+
     let seconds = |ms: i64| ms as f64 / 1e3;
     let observed = |load: &Load| ObservedLoad {
         partition: load.partition,
