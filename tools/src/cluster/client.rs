@@ -280,7 +280,8 @@ impl Broker<'_> {
                 response => {
                     let response =
                         response.map_err(|error| self.client.explain(error, self.channel.has_answered))?;
-                    (self.channel.session, self.channel.has_answered) = (Some(session), true);
+                    self.channel.session = Some(session);
+                    self.channel.has_answered = true;
                     return Ok(response);
                 }
             }

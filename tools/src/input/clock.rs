@@ -83,7 +83,9 @@ impl fmt::Display for Clock {
 /// Batches are recognised by their checksums, searching from the end. That needs no index and usually one small read.
 fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool) -> Option<i64> {
     let file = storage.open(&segment.path).ok()?;
-    let (mut end, mut window, mut mismatches) = (segment.len, WINDOW_MIN, 0);
+    let mut end = segment.len;
+    let mut window = WINDOW_MIN;
+    let mut mismatches = 0;
     loop {
         let start = end.saturating_sub(window);
         let mut bytes = vec![0; (end - start) as usize];
@@ -91,7 +93,8 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool
 
         // Preallocated space holds no batches.
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        let (mut at, mut newest) = (0, None);
+        let mut at = 0;
+        let mut newest = None;
         while at < used && mismatches < MISMATCHES_MAX {
             match BatchFrame::parse(&bytes[at..]).map(|(frame, _)| frame.verify()) {
                 Ok(Ok(batch)) => {

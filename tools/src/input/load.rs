@@ -337,9 +337,12 @@ impl Load {
 
     /// Describes the use of checkpoints, if they are on: a summary, and the first few rejections.
     pub(crate) fn checkpoint_notes(&self) -> Vec<String> {
-        let (mut used, mut unchecked, mut notes) = (0, 0, Vec::new());
+        let mut used = 0;
+        let mut unchecked = 0;
+        let mut notes = Vec::new();
         for outcome in &self.loaded.partitions {
-            let (name, status) = (&outcome.topic_partition, outcome.checkpoint());
+            let name = &outcome.topic_partition;
+            let status = outcome.checkpoint();
             used += usize::from(status.is_used);
             unchecked += if status.is_verified { 0 } else { status.covered_bytes };
             notes.extend(

@@ -70,7 +70,8 @@ pub(crate) fn resolve(
         for path in if configured.is_empty() { vec![path] } else { configured } {
             let found = locate(&path, access)?;
             if found != [path.as_path()] {
-                let (path, found) = (path.display(), listed(&found));
+                let path = path.display();
+                let found = listed(&found);
                 if access == Access::Write {
                     return Err(Failure::Usage(format!(
                         "{path} is not a log directory, and nothing was changed; name the directory itself: {found}"
@@ -117,7 +118,8 @@ fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
     for dir in dirs.filter(|dir| seen.insert(dir.root().to_owned())) {
         match journal_status(&dir) {
             JournalStatus::Unapplied(partitions) => {
-                let (root, count) = (dir.root(), counted(partitions.len() as u64, "partition"));
+                let root = dir.root();
+                let count = counted(partitions.len() as u64, "partition");
                 let recover = CommandLine::new("recover").path(root);
                 let text = format!(
                     "this output lacks the last records of {count}, which are only in the store's journal"
@@ -135,8 +137,8 @@ fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
 pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Result<Vec<PathBuf>, Failure> {
     let list = |dir: &Path| children(dir).map_err(|error| unreadable(dir, &error));
     let is_segment = |file: &PathBuf| file_name(file).ends_with(".log") && is_partition_file(file_name(file));
-    let (paths, mut files) =
-        (Vec::from_iter(arguments.iter().flat_map(|argument| split(argument))), Vec::new());
+    let paths = Vec::from_iter(arguments.iter().flat_map(|argument| split(argument)));
+    let mut files = Vec::new();
     let mut partitions = Vec::from_iter(paths.iter().filter_map(|path| match path.is_dir() {
         true => has_partition_name(path).then(|| path.clone()),
         false => canonical(path).parent().filter(|parent| has_partition_name(parent)).map(Path::to_owned),
@@ -370,7 +372,9 @@ fn is_log_dir(entries: &[PathBuf]) -> bool {
 
 /// Returns the outermost log directories and partition directories at or below `top`.
 fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let (mut found, mut seen, mut hint) = (Vec::new(), HashSet::new(), None);
+    let mut found = Vec::new();
+    let mut seen = HashSet::new();
+    let mut hint = None;
     let mut queue = VecDeque::from([(top.to_owned(), 0)]);
     while let Some((path, depth)) = queue.pop_front() {
         // Skipping an unreadable directory could hide a broker.

@@ -155,7 +155,8 @@ pub(crate) fn partition_numbers(text: &str) -> Option<Vec<i32>> {
 
 /// Expands a list of partitions, such as `orders-0,3,5-7 payments-1`, into single `topic-N` names.
 pub(crate) fn topic_partitions(text: &str) -> Option<Vec<String>> {
-    let (mut names, mut topic) = (Vec::new(), None::<String>);
+    let mut names = Vec::new();
+    let mut topic = None::<String>;
     for item in text.split([',', ' ']).filter(|item| !item.is_empty()) {
         if let (Some(topic), Some(numbers)) = (&topic, partition_numbers(item)) {
             names.extend(numbers.iter().map(|number| format!("{topic}-{number}")));

@@ -106,7 +106,8 @@ fn parse_pattern(text: &str) -> Result<Regex, String> {
 
 /// Returns the time since the transaction started, or since the last update if none was started.
 pub(super) fn age_of(view: &TransactionView<'_>, now_ms: i64) -> Option<Duration> {
-    let (start_ms, update_ms) = (view.fields().start_timestamp_ms, view.fields().last_update_timestamp_ms);
+    let start_ms = view.fields().start_timestamp_ms;
+    let update_ms = view.fields().last_update_timestamp_ms;
     age(if start_ms >= 0 { start_ms } else { update_ms }, now_ms)
 }
 
@@ -162,7 +163,8 @@ impl<'a> Selection<'a> {
     }
 
     fn has_producer(&self, entry: EntryRef<'_>, view: &TransactionView<'_>) -> bool {
-        let (fields, current) = (view.fields(), view.fields().producer_id.0);
+        let fields = view.fields();
+        let current = fields.producer_id.0;
         if self.producer_ids.contains(&current) {
             return true;
         }
@@ -171,7 +173,8 @@ impl<'a> Selection<'a> {
             [("previous", fields.previous_producer_id.0), ("next", fields.next_producer_id.0)]
         {
             if other >= 0 && self.producer_ids.contains(&other) {
-                let (mut hints, id) = (self.hints.lock(), cut(&entry.id(), 200));
+                let mut hints = self.hints.lock();
+                let id = cut(&entry.id(), 200);
                 hints.insert(format!(
                     "{other} is the {role} producer id of {id}; list it with --producer-id {current}"
                 ));

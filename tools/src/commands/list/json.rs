@@ -22,7 +22,8 @@ pub(super) fn format(page: &Page, markers: &Markers, as_lines: bool, out: &mut V
         if !as_lines && (page.first_row > 0 || !out.is_empty()) {
             out.push(b',');
         }
-        let (start, markers) = (out.len(), markers.of(partition, entry.offset().0));
+        let start = out.len();
+        let markers = markers.of(partition, entry.offset().0);
         let view = entry.view().map_err(io::Error::other)?;
         if markers.is_some() || !fast_row(out, partition, entry, &view, &mut sorter) {
             out.truncate(start);

@@ -117,7 +117,8 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         if args.format == Format::Json {
             view.write_head(out, "transactions")?;
         }
-        let (rows, ids) = (write_rows(out)?, load.loaded.maps().map(|map| map.len() as u64).sum());
+        let rows = write_rows(out)?;
+        let ids = load.loaded.maps().map(|map| map.len() as u64).sum();
         match args.format {
             Format::Text => writeln!(out, "{} of {}", count(rows as u64), counted(ids, "id")),
             Format::Json => writeln!(out, "]}}"),

@@ -47,7 +47,8 @@ pub(super) fn write(
     select: impl Fn(&PartitionMap) -> Result<SortedEntries, Error> + Sync,
     format: impl Fn(&Page, &mut Vec<u8>) -> io::Result<()> + Sync,
 ) -> io::Result<usize> {
-    let (threads, format) = (pool.current_num_threads(), &format);
+    let threads = pool.current_num_threads();
+    let format = &format;
     let check_interrupt = || load.check_interrupt().map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
     // Returns the page's buffer for reuse.
     let mut write_page = |page: Receiver<io::Result<Vec<u8>>>| -> io::Result<Vec<u8>> {
@@ -71,7 +72,8 @@ pub(super) fn write(
         };
 
         // Only as many partitions as there are threads are selected at a time, which bounds the memory.
-        let (mut page, mut rows) = (Page::default(), 0);
+        let mut page = Page::default();
+        let mut rows = 0;
         for group in load.numbered_maps().chunks(threads) {
             check_interrupt()?;
             if rows == limit {

@@ -38,7 +38,9 @@ pub(super) fn format(
     out: &mut Vec<u8>,
 ) -> io::Result<()> {
     let columns = &COLUMNS[..COLUMNS.len() - usize::from(markers.is_none())];
-    let (mut cells, mut sorter, mut digits) = (Cells::default(), TopicSorter::default(), itoa::Buffer::new());
+    let mut cells = Cells::default();
+    let mut sorter = TopicSorter::default();
+    let mut digits = itoa::Buffer::new();
     columns.iter().for_each(|(heading, _)| cells.push(|text| text.push_str(heading)));
     for (partition, entry) in page.rows() {
         let view = entry.view().map_err(io::Error::other)?;
@@ -105,7 +107,8 @@ impl Cells {
 
 /// Appends `orders-0,3 payments-1`, truncated to the width of the column.
 fn push_partitions(text: &mut String, each_topic: impl FnOnce(&mut dyn FnMut(&[u8], &[i32]))) {
-    let (start, mut omitted) = (text.len(), 0);
+    let start = text.len();
+    let mut omitted = 0;
     each_topic(&mut |topic, ids| {
         let before = text.len();
         if omitted > 0 {
@@ -153,7 +156,8 @@ mod tests {
 
     #[test]
     fn columns_align_by_display_width() {
-        let (mut cells, mut out) = (Cells::default(), Vec::new());
+        let mut cells = Cells::default();
+        let mut out = Vec::new();
         for cell in ["1", "日本", "x", "100", "é", "y", "2", "", "z", "3", "a", ""] {
             cells.push(|text| text.push_str(cell));
         }

@@ -180,20 +180,9 @@ fn print(
             "the groups of a refused partition are missing; pass another replica, or --lenient",
         );
     }
+
     let named: BTreeSet<_> = args.groups.iter().cold_collect();
-    let threads = NonZero::new(loaded.threads).unwrap_or(NonZero::<usize>::MIN);
-    let by_partition = parallel_map(&loaded.partitions, threads, |outcome| {
-        let found = outcome.map().into_iter().flat_map(|map| map.groups());
-        let found = found.filter(|group| named.is_empty() || named.contains(&group.id));
-        let found = found.filter(|group| {
-            group.group_type.is_some() || !group.offsets.is_empty() || !group.pending.is_empty()
-        });
-        Vec::from_iter(
-            found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }),
-        )
-    })?;
-    let mut groups = Vec::from_iter(by_partition.into_iter().flatten());
-    groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
+    let mut groups = select_groups(loaded, &named)?;
     if named.is_empty()
         && let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition)
     {
@@ -206,6 +195,7 @@ fn print(
     if !args.list_groups {
         warn_about_share_groups(&groups, console);
     }
+
     let is_complete = view.coverage().iter().all(Coverage::is_complete) && doubts.is_empty();
     let mut problems = problems(args, &groups, &named);
     problems.extend_from_slice(doubts);
@@ -238,6 +228,7 @@ fn print(
         format if args.list_groups => rows::groups(out, &groups, format, &source),
         format => rows::offsets(out, &groups, args.pending, format, &source),
     };
+
     let status = if problems.is_empty() { Status::Fine } else { Status::FoundWrong };
     let mut status = console.finish(written, status.worst(view.status()))?;
     if let Some(ranges) = &ranges {
@@ -251,6 +242,25 @@ fn print(
             .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
     }
     Ok(status)
+}
+
+/// Returns the named groups, or all if none is named, sorted by id.
+fn select_groups(loaded: &LoadedOffsets, named: &BTreeSet<&String>) -> Result<Vec<Selected>, Failure> {
+    let threads = NonZero::new(loaded.threads).unwrap_or(NonZero::<usize>::MIN);
+    let by_partition = parallel_map(&loaded.partitions, threads, |outcome| {
+        let found = outcome.map().into_iter().flat_map(|map| map.groups());
+        let found = found.filter(|group| named.is_empty() || named.contains(&group.id));
+        let found = found.filter(|group| {
+            group.group_type.is_some() || !group.offsets.is_empty() || !group.pending.is_empty()
+        });
+        Vec::from_iter(
+            found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }),
+        )
+    })?;
+
+    let mut groups = Vec::from_iter(by_partition.into_iter().flatten());
+    groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
+    Ok(groups)
 }
 
 /// Describes the risk from a log without its start. `lost_start` is `None` for files, which cannot be compared with a coordinator.

@@ -30,7 +30,7 @@ const MEMBERS: [i16; 2] = [5, 19];
 const EVENT_PAUSE_MS: i64 = 300_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ChangeKind {
     /// The first commit that the log has, or the first after a deletion.
     First,
     Rewound,
@@ -44,7 +44,7 @@ enum Kind {
 #[serde(rename_all = "camelCase")]
 struct Change {
     timestamp_ms: i64,
-    change: Kind,
+    change: ChangeKind,
     group: String,
     topic: String,
     partition: i32,
@@ -59,14 +59,15 @@ struct History<'a> {
     selection: &'a Selection<'a>,
     positions: Positions,
     /// By group id.
-    groups: HashMap<Vec<u8>, Group>,
+    groups: HashMap<Vec<u8>, Membership>,
     changes: Vec<Change>,
     /// The time of the first record after the last gap.
     compacted_until_ms: Option<i64>,
 }
 
+/// The members of a group, at the point that the scan of the log has reached.
 #[derive(Default)]
-struct Group {
+struct Membership {
     has_classic_members: bool,
     /// The keys of the members' records.
     members: HashSet<Box<[u8]>>,
@@ -74,7 +75,7 @@ struct Group {
     has_had_members: bool,
 }
 
-impl Kind {
+impl ChangeKind {
     fn name(self) -> &'static str {
         match self {
             Self::First => "first",
@@ -85,7 +86,7 @@ impl Kind {
     }
 }
 
-impl Serialize for Kind {
+impl Serialize for ChangeKind {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.name())
     }
@@ -174,7 +175,7 @@ fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
 
 /// The time at which the last reset or deletion began.
 fn start_of_last_loss(changes: &[Change]) -> Option<i64> {
-    let losses = changes.iter().filter(|change| change.change != Kind::First);
+    let losses = changes.iter().filter(|change| change.change != ChangeKind::First);
     let mut times: Vec<_> = losses.map(|change| change.timestamp_ms).collect();
     times.cold_sort();
     let mut events = times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < EVENT_PAUSE_MS);
@@ -216,7 +217,7 @@ impl Pass for History<'_> {
     }
 }
 
-impl Group {
+impl Membership {
     fn update_members(&mut self, record_type: i16, key: &[u8], value: Option<&[u8]>) {
         if record_type == CLASSIC_GROUP {
             let group = value.and_then(|value| ClassicGroup::parse(value).ok());
@@ -235,17 +236,17 @@ impl Group {
     }
 
     /// Returns `None` for a consumer's progress.
-    fn classify(&self, Update { before, after, .. }: &Update<'_>) -> Option<Kind> {
+    fn classify(&self, Update { before, after, .. }: &Update<'_>) -> Option<ChangeKind> {
         let has_members = self.has_classic_members || !self.members.is_empty();
         // A member's transaction can end after it has left.
         let is_from_outside = !has_members && after.applied_at == after.log_offset;
         match (before.map(|before| before.offset), after.offset) {
             (Some(None), None) => None,
-            (_, None) => Some(Kind::Deleted),
-            (None | Some(None), Some(_)) => Some(Kind::First),
-            (Some(Some(from)), Some(to)) if to < from => Some(Kind::Rewound),
+            (_, None) => Some(ChangeKind::Deleted),
+            (None | Some(None), Some(_)) => Some(ChangeKind::First),
+            (Some(Some(from)), Some(to)) if to < from => Some(ChangeKind::Rewound),
             (Some(Some(from)), Some(to)) if to > from && self.has_had_members && is_from_outside => {
-                Some(Kind::Skipped)
+                Some(ChangeKind::Skipped)
             }
             (Some(Some(_)), Some(_)) => None,
         }

@@ -204,7 +204,8 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
 /// Returns the first offset to read, and narrows the coverage to it.
 fn start(from: Option<Start>, partition: &OpenPartition, coverage: &mut Coverage) -> Result<Offset, Failure> {
     let log = &partition.copy.log;
-    let (log_start, log_end) = (log.log_start_offset(), log.log_end_offset());
+    let log_start = log.log_start_offset();
+    let log_end = log.log_end_offset();
     let offset = match from {
         None | Some(Start::Earliest) => return Ok(log_start),
         Some(Start::Latest) => log_end,

@@ -156,7 +156,7 @@ pub(super) fn run(
     flags: &LatestFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    let mut run = Run {
+    let mut printer = LatestPrinter {
         request,
         flags,
         left: request.max_records.unwrap_or(u64::MAX),
@@ -176,17 +176,17 @@ pub(super) fn run(
             let partitions = TopicPartitions::find(&inputs.dirs, topic)?;
             // Refuses the directories of different clusters before any output.
             inputs.cluster()?;
-            run.may_hide_key = partitions.count.is_none();
-            let written = run.topic(&inputs, topic, &partitions, console);
-            run.raise(partitions.report(topic, console));
+            printer.may_hide_key = partitions.count.is_none();
+            let written = printer.topic(&inputs, topic, &partitions, console);
+            printer.raise(partitions.report(topic, console));
             flags.explain_dead_bytes(&inputs, topic, console);
             written
         }
         None => {
             let (inputs, name) = request.input.open_inputs(console)?;
             let (partition, coverage) = inputs.open_partition(&name, console)?;
-            let written = run.partition(&partition, coverage, console);
-            let written = written.and_then(|()| run.end_output(&mut *console.out));
+            let written = printer.partition(&partition, coverage, console);
+            let written = written.and_then(|()| printer.end_output(&mut *console.out));
             if written.is_ok() {
                 console.say(Style::Dim, partition.offsets());
                 flags.explain_dead_bytes(&inputs, &name.topic, console);
@@ -195,13 +195,13 @@ pub(super) fn run(
         }
     };
     if written.is_ok() {
-        run.conclude(console);
+        printer.conclude(console);
     }
-    console.finish(written, run.status)
+    console.finish(written, printer.status)
 }
 
-/// The progress through the partitions.
-struct Run<'a> {
+/// Prints the partitions one by one, and keeps what the closing messages and the exit status need.
+struct LatestPrinter<'a> {
     request: &'a Request<'a>,
     flags: &'a LatestFlags,
     /// The number of records that may still be printed.
@@ -221,7 +221,7 @@ struct Run<'a> {
     rows: Vec<(i32, Totals)>,
 }
 
-impl Run<'_> {
+impl LatestPrinter<'_> {
     /// Keeps the worst status.
     fn raise(&mut self, status: Status) {
         self.status = self.status.worst(status);

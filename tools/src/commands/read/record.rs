@@ -95,7 +95,8 @@ pub(super) struct ControlJson {
 impl<'a> RecordJson<'a> {
     pub(super) fn new(consumed: &ConsumedRecord<'a>, payload: Payload) -> Self {
         let ConsumedRecord { record, batch } = consumed;
-        let (producer_id, producer_epoch) = (batch.producer_id().0, batch.producer_epoch());
+        let producer_id = batch.producer_id().0;
+        let producer_epoch = batch.producer_epoch();
         if batch.is_control() {
             let (control, coordinator_epoch) = control(record);
             return Self::Control(ControlJson {

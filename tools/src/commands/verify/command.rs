@@ -104,7 +104,9 @@ fn check(
     flags: &LimitFlags,
     bar: Bar,
 ) -> Result<Report, Failure> {
-    let (cancel, threads, bar) = (cancel_on_interrupt()?, threads_or_cores(args.threads), Arc::new(bar));
+    let cancel = cancel_on_interrupt()?;
+    let threads = threads_or_cores(args.threads);
+    let bar = Arc::new(bar);
     let progress = &mut |progress: &VerifyProgress| {
         bar.bytes(progress.bytes, progress.bytes_total);
         bar.partitions(progress.partitions, progress.partitions_total);

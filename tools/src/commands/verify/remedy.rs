@@ -37,7 +37,8 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
         return Vec::new();
     }
 
-    let (path, name) = (&finding.path, finding.topic_partition.as_ref());
+    let path = &finding.path;
+    let name = finding.topic_partition.as_ref();
     let dirs = inputs.dirs.iter().filter(|dir| path.starts_with(dir.root()));
     let Some(dir) = dirs.max_by_key(|dir| dir.root()) else { return Vec::new() };
     let check_access = |path: &Path| {
@@ -55,8 +56,22 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
 
     let first = files.partitions.partition_point(|report| Some(&report.topic_partition) < name);
     let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
-    let remedy =
-        Remedy { finding, files, inputs, dir, origin, replicas: &files.partitions[first..][..count] };
+    choose_steps(&Remedy {
+        finding,
+        files,
+        inputs,
+        dir,
+        origin,
+        replicas: &files.partitions[first..][..count],
+    })
+}
+
+/// The kinds with a remedy of their own come first. The others depend on the program that wrote the directory.
+fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
+    let &Remedy { finding, files, inputs, dir, .. } = remedy;
+    let path = &finding.path;
+    let name = finding.topic_partition.as_ref();
+
     match (&finding.kind, remedy.origin) {
         (Kind::DiskFull(_), _) => vec![Step::run(
             "enlarge the volume, or delete files on it that are not Kafka's, then start the broker; delete no segment by \
@@ -198,7 +213,8 @@ impl Remedy<'_> {
         };
 
         let Finding { path, kind, .. } = self.finding;
-        let (partition, topic) = (word(&report.path), &report.topic_partition.topic);
+        let partition = word(&report.path);
+        let topic = &report.topic_partition.topic;
         match kind {
             Kind::QuorumState(_) => vec![
                 Step::run(

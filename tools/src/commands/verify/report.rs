@@ -82,8 +82,9 @@ impl Report {
 
     pub(super) fn file_row<'a>(&self, finding: &'a Finding) -> Row<'a> {
         let &Finding { severity, ref path, offset, position, is_repaired_at_start, ref kind, .. } = finding;
-        let (topic_partition, message, fields) =
-            (finding.topic_partition.as_ref(), kind.to_string(), fields(kind));
+        let topic_partition = finding.topic_partition.as_ref();
+        let message = kind.to_string();
+        let fields = fields(kind);
         Row {
             kind: kind.name(),
             severity,
@@ -100,14 +101,16 @@ impl Report {
         }
     }
 
-    fn cross_row<'a>(&self, finding: &'a Inconsistency) -> Row<'a> {
-        let &Inconsistency { severity, ref path, offset, .. } = finding;
+    /// Returns the name of the finding's kind, the transactional id, the message and the JSON fields.
+    fn describe<'a>(&self, finding: &'a Inconsistency) -> (&'static str, Option<&'a Vec<u8>>, String, Value) {
         let names =
             |partitions: &[TopicPartition]| partitions.iter().map(ToString::to_string).collect::<Vec<_>>();
         let shown = |partitions| cut(&names(partitions).join(" "), 100);
-        let (kind, id, message, fields) = match &finding.kind {
+
+        match &finding.kind {
             InconsistencyKind::Hanging(open) => {
-                let (id, epoch) = (open.transaction.producer_id.0, open.transaction.producer_epoch);
+                let id = open.transaction.producer_id.0;
+                let epoch = open.transaction.producer_epoch;
                 (
                     "hanging-transaction",
                     open.owner.as_ref().map(|owner| &owner.id),
@@ -123,7 +126,7 @@ impl Report {
                     Some(owner) => {
                         &format!("{}, with epoch {}", state_of(owner), owner.metadata.producer_epoch)
                     }
-                    None if severity == Severity::Error => {
+                    None if finding.severity == Severity::Error => {
                         "no transactional id has ever had that producer id"
                     }
                     None => {
@@ -152,7 +155,8 @@ impl Report {
                 )
             }
             InconsistencyKind::OngoingWithoutData(state, partitions) => {
-                let (id, epoch) = (state.metadata.producer_id.0, state.metadata.producer_epoch);
+                let id = state.metadata.producer_id.0;
+                let epoch = state.metadata.producer_epoch;
                 (
                     "ongoing-without-data",
                     Some(&state.id),
@@ -183,7 +187,12 @@ impl Report {
                 json!({ "partitionCount": assumed }),
             ),
             other => ("inconsistency", None, format!("{other:?}"), json!({})),
-        };
+        }
+    }
+
+    fn cross_row<'a>(&self, finding: &'a Inconsistency) -> Row<'a> {
+        let &Inconsistency { severity, ref path, offset, .. } = finding;
+        let (kind, id, message, fields) = self.describe(finding);
         let remedy = match &finding.kind {
             InconsistencyKind::Hanging(open) => hanging_remedy(open, &self.inputs),
             _ if severity == Severity::Note => Vec::new(),
@@ -196,7 +205,9 @@ impl Report {
                 CommandLine::new("describe-producers").path(path),
             )],
         };
-        let (topic_partition, id) = (finding.topic_partition.as_ref(), id.map(Vec::as_slice));
+
+        let topic_partition = finding.topic_partition.as_ref();
+        let id = id.map(Vec::as_slice);
         Row {
             kind,
             severity,

@@ -32,7 +32,8 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
             count(*notes)
         )?;
     }
-    let (errors, notes) = (report.errors(), report.notes());
+    let errors = report.errors();
+    let notes = report.notes();
     if errors + notes > 0 {
         writeln!(out)?;
     }

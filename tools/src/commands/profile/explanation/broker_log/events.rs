@@ -164,7 +164,8 @@ pub(super) fn numbers<T: FromStr + Copy + Default, const N: usize>(
     for (label, number) in labels.iter().zip(&mut numbers) {
         let value = rest.strip_prefix(label)?;
         let (digits, tail) = value.split_at(value.bytes().take_while(u8::is_ascii_digit).count());
-        (*number, rest) = (digits.parse().ok()?, tail);
+        *number = digits.parse().ok()?;
+        rest = tail;
     }
     Some(numbers)
 }

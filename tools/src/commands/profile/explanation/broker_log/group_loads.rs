@@ -26,7 +26,9 @@ impl Scheduled {
 
 /// Returns the loads of one broker from its events, which are in order.
 pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
-    let (mut queues, mut loads, mut now) = (BTreeMap::<i32, Vec<Scheduled>>::new(), Vec::new(), None);
+    let mut queues = BTreeMap::<i32, Vec<Scheduled>>::new();
+    let mut loads = Vec::new();
+    let mut now = None;
     for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
         now = if event == Event::Restarted { time.or(now) } else { time };
         let stop = |scheduled: &mut Scheduled| _ = scheduled.stopped.get_or_insert(now);
@@ -66,10 +68,14 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
     let mut load = Load { partition, start: now, records, failed: step == Step::Failed, ..Load::default() };
     match (times_ms, own.filter(|own| own.at.is_some())) {
         (Some((total_ms, wait_ms)), _) => {
-            (load.total_ms, load.wait_ms) = (total_ms.into(), wait_ms.into());
+            load.total_ms = total_ms.into();
+            load.wait_ms = wait_ms.into();
             load.start = now.map(|now| Time { ms: now.ms - load.total_ms, ..now });
         }
-        (None, Some(own)) => (load.start, load.total_ms) = (own.at, elapsed_ms(own.at, now)),
+        (None, Some(own)) => {
+            load.start = own.at;
+            load.total_ms = elapsed_ms(own.at, now);
+        }
         (None, None) if load.failed => {}
         (None, None) => load.outcome = Outcome::Unfinished,
     }

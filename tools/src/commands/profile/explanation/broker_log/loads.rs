@@ -97,14 +97,16 @@ impl Tracker {
             Event::Loading { partition, epoch } => {
                 self.begin(partition, epoch, time);
                 if let Some(pending) = self.pending.get_mut(&partition).filter(|it| it.epoch == epoch) {
-                    (pending.loading, pending.previous) = (Some(time), None);
+                    pending.loading = Some(time);
+                    pending.previous = None;
                 }
             }
             Event::Failed => self.is_failing = true,
             Event::Finished { partition, ids, total_ms, wait_ms } => {
                 let start = time.map(|time| Time { ms: time.ms - i64::from(total_ms), ..time });
-                let (total_ms, wait_ms, failed) =
-                    (total_ms.into(), wait_ms.into(), mem::take(&mut self.is_failing));
+                let total_ms = total_ms.into();
+                let wait_ms = wait_ms.into();
+                let failed = mem::take(&mut self.is_failing);
                 self.finish(
                     Load { partition, start, ids, total_ms, wait_ms, failed, ..Load::default() },
                     time,
@@ -182,7 +184,8 @@ impl Tracker {
         };
 
         if let Some((index, finished)) = pending.finished {
-            let (load, install_ms) = (&mut self.loads[index], elapsed_ms(finished, time));
+            let load = &mut self.loads[index];
+            let install_ms = elapsed_ms(finished, time);
             let is_paired = self.has_completions && pending.epoch != UNKNOWN_EPOCH;
             if outcome == Outcome::Finished && (HOUR_MS..HOUR_MS + 60_000).contains(&install_ms) {
                 // Daylight saving time began.
@@ -195,7 +198,8 @@ impl Tracker {
         }
 
         // Without a "Finished" message, only the times of the lines show how long the load ran.
-        let (start, total_ms) = (pending.elected, elapsed_ms(pending.elected, time));
+        let start = pending.elected;
+        let total_ms = elapsed_ms(pending.elected, time);
         let wait_ms = pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading).min(total_ms));
         let outcome = if start.is_some() { outcome } else { Outcome::Unfinished };
         self.loads.push(Load { partition, start, total_ms, wait_ms, outcome, ..Load::default() });

@@ -76,15 +76,16 @@ pub(crate) struct Lockout {
 impl Lockout {
     /// Returns the longest lockout. A load that fails after a resignation or a shutdown locks nothing out.
     pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
-        let (mut open, mut ended) = (BTreeMap::new(), Vec::new());
+        let mut open = BTreeMap::new();
+        let mut ended = Vec::new();
         for window in windows {
             for load in window
                 .partitions
                 .iter()
                 .filter(|load| matches!(load.outcome, Outcome::Finished | Outcome::Ignored))
             {
-                let (partition, start) =
-                    (load.partition, window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds));
+                let partition = load.partition;
+                let start = window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds);
                 if load.failed {
                     open.entry(partition)
                         .or_insert((Self { partition, broker: window.broker, seconds: None }, start));
@@ -115,7 +116,6 @@ pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Lo
             // The loader can outrun the elections, which leaves short gaps.
             b_start.ms <= end_ms + if b_start.is_coarse { 1100 } else { 100 }
         }
-
         // Without times, a long wait in the queue shows that a load followed the previous one.
         (None, None) => a.partition != b.partition && b.wait_ms >= a.total_ms / 2,
         _ => false,
