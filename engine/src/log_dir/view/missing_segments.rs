@@ -47,9 +47,18 @@ impl LogDir {
     /// # Errors
     /// As [`listing`](Self::listing).
     pub fn missing_records(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
+        self.all_missing_records(partition).map(most_certain)
+    }
+
+    /// As [`missing_records`](Self::missing_records), with a range for each kind of evidence. A log can have lost both its
+    /// first and its last segments, for example.
+    ///
+    /// # Errors
+    /// As [`listing`](Self::listing).
+    pub fn all_missing_records(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
         let mut found = self.find_missing(partition);
         for pause in RECHECK_PAUSES_MS {
-            if matches!(found, Ok(None)) || pause > 0 && !self.is_held() {
+            if found.as_ref().is_ok_and(Vec::is_empty) || pause > 0 && !self.is_held() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(pause));
@@ -82,7 +91,7 @@ impl LogDir {
         let entries = pinned.list(&partition.path).map_err(Error::io("list", &partition.path))?;
         let evidence = Evidence::read(self, &partition, &entries);
         match evidence.check(&SegmentEnds::new(self, log, segment_ends), Some(end), has_gaps) {
-            Ok(None) => Ok(None),
+            Ok(found) if found.is_empty() => Ok(None),
             // The log may have changed since the scan.
             _ => self.missing_records(&partition),
         }
@@ -95,10 +104,10 @@ impl LogDir {
     ) -> Result<Option<MissingRecords>, Error> {
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
-        evidence.check(&SegmentEnds::new(self, &log, &[]), None, true)
+        evidence.check(&SegmentEnds::new(self, &log, &[]), None, true).map(most_certain)
     }
 
-    fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
+    fn find_missing(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
@@ -106,6 +115,11 @@ impl LogDir {
         let end = ends.before(log.segments.len())?;
         evidence.check(&ends, end, true)
     }
+}
+
+/// The first loss that a power failure cannot explain, or else the first of all.
+fn most_certain(found: Vec<MissingRecords>) -> Option<MissingRecords> {
+    found.into_iter().min_by_key(|missing| missing.may_be_unflushed)
 }
 
 /// The end offsets of a log's segments. Each is read at most once.
@@ -165,7 +179,7 @@ impl<'a> Evidence<'a> {
         ends: &SegmentEnds<'_>,
         end: Option<Offset>,
         has_gaps: bool,
-    ) -> Result<Option<MissingRecords>, Error> {
+    ) -> Result<Vec<MissingRecords>, Error> {
         let log = ends.log;
         let mut found: Vec<_> = end.and_then(|end| self.lost_end(log, end)).into_iter().collect();
         found.extend(self.orphan_index(ends)?);
@@ -182,7 +196,7 @@ impl<'a> Evidence<'a> {
 
         // This comes last, because Kafka's retention can leave the same evidence, which should not hide a real loss.
         found.extend(self.lost_start(log));
-        Ok(found.into_iter().min_by_key(|missing| missing.may_be_unflushed))
+        Ok(found)
     }
 
     fn lost_end(&self, log: &LogListing, end: Offset) -> Option<MissingRecords> {

@@ -81,14 +81,10 @@ impl Directories {
                 };
 
                 // A log that has lost its first files only seems to start late.
-                if finds_losses && let Some(loss) = file_loss(dir, partition, start) {
-                    start = start.min(loss.offsets.start);
-                    known.file_losses.push(FileLoss::missing(
-                        dir,
-                        partition,
-                        loss.offsets.start,
-                        &loss.evidence,
-                    ));
+                let losses = if finds_losses { file_losses(dir, partition, start) } else { Vec::new() };
+                for MissingRecords { offsets, evidence, .. } in losses {
+                    start = start.min(offsets.start);
+                    known.file_losses.push(FileLoss::missing(dir, partition, offsets.start, &evidence));
                 }
                 known.add_log_start(node_id(dir), start.0);
             }
@@ -169,12 +165,13 @@ impl Directories {
 
 /// The records that a broker's partition has lost, if the broker is running or they are before `log_start`. The load reports
 /// any other loss.
-fn file_loss(dir: &LogDir, partition: &PartitionDir, log_start: Offset) -> Option<MissingRecords> {
+fn file_losses(dir: &LogDir, partition: &PartitionDir, log_start: Offset) -> Vec<MissingRecords> {
     if !dir.is_held() && log_start.0 == 0 || Origin::of(dir) != Origin::Broker {
-        return None;
+        return Vec::new();
     }
-    let loss = dir.missing_records(partition).ok()??;
-    (dir.is_held() || loss.offsets.start < log_start).then_some(loss)
+    let mut losses = dir.all_missing_records(partition).unwrap_or_default();
+    losses.retain(|loss| dir.is_held() || loss.offsets.start < log_start);
+    losses
 }
 
 pub(crate) fn node_id(dir: &LogDir) -> Option<i32> {

@@ -124,6 +124,25 @@ fn files_that_were_deleted_under_a_running_broker_are_saved_from_the_cluster_and
 }
 
 #[test]
+fn one_loss_does_not_hide_another_from_the_steps() {
+    let node = node();
+    remove(&node, 0, &["log", "index", "timeindex"]);
+    remove(&node, 20, &["log"]);
+    let lock = start(&node);
+    let run = node.run("profile --runs 0 --details").expect(1);
+    assert_says(&run, &[LIVE_EXPORT]);
+    assert!(!run.text().contains("Retention") && !run.text().contains(COMMIT_AGAIN), "{}", run.text());
+
+    // The cluster cannot read a shortened file.
+    shorten(&node, 10, 0);
+    node.write(&file(15, "log"), segment(15, &[commit("billing", 15, 1)]));
+    assert_says(&node.run("profile --runs 0 --details").expect(1), &[COMMIT_AGAIN]);
+
+    drop(lock);
+    assert!(!node.run("profile --runs 0 --details").expect(1).text().contains("Retention"));
+}
+
+#[test]
 fn offsets_in_a_file_that_was_shortened_under_a_running_broker_are_committed_again_from_memory() {
     for bytes in [0, 70] {
         let node = node();
