@@ -106,8 +106,16 @@ fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
         bytes[at] ^= 1;
         fs::write(path, bytes).unwrap();
     }
-    let (stopped, _lock) = (errors(&[&root]), hold(&root));
-    assert_eq!(errors(&[&root]), stopped);
+    let stopped = errors(&[&root]);
+    let _lock = hold(&root);
+
+    // Under a running broker, the same repair follows the steps that save the coordinator's state.
+    let mut running = errors(&[&root]);
+    for finding in &mut running {
+        let saving: Vec<_> = finding["remedy"].as_array_mut().unwrap().drain(..3).collect();
+        assert!(saving[0]["action"].as_str().unwrap().ends_with("skip to the step that stops this broker"));
+    }
+    assert_eq!(running, stopped);
     assert_eq!((stopped.len(), &stopped[0]["remedy"]), (2, &stopped[1]["remedy"]));
     follow(&stopped[0], "mv ");
     run("verify", &[&root]).expect(0);

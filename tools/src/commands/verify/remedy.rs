@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::inspect::{Assignments, Diagnosis, Origin};
 use redrive::internals::{ColdCollect, ColdSort};
+use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::{LEADER_EPOCHS, META_PROPERTIES};
-use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 
-use super::startup::{is_log_damaged, is_metadata};
+use super::startup::{is_log_damaged, is_metadata, partition_dir};
 use super::{retention, running_broker};
 use crate::commands::facts::{Directories, METADATA_TOPIC};
 use crate::commands::find_hanging::{Step, advice};
@@ -454,10 +454,6 @@ fn offset_index(file: &Path) -> PathBuf {
         Some(state) if state == "swap" => file.with_extension("").with_extension("index.swap"),
         _ => file.with_extension("index"),
     }
-}
-
-fn partition_dir(report: &PartitionReport) -> PartitionDir {
-    PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() }
 }
 
 fn export(partition: &Path) -> CommandLine {

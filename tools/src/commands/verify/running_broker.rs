@@ -4,12 +4,14 @@
 //! Every repair stops it, so they must be saved first.
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
-use redrive::log_dir::PartitionDir;
 
-use super::startup::{is_log_damaged, is_metadata};
+use super::startup::{is_log_damaged, is_metadata, partition_dir};
 use crate::commands::facts::{Directories, FileLoss, LostFiles};
 use crate::commands::find_hanging::{Connection, Step};
 use crate::input::coordinator::Coordinator;
+
+const SKIP_SAVING: &str = "if another broker has the partition in sync, and verify finds no error in it there, the state is \
+                           safe: skip to the step that stops this broker";
 
 /// Returns the whole remedy for a finding, given the steps that `repair` its log once the broker has stopped.
 pub(super) fn save_first(
@@ -49,15 +51,20 @@ pub(super) fn save_first(
     // One restart serves all partitions of a coordinator's topic, so they share their steps.
     match LostFiles::new(of, &losses_of(&|report| report.topic_partition.topic == name.topic)) {
         Some(lost) if lost.is_only_deleted => lost.steps(&connection),
-        Some(lost) => lost.save_steps(&connection).into_iter().chain(repair).collect(),
+        Some(lost) => {
+            // Saving stops the clients, which a single damaged replica of several does not call for.
+            let mut replicas = files.partitions.iter().filter(|report| report.topic_partition == *name);
+            let is_only_replica = replicas.any(|report| inputs.is_only_replica(&partition_dir(report)));
+            let shortcut = (!is_only_replica).then(|| Step::new(SKIP_SAVING));
+            shortcut.into_iter().chain(lost.save_steps(&connection)).chain(repair).collect()
+        }
         None => repair,
     }
 }
 
 /// The signs of lost records in a partition, if its broker is running.
 fn losses(report: &PartitionReport, inputs: &Directories) -> Vec<FileLoss> {
-    let partition =
-        PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() };
+    let partition = partition_dir(report);
     let Some(dir) = inputs.dir_of(&partition).filter(|dir| dir.is_held()) else { return Vec::new() };
     let loss = |finding: &Finding| match &finding.kind {
         Kind::MissingRecords { offsets, evidence } => {

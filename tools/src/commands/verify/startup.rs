@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, Severity, VerifyReport};
+use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::inspect::{CrossCheck, InconsistencyKind};
 use redrive::log::SegmentInfo;
 use redrive::log_dir::{LogDir, PartitionDir};
@@ -172,4 +172,8 @@ pub(super) fn is_log_damaged(finding: &Finding) -> bool {
         Kind::SnapshotBeyondLog { .. } | Kind::EpochBeyondLog { .. } => !finding.is_repaired_at_start,
         _ => false,
     }
+}
+
+pub(super) fn partition_dir(report: &PartitionReport) -> PartitionDir {
+    PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() }
 }
