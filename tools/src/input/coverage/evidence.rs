@@ -106,10 +106,14 @@ impl Evidence {
         coverage.count_deleted_as_state();
         let skipped = &stats.skipped;
         if skipped.any() {
-            let message = format!(
-                "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
-                skipped.batches, skipped.records, skipped.bytes
-            );
+            let message = match (skipped.batches + skipped.records + skipped.bytes, skipped.places.first()) {
+                // Missing records leave nothing to skip.
+                (0, Some(place)) => place.reason.clone(),
+                _ => format!(
+                    "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
+                    skipped.batches, skipped.records, skipped.bytes
+                ),
+            };
             let first = skipped.places.iter().map(|place| place.offset).min();
             coverage.add(Reason::Unreadable, first..None, message);
         }
