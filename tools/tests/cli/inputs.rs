@@ -325,14 +325,12 @@ fn the_decompression_limit_is_configurable() {
 }
 
 #[test]
-fn read_refers_old_message_formats_to_dump() {
+fn read_prints_an_old_message_without_key_or_value() {
     let sandbox = Sandbox::new();
     // Offset, length, CRC, magic 1, attributes, timestamp, null key and null value.
     let message =
         [&[0; 8][..], &22_u32.to_be_bytes(), &0xcc2f_79d9_u32.to_be_bytes(), &[1, 0], &[0; 8], &[0xff; 8]];
     fs::create_dir(sandbox.path("old-0")).unwrap();
     fs::write(sandbox.path("old-0").join(SEGMENT), message.concat()).unwrap();
-    let said = sandbox.run("read old-0").expect(3).stderr;
-    assert!(said.contains("support"), "{said}");
-    sandbox.run(said.lines().find_map(|line| line.split_once("run: redrive ")).unwrap().1).expect(0);
+    assert!(sandbox.run("read old-0").expect(0).text().contains("null: null"));
 }
