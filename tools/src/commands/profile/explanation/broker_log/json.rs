@@ -21,7 +21,7 @@ enum InToken {
     String,
     /// After a backslash.
     Escape,
-    /// In `\uXXXX`, after this many digits with this value.
+    /// In a `\u` escape, after this many digits with this value.
     Unicode(u32, u32),
 }
 
