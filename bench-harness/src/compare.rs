@@ -3,18 +3,19 @@
 //! Each row is a sample of times. If both runs measured read bandwidth, times are divided by the read time of the same
 //! round, so that a slower machine is not a regression. Each row gets:
 //!
-//! 1. A slowdown: the median of all ratios of a time in B to a time in A (the Hodges–Lehmann estimate on logarithms).
-//! 2. A p-value from the exact one-sided Mann–Whitney test, which assumes no distribution, with Holm's correction for
-//!    the number of rows.
+//! 1. A slowdown with its 95% interval: the median of all ratios of a time in B to a time in A, as for any two cases that did
+//!    not run in the same rounds.
+//! 2. A p-value from the one-sided Mann–Whitney test, from which that interval comes, with Holm's correction for the number of rows.
 //!
-//! A regression is a slowdown of at least 2 % with p below 5 %. Detecting one takes at least 4 repeats per run for one
+//! A regression is a slowdown of at least 2 % with p below 5 %. The interval has no such correction, so among many rows a few
+//! intervals may exclude 1 without a regression. Detecting a regression takes at least 4 repeats per run for one
 //! row, and 5 for up to twelve rows. The verdict names rows with too few.
 
 use std::fmt::Write as _;
 
 use crate::facts::Facts;
 use crate::matrix::result::{Loader, Row, RunResult};
-use crate::spread::Spread;
+use crate::statistics::{MedianRatio, RankSum};
 use crate::suite::{Case, Results};
 
 /// Minimum slowdown that is reported, as a fraction.
@@ -68,71 +69,133 @@ impl Verdict {
         self.is_other_answer || self.changes.iter().any(Change::is_regression)
     }
 
-    /// Formats the result as text.
+    /// Formats the result as text. [`RunComparison::text`] also has each row's interval.
     pub fn text(&self) -> String {
+        self.text_with(&[])
+    }
+
+    /// Formats the result, with the bounds of each change for which `ratios` has them.
+    fn text_with(&self, ratios: &[MedianRatio]) -> String {
         let mut out = String::new();
         let width = self.changes.iter().map(|change| change.row.len()).max().unwrap_or(0);
-        for change in &self.changes {
+        let percent = |ratio: f64| (ratio - 1.0) * 100.0;
+        for (number, change) in self.changes.iter().enumerate() {
             let word = match change {
                 _ if change.is_regression() => "SLOWER",
                 _ if change.is_improvement() => "faster",
                 _ if !change.could_tell => "too few repeats to tell",
                 _ => "within noise",
             };
-            let (percent, p) = ((change.ratio - 1.0) * 100.0, change.p_slower.min(change.p_faster));
-            let _ = writeln!(out, "{:width$}  {percent:+6.1} %  p {p:.3}  {word}", change.row);
+            let p = change.p_slower.min(change.p_faster);
+            let _ = write!(out, "{:width$}  {:+6.1} %  p {p:.3}  {word}", change.row, percent(change.ratio));
+            if let Some(&MedianRatio { low, high, bounds, .. }) = ratios.get(number) {
+                let ends = format!("{:+.1} % … {:+.1} %", percent(low), percent(high));
+                out += &bounds.in_parentheses((low < high).then_some(ends));
+            }
+            out.push('\n');
         }
+
         for difference in &self.differences {
             let _ = writeln!(out, "note: {difference}");
         }
         let what = if self.is_relative { "times relative to the read baseline" } else { "times" };
+        let _ = writeln!(out, "verdict: {} ({what})", self.conclusion());
+        out
+    }
+
+    fn conclusion(&self) -> String {
         let slower = self.changes.iter().filter(|change| change.is_regression()).count();
         let silent = self.changes.iter().filter(|change| !change.could_tell).count();
-        let verdict = match (self.is_other_answer, slower, self.changes.len()) {
+        match (self.is_other_answer, slower, self.changes.len()) {
             (true, ..) => "the answers differ".to_owned(),
             (_, _, 0) => "the runs have no row in common".to_owned(),
             (_, 0, _) if silent > 0 => format!("no regression seen, but {silent} rows cannot tell"),
             (_, 0, rows) => format!("no regression in {rows} rows"),
             (_, slower, rows) => format!("regression in {slower} of {rows} rows"),
-        };
-        let _ = writeln!(out, "verdict: {verdict} ({what})");
-        out
-    }
-}
-
-/// Compares run `b` with run `a`, which came before.
-pub fn compare(a: &RunResult, b: &RunResult) -> Verdict {
-    let is_same_log = a.data.data == b.data.data && a.data.now_ms == b.data.now_ms;
-    let mut differences = differences(&a.machine, &b.machine);
-    differences.extend(differ("the log", (&a.data.data, a.data.now_ms), (&b.data.data, b.data.now_ms)));
-    for (name, run) in [("the first", a), ("the second", b)] {
-        let bad = run.rows.iter().flat_map(|row| &row.samples).filter(|s| s.invalid.is_some()).count();
-        if bad > 0 {
-            differences.push(format!("{bad} repeats of {name} run are invalid and were left out"));
         }
     }
-    let is_relative = [a, b].iter().all(|run| run.rows.iter().any(|row| row.key.loader == Loader::Read));
-    let changes = changes(b.rows.iter().filter(|row| row.key.loader != Loader::Read).filter_map(|row| {
-        let before = a.rows.iter().find(|before| before.key == row.key)?;
-        Some((row.key.to_string(), times(a, before, is_relative), times(b, row, is_relative)))
-    }));
-    let (found_a, found_b) = (a.answers(), b.answers());
-    let is_same_answer = found_a.is_empty() || found_b.is_empty() || found_a == found_b;
-    let is_other_answer = found_b.len() > 1 || is_same_log && !is_same_answer;
-    Verdict { changes, differences, is_other_answer, is_relative }
 }
 
-/// Compares two results of one scenario of `bench all`. A failure of `b` counts as a different answer.
+/// A [`Verdict`], and the uncertainty of each of its changes.
+#[derive(Clone, Debug)]
+pub struct RunComparison {
+    /// The changes, and whether B is worse.
+    pub verdict: Verdict,
+    /// The ratio of each change, in the same order.
+    ratios: Vec<MedianRatio>,
+}
+
+impl RunComparison {
+    /// Compares run `b` of `bench run` with run `a`, which came before.
+    pub fn of_runs(a: &RunResult, b: &RunResult) -> Self {
+        let mut differences = differences(&a.machine, &b.machine);
+        differences.extend(differ("the log", (&a.data.data, a.data.now_ms), (&b.data.data, b.data.now_ms)));
+        for (name, run) in [("the first", a), ("the second", b)] {
+            let samples = run.rows.iter().flat_map(|row| &row.samples);
+            let invalid = samples.filter(|sample| sample.invalid.is_some()).count();
+            if invalid > 0 {
+                differences.push(format!("{invalid} repeats of {name} run are invalid and were left out"));
+            }
+        }
+
+        let is_relative = [a, b].iter().all(|run| run.rows.iter().any(|row| row.key.loader == Loader::Read));
+        let mut rows = Vec::new();
+        for row in b.rows.iter().filter(|row| row.key.loader != Loader::Read) {
+            if let Some(earlier) = a.rows.iter().find(|earlier| earlier.key == row.key) {
+                let before = times(a, earlier, is_relative);
+                let after = times(b, row, is_relative);
+                rows.push(RowTimes { name: row.key.to_string(), before, after });
+            }
+        }
+        let (changes, ratios) = test_rows(rows);
+
+        // Different logs have different answers, but the loaders of one run must always agree.
+        let is_same_log = a.data.data == b.data.data && a.data.now_ms == b.data.now_ms;
+        let answers_a = a.answers();
+        let answers_b = b.answers();
+        let is_same_answer = answers_a.is_empty() || answers_b.is_empty() || answers_a == answers_b;
+        let is_other_answer = answers_b.len() > 1 || is_same_log && !is_same_answer;
+        Self { verdict: Verdict { changes, differences, is_other_answer, is_relative }, ratios }
+    }
+
+    /// Compares two results of one scenario of `bench all`. A failure of `b` counts as a different answer.
+    pub fn of_results(a: &Results, b: &Results) -> Self {
+        let mut differences = differences(&a.machine, &b.machine);
+        differences.extend(differ("the size", &a.size, &b.size));
+        differences.extend(b.error.clone());
+
+        let mut rows = Vec::new();
+        for case in &b.cases {
+            if let Some(earlier) = a.case(&case.name) {
+                rows.push(RowTimes { name: case.name.clone(), before: costs(earlier), after: costs(case) });
+            }
+        }
+        let (changes, ratios) = test_rows(rows);
+
+        let is_other_answer = b.error.is_some();
+        Self { verdict: Verdict { changes, differences, is_other_answer, is_relative: false }, ratios }
+    }
+
+    /// Formats the verdict as text, with each row's interval, or else its number of samples and its range.
+    pub fn text(&self) -> String {
+        self.verdict.text_with(&self.ratios)
+    }
+}
+
+/// Returns the verdict of [`RunComparison::of_runs`].
+pub fn compare(a: &RunResult, b: &RunResult) -> Verdict {
+    RunComparison::of_runs(a, b).verdict
+}
+
+/// Returns the verdict of [`RunComparison::of_results`].
 pub fn compare_results(a: &Results, b: &Results) -> Verdict {
-    let mut differences = differences(&a.machine, &b.machine);
-    differences.extend(differ("the size", &a.size, &b.size).into_iter().chain(b.error.clone()));
-    let costs = |case: &Case| {
-        let values = case.valid().map(|(_, value)| value).filter(|value| *value > 0.0);
-        values.map(|value| if case.unit.is_rate() { value.recip() } else { value }).collect()
-    };
-    let rows =
-        b.cases.iter().filter_map(|case| Some((case.name.clone(), costs(a.case(&case.name)?), costs(case))));
-    Verdict { changes: changes(rows), differences, is_other_answer: b.error.is_some(), is_relative: false }
+    RunComparison::of_results(a, b).verdict
+}
+
+/// Returns the positive samples of a case, with rates inverted so that more is always worse.
+fn costs(case: &Case) -> Vec<f64> {
+    let positive = case.valid_values().into_iter().filter(|value| *value > 0.0);
+    positive.map(|value| if case.unit.is_rate() { value.recip() } else { value }).collect()
 }
 
 fn differ<T: PartialEq + std::fmt::Debug>(what: &str, a: T, b: T) -> Option<String> {
@@ -149,20 +212,34 @@ fn differences(a: &Facts, b: &Facts) -> Vec<String> {
     all.into_iter().flatten().collect()
 }
 
-/// Tests each row, given as its name and its times before and after.
-fn changes(rows: impl Iterator<Item = (String, Vec<f64>, Vec<f64>)>) -> Vec<Change> {
-    let rows: Vec<_> = rows.filter_map(|row| Some((ratio(&row.1, &row.2)?, row))).collect();
-    let count = rows.len() as f64;
-    let mut changes = Vec::from_iter(rows.into_iter().map(|(ratio, (row, before, after))| Change {
-        row,
-        ratio,
-        p_slower: p_greater(&before, &after),
-        p_faster: p_greater(&after, &before),
-        could_tell: count / orders(before.len(), after.len()).iter().sum::<f64>() < ERROR_MAX,
-    }));
+/// The samples of one row in both runs.
+struct RowTimes {
+    name: String,
+    before: Vec<f64>,
+    after: Vec<f64>,
+}
+
+/// Returns the change and the ratio of each row that has samples in both runs.
+fn test_rows(rows: Vec<RowTimes>) -> (Vec<Change>, Vec<MedianRatio>) {
+    let with_ratio = |row: RowTimes| Some((MedianRatio::of_groups(&row.after, &row.before)?, row));
+    let (ratios, rows): (Vec<_>, Vec<_>) = rows.into_iter().filter_map(with_ratio).unzip();
+
+    let mut changes = Vec::new();
+    for (ratio, RowTimes { name, before, after }) in ratios.iter().zip(rows) {
+        // The p-value is smallest if every sample of one run is above every sample of the other.
+        let smallest_p = RankSum::new(before.len(), after.len()).at_least(before.len() * after.len());
+        changes.push(Change {
+            row: name,
+            ratio: ratio.median,
+            p_slower: RankSum::p_greater(&before, &after),
+            p_faster: RankSum::p_greater(&after, &before),
+            could_tell: smallest_p * (ratios.len() as f64) < ERROR_MAX,
+        });
+    }
+
     holm(&mut changes, |change| &mut change.p_slower);
     holm(&mut changes, |change| &mut change.p_faster);
-    changes
+    (changes, ratios)
 }
 
 /// Returns the valid times, relative to the read baseline if the row has one.
@@ -173,53 +250,15 @@ fn times(run: &RunResult, row: &Row, is_relative: bool) -> Vec<f64> {
     }
 }
 
-/// The median of all ratios of a time after to a time before.
-fn ratio(before: &[f64], after: &[f64]) -> Option<f64> {
-    let ratios = before.iter().flat_map(|before| after.iter().map(move |after| (after / before).ln()));
-    Spread::of(ratios).map(|spread| spread.median.exp())
-}
-
-/// Returns the one-sided p-value that `after` is greater than `before`.
-fn p_greater(before: &[f64], after: &[f64]) -> f64 {
-    // Ties count as half, rounded conservatively.
-    let halves: usize = before
-        .iter()
-        .flat_map(|before| {
-            after.iter().map(move |after| usize::from(after > before) + usize::from(after >= before))
-        })
-        .sum();
-    let orders = orders(before.len(), after.len());
-    let all: f64 = orders.iter().sum();
-    orders.iter().skip(halves / 2).sum::<f64>() / all
-}
-
-/// Counts the orderings of m and n values by their U statistic, from 0 to m × n.
-fn orders(m: usize, n: usize) -> Vec<f64> {
-    // The largest value adds 0 to U if it is in the first group, and m if it is in the second.
-    let mut shorter = vec![vec![1.0]; m + 1];
-    for of_second in 1..=n {
-        let mut rows: Vec<Vec<f64>> = vec![vec![1.0]];
-        for of_first in 1..=m {
-            let mut counts = vec![0.0; of_first * of_second + 1];
-            for (pairs, count) in rows[of_first - 1].iter().enumerate() {
-                counts[pairs] += count;
-            }
-            for (pairs, count) in shorter[of_first].iter().enumerate() {
-                counts[pairs + of_first] += count;
-            }
-            rows.push(counts);
-        }
-        shorter = rows;
-    }
-    shorter.swap_remove(m)
-}
-
-/// Applies Holm's correction for multiple comparisons.
+/// Applies Holm's correction for multiple comparisons to the p-value that `p` selects.
 fn holm(changes: &mut [Change], p: impl Fn(&mut Change) -> &mut f64) {
-    let mut all: Vec<&mut f64> = changes.iter_mut().map(p).collect();
-    all.sort_by(|x, y| x.total_cmp(y));
-    let (count, mut floor) = (all.len(), 0.0_f64);
-    for (rank, value) in all.into_iter().enumerate() {
+    let mut values: Vec<&mut f64> = changes.iter_mut().map(p).collect();
+    values.sort_by(|x, y| x.total_cmp(y));
+
+    // A corrected value is never below that of a smaller p-value.
+    let count = values.len();
+    let mut floor = 0.0_f64;
+    for (rank, value) in values.into_iter().enumerate() {
         floor = floor.max(*value * (count - rank) as f64).min(1.0);
         *value = floor;
     }
@@ -323,9 +362,22 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_row_has_an_interval_from_six_repeats_and_a_range_below() {
+        let mut noise = Noise(77);
+        for (repeats, bounds) in [(6, " (95% CI "), (5, " (5 samples, range ")] {
+            let comparison =
+                RunComparison::of_runs(&run(&mut noise, repeats, 1.0), &run(&mut noise, repeats, 1.5));
+            let text = comparison.text();
+            assert_eq!(text.matches(bounds).count(), 9, "{text}");
+            assert!(text.contains(&format!("SLOWER{bounds}+4")), "{text}");
+        }
+    }
+
+    #[test]
     fn a_different_answer_fails_and_a_different_machine_is_noted() {
         let mut noise = Noise(3);
-        let (a, mut b) = (run(&mut noise, 5, 1.0), run(&mut noise, 5, 1.0));
+        let a = run(&mut noise, 5, 1.0);
+        let mut b = run(&mut noise, 5, 1.0);
         let answer = |sha256: &str| Some(Answer { ids: 1, sha256: sha256.to_owned() });
         b.machine.cpu = "another".to_owned();
         b.rows[2].samples[1].invalid = Some("cold".to_owned());
@@ -342,16 +394,5 @@ pub(crate) mod tests {
         assert!(compare(&a, &b).is_worse(), "another answer on the same log");
         b.data.now_ms += 1;
         assert!(!compare(&a, &b).is_worse(), "another log has another answer");
-    }
-
-    /// The counts also sum to the binomial coefficient.
-    #[test]
-    fn u_statistic_counts_match_the_mann_whitney_table() {
-        assert_eq!(orders(3, 4), [1.0, 1.0, 2.0, 3.0, 4.0, 4.0, 5.0, 4.0, 4.0, 3.0, 2.0, 1.0, 1.0]);
-        assert_eq!(orders(5, 5).iter().sum::<f64>(), 252.0);
-        assert_eq!(orders(10, 10).iter().sum::<f64>(), 184_756.0);
-        assert_eq!(p_greater(&[1.0, 2.0, 3.0], &[4.0, 5.0, 6.0]), 0.05);
-        assert_eq!(p_greater(&[4.0, 5.0, 6.0], &[1.0, 2.0, 3.0]), 1.0);
-        assert_eq!(p_greater(&[1.0], &[1.0]), 1.0);
     }
 }

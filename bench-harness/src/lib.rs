@@ -34,7 +34,7 @@ pub mod page_cache;
 pub mod read;
 pub mod report;
 pub mod scenarios;
-mod spread;
+mod statistics;
 mod storage_reads;
 pub mod suite;
 pub mod summary;

@@ -12,7 +12,7 @@ use self::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::scenarios;
-use crate::spread::{Spread, UNCLEAR};
+use crate::statistics::{MedianRatio, Spread};
 use crate::suite::{Bench, Results, Unit};
 
 type Measured = Result<StoreResult, BenchError>;
@@ -78,6 +78,10 @@ fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
     Spread::of(values).map_or([f64::NAN; 3], |spread| [spread.min, spread.median, spread.max])
 }
 
+fn two_decimals(ratio: f64) -> String {
+    format!("{ratio:.2}")
+}
+
 /// `bench store`.
 pub mod store {
     use super::*;
@@ -118,27 +122,32 @@ pub mod store {
     impl Row {
         /// Returns speed relative to the baseline: min, median and max over the rounds.
         pub fn ratios(&self) -> [f64; 3] {
-            spread(self.limit_nanos.iter().zip(&self.nanos).map(|(limit, own)| limit / own))
+            spread(self.speeds())
+        }
+
+        /// Returns the speed relative to the baseline in each round.
+        fn speeds(&self) -> impl Iterator<Item = f64> {
+            self.limit_nanos.iter().zip(&self.nanos).map(|(limit, own)| limit / own)
+        }
+
+        /// Returns the time as a multiple of the baseline's, or `None` without a baseline.
+        pub(super) fn cost(&self) -> Option<MedianRatio> {
+            MedianRatio::of_rounds(self.speeds().map(f64::recip))
         }
     }
 
     impl StoreResult {
         /// Formats the result as text.
         pub fn text(&self) -> String {
-            let mut text = format!(
-                "{:44} {:>12} {:>24} {:>26}\n",
-                "", "ns each", "(min … max)", "relative speed (min … max)"
-            );
+            let mut text =
+                format!("{:44} {:>12} {:>24} {:>26}\n", "", "ns each", "(min … max)", "relative speed");
             for row in &self.rows {
                 let [min, median, max] = spread(row.nanos.iter().copied());
                 let _ = write!(text, "{:44} {median:>12.1} {:>24}", row.name, format!("{min:.1} … {max:.1}"));
-                if row.limit.is_empty() {
-                    text.push('\n');
-                    continue;
+                if let Some(speed) = MedianRatio::of_rounds(row.speeds()) {
+                    let _ = write!(text, "   {:>20} of {}", speed.text(two_decimals), row.limit);
                 }
-                let [min, median, max] = row.ratios();
-                let ratio = Spread { min, median, max }.ratio_text(|ratio| format!("{ratio:.2}"));
-                let _ = writeln!(text, "   {ratio:>20} of {}", row.limit);
+                text.push('\n');
             }
             text
         }
@@ -177,23 +186,22 @@ pub mod durable {
 
     /// Formats each row's time and its ratio to sync latency.
     pub fn text(result: &StoreResult) -> String {
-        let mut text =
-            format!("{:56} {:>10} {:>22}   {}\n", "", "µs each", "(min … max)", "ratio (min … max)");
+        let mut text = format!("{:56} {:>10} {:>22}   {}\n", "", "µs each", "(min … max)", "ratio");
         for row in &result.rows {
             let [min, median, max] = spread(row.nanos.iter().map(|nanos| nanos / 1e3));
             let range = format!("{min:.1} … {max:.1}");
             let _ = write!(text, "{:56} {median:>10.1} {range:>22}", row.name);
-            let (limit, [min, median, max]) = (&row.limit, row.ratios());
-            let _ = match median {
-                _ if limit.is_empty() => writeln!(text),
-                _ if Spread { min, median, max }.is_unclear() => writeln!(text, "   {UNCLEAR} from {limit}"),
-                median if median > 1.0 => {
-                    let digits = usize::from(median < 10.0);
-                    writeln!(text, "   {limit} / {median:.digits$} ({min:.digits$} … {max:.digits$})")
+
+            let limit = &row.limit;
+            let _ = match row.cost().filter(|_| !limit.is_empty()) {
+                None => writeln!(text),
+                Some(cost) if cost.is_unclear() => {
+                    writeln!(text, "   {} from {limit}", cost.text(two_decimals))
                 }
-                _ => {
-                    writeln!(text, "   {:.1} × {limit} ({:.1} … {:.1})", 1.0 / median, 1.0 / max, 1.0 / min)
+                Some(cost) if cost.median < 1.0 => {
+                    writeln!(text, "   {limit} / {}", cost.inverse().text(two_decimals))
                 }
+                Some(cost) => writeln!(text, "   {} × {limit}", cost.text(two_decimals)),
             };
         }
         text
@@ -342,12 +350,10 @@ pub mod queries {
     /// Formats the result as a table.
     pub fn text(result: &StoreResult) -> String {
         let cell = |[min, median, max]: [f64; 3]| format!("{median:.2} ({min:.2} … {max:.2})");
-        let mut text = format!("{:22} {:>24} {:>24}\n", "", "seconds (min … max)", "× replay (min … max)");
+        let mut text = format!("{:22} {:>24} {:>24}\n", "", "seconds (min … max)", "× replay");
         for row in &result.rows {
             let seconds = cell(spread(row.nanos.iter().map(|nanos| nanos / 1e9)));
-            let ratio = Spread::of(row.nanos.iter().zip(&row.limit_nanos).map(|(own, replay)| own / replay));
-            let ratio =
-                ratio.map(|ratio| ratio.ratio_text(|ratio| format!("{ratio:.2}"))).unwrap_or_default();
+            let ratio = row.cost().map(|cost| cost.text(two_decimals)).unwrap_or_default();
             let _ = writeln!(text, "{:22} {seconds:>24} {ratio:>24}", row.name);
         }
         text
@@ -458,7 +464,7 @@ mod tests {
         let text = durable::text(&result);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         assert!(lines[1].ends_with("100.0 … 100.0"), "{text}");
-        assert!(lines[2].ends_with("sync latency / 100 (50 … 200)"), "{text}");
-        assert!(lines[3].ends_with("3.0 × sync latency (2.0 … 8.0)"), "{text}");
+        assert!(lines[2].ends_with("sync latency / 100.00 (3 samples, range 50.00 … 200.00)"), "{text}");
+        assert!(lines[3].ends_with("3.00 (3 samples, range 2.00 … 8.00) × sync latency"), "{text}");
     }
 }

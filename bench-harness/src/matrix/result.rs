@@ -14,7 +14,7 @@ use crate::facts::Facts;
 use crate::job::{IdentityName, IoName, Once};
 use crate::matrix::scenario::Scenario;
 use crate::page_cache::Cache;
-pub use crate::spread::Spread;
+pub use crate::statistics::Spread;
 
 /// Version of the file's format.
 pub const FORMAT: u32 = 1;

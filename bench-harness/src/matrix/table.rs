@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 
 use crate::matrix::result::{Loader, Row, RunResult};
 use crate::page_cache::Cache;
-use crate::spread::Spread;
+use crate::statistics::{MedianRatio, Spread};
 
 /// Formats one line per row, followed by notes on validity.
 pub fn table(result: &RunResult) -> String {
@@ -16,13 +16,13 @@ pub fn table(result: &RunResult) -> String {
     let name_width = result.rows.iter().map(|row| row.key.to_string().len()).max().unwrap_or(0);
     let _ = writeln!(
         out,
-        "{:name_width$}  {:>9}  {:>19}  {:>9}  {:>20}  {:>22}  {:>13}{}",
+        "{:name_width$}  {:>9}  {:>19}  {:>9}  {:>40}  {:>40}  {:>13}{}",
         "",
         "seconds",
         "(min … max)",
         "records/s",
-        "of read (min … max)",
-        "× naive (min … max)",
+        "of read",
+        "× naive",
         "B/id (peak)",
         if broker.is_some() { "  × broker" } else { "" }
     );
@@ -48,20 +48,21 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     } else {
         format!("{:.2} M", result.data.records as f64 / seconds.median / 1e6)
     };
-    let of_read = result.read_for(&row.key).and_then(|read| Spread::of(row.times_faster_than(read)));
+    let of_read =
+        result.read_for(&row.key).and_then(|read| MedianRatio::of_rounds(row.times_faster_than(read)));
     let of_naive = match row.key.loader {
         // The reference loader always has one thread and fresh memory, whatever this row has.
         Loader::Redrive { .. } => {
-            result.naive_for(&row.key).and_then(|naive| Spread::of(row.times_faster_than(naive)))
+            result.naive_for(&row.key).and_then(|naive| MedianRatio::of_rounds(row.times_faster_than(naive)))
         }
         _ => None,
     };
-    let spread = |ratio: Option<Spread>| ratio.map_or("—".to_owned(), |ratio| ratio.ratio_text(figure));
+    let cell = |ratio: Option<MedianRatio>| ratio.map_or("—".to_owned(), |ratio| ratio.text(figure));
     let mut line = format!(
-        "{:>9}  {range:>19}  {records:>9}  {:>20}  {:>22}  {:>13}",
+        "{:>9}  {range:>19}  {records:>9}  {:>40}  {:>40}  {:>13}",
         figure(seconds.median),
-        spread(of_read),
-        spread(of_naive),
+        cell(of_read),
+        cell(of_naive),
         bytes_per_id(row)
     );
     if let Some(broker) = broker.and_then(Row::seconds) {
@@ -265,9 +266,9 @@ mod tests {
         result.scenario.answer = None;
         let text = table(&result);
         let line = text.lines().find(|line| line.starts_with("redrive, 1 thread ")).expect("a line");
-        assert!(line.contains("0.500 (0.500 … 0.500)") && line.contains("40.0 (40.0 … 40.0)"), "{line}");
+        assert!(line.contains("0.500 (3 samples)") && line.contains("40.0 (3 samples)"), "{line}");
         result.rows[2].samples[0].once.seconds = 0.125;
-        assert!(table(&result).contains("no clear difference (0.500 … 2.00)"));
+        assert!(table(&result).contains("no clear difference (3 samples, range 0.500 … 2.00)"));
         assert!(text.contains("same answer: 7 ids, sha-256 aa"), "{text}");
         result.scenario.answer = Some("bb".to_owned());
         assert!(table(&result).contains("WRONG ANSWER"));

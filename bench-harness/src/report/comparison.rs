@@ -2,18 +2,19 @@
 
 use std::fmt;
 
-use crate::spread::{Spread, UNCLEAR};
+use crate::statistics::{MedianRatio, UNCLEAR};
 use crate::suite::{Ratio, Results, Unit, figure};
 
 /// The suffix of a case that is a prediction of its baseline.
 const ESTIMATE: &str = ", estimate";
 
-/// A ratio such as `2.5× slower (2.1–3)`.
+/// A ratio such as `2.5× slower (95% CI 2.1–3)`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Comparison {
-    pub(super) factor: Spread,
+    /// The ratio, turned so that its median is at least 1.
+    pub(super) factor: MedianRatio,
     pub(super) direction: &'static str,
-    /// The direction of a round whose factor is below 1.
+    /// The direction of a bound that is below 1.
     opposite: &'static str,
     pub(super) is_better: bool,
 }
@@ -21,11 +22,11 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Returns `None` if the ratio has no valid round.
     pub(super) fn measured(results: &Results, ratio: &Ratio) -> Option<Self> {
-        Self::of(results, ratio, results.spread(ratio)?)
+        Self::of(results, ratio, results.median_ratio(ratio)?)
     }
 
     /// Words `value`, which is a cost or a speedup as `ratio` declares.
-    pub(super) fn of(results: &Results, ratio: &Ratio, value: Spread) -> Option<Self> {
+    pub(super) fn of(results: &Results, ratio: &Ratio, value: MedianRatio) -> Option<Self> {
         let is_estimate = ratio.case.ends_with(ESTIMATE);
         let [better, worse] = match results.case(&ratio.case)?.unit {
             _ if is_estimate => ["too low", "too high"],
@@ -34,16 +35,12 @@ impl Comparison {
         };
         let is_cost = ratio.is_cost && !results.case(&ratio.case)?.unit.is_rate();
         let is_better = (value.median >= 1.0) != is_cost;
-        let factor = if value.median >= 1.0 {
-            value
-        } else {
-            Spread { min: value.max.recip(), median: value.median.recip(), max: value.min.recip() }
-        };
+        let factor = if value.median >= 1.0 { value } else { value.inverse() };
         let (direction, opposite) = if is_better { (better, worse) } else { (worse, better) };
         Some(Self { factor, direction, opposite, is_better: is_better && !is_estimate })
     }
 
-    /// Whether the range includes 1, so that the median's direction may be noise.
+    /// Whether the bounds include 1, so that the median's direction may be noise.
     pub(super) fn is_unclear(&self) -> bool {
         self.factor.is_unclear()
     }
@@ -63,14 +60,17 @@ fn worded(factor: f64, direction: &str) -> String {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.median())?;
-        if self.is_unclear() {
-            let from = worded(self.factor.min.recip().max(1.0), self.opposite);
-            let to = worded(self.factor.max, self.direction);
-            return if from == to { Ok(()) } else { write!(f, " ({from} to {to})") };
-        }
-        let [min, max] = [self.factor.min, self.factor.max].map(figure);
-        if min == max { Ok(()) } else { write!(f, " ({min}–{max})") }
+        let MedianRatio { low, high, bounds, .. } = self.factor;
+        let ends = if self.is_unclear() {
+            let from = worded(low.recip().max(1.0), self.opposite);
+            let to = worded(high, self.direction);
+            (from != to).then(|| format!("{from} to {to}"))
+        } else {
+            let from = figure(low);
+            let to = figure(high);
+            (from != to).then(|| format!("{from}–{to}"))
+        };
+        write!(f, "{}{}", self.median(), bounds.in_parentheses(ends))
     }
 }
 
@@ -109,21 +109,21 @@ mod tests {
                 bench.pair(names, unit, values).is_cost = is_cost;
                 let results = bench.finish();
                 let comparison = Comparison::measured(&results, &ratios(&results)[0]).expect("a round");
-                assert_eq!(comparison.to_string(), expected, "{names:?} {unit:?} {values:?} {is_cost}");
+                assert_eq!(comparison.median(), expected, "{names:?} {unit:?} {values:?} {is_cost}");
             }
         }
     }
 
     #[test]
-    fn a_ratio_has_a_direction_only_if_all_rounds_agree() {
+    fn a_ratio_of_few_rounds_has_a_direction_only_if_all_agree() {
         for (rounds, expected) in [
-            ([1.5, 2.0, 8.0], "2× slower (1.5–8)"),
-            ([0.5, 2.0, 8.0], "no clear difference (2× faster to 8× slower)"),
-            ([0.25, 0.5, 1.25], "no clear difference (1.25× slower to 4× faster)"),
-            ([1.0, 2.0, 8.0], "no clear difference (the same to 8× slower)"),
-            ([1.001, 2.0, 8.0], "no clear difference (the same to 8× slower)"),
-            ([0.999, 1.0, 1.001], "no clear difference"),
-            ([1.0, 1.0, 1.0], "the same"),
+            ([1.5, 2.0, 8.0], "2× slower (3 samples, range 1.5–8)"),
+            ([0.5, 2.0, 8.0], "no clear difference (3 samples, range 2× faster to 8× slower)"),
+            ([0.25, 0.5, 1.25], "no clear difference (3 samples, range 1.25× slower to 4× faster)"),
+            ([1.0, 2.0, 8.0], "no clear difference (3 samples, range the same to 8× slower)"),
+            ([1.001, 2.0, 8.0], "no clear difference (3 samples, range the same to 8× slower)"),
+            ([0.999, 1.0, 1.001], "no clear difference (3 samples)"),
+            ([1.0, 1.0, 1.0], "the same (3 samples)"),
         ] {
             let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
             for seconds in rounds {
@@ -133,6 +133,17 @@ mod tests {
             let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
             assert_eq!(comparison.to_string(), expected);
         }
+    }
+
+    #[test]
+    fn an_outlier_on_each_side_does_not_hide_a_difference_in_nine_rounds() {
+        let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+        for seconds in [0.5, 1.25, 1.5, 2.0, 2.0, 2.0, 2.0, 2.5, 8.0] {
+            bench.pair(["a", "b"], Unit::Seconds, [seconds, 1.0]);
+        }
+        let results = bench.finish();
+        let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
+        assert_eq!(comparison.to_string(), "2× slower (95% CI 1.25–2.5)");
     }
 
     #[test]
@@ -147,7 +158,7 @@ mod tests {
             bench.speedup("a", "b").is_cost = is_cost;
             let results = bench.finish();
             let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
-            assert_eq!(comparison.to_string(), "8× faster (2–64)");
+            assert_eq!(comparison.to_string(), "8× faster (4 and 3 samples, range 2–64)");
         }
     }
 }

@@ -11,7 +11,7 @@ use super::set::ResultSet;
 use super::tables::{notes, summary, tables};
 use super::timelines;
 use crate::error::{BenchError, Outcome};
-use crate::spread::{Spread, UNCLEAR};
+use crate::statistics::{Spread, UNCLEAR};
 use crate::suite::Results;
 
 /// Writes `report.html` from the results in `dir`, and returns its path.
@@ -27,7 +27,8 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     page.verdict(
         tone,
         &lines[0],
-        "Figures are medians, with min–max over the rounds. Ratios are taken within a round.",
+        "Figures are medians, with min–max over the rounds. A ratio has the 95% confidence interval (CI) of its median. \
+         With fewer than six samples there is no interval, and the ratio has their number and its range instead.",
     );
     lines[1..].iter().for_each(|line| _ = page.text(line));
     if set.get("replay").is_some_and(|replay| !replay.cases.is_empty()) {

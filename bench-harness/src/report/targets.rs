@@ -2,7 +2,7 @@
 
 use super::comparison::Comparison;
 use super::tables::aligned;
-use crate::spread::Spread;
+use crate::statistics::MedianRatio;
 use crate::suite::{Results, Status};
 
 /// Formats each ratio that has a target for a terminal, and counts the required targets that are met.
@@ -13,8 +13,8 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
     for results in all {
         has_default_size |= results.size == "default";
         for ratio in results.ratios.iter().filter(|ratio| ratio.required.or(ratio.goal).is_some()) {
-            let measured = results.spread(ratio);
-            let status = match measured.map(|spread| ratio.status(spread.median)) {
+            let measured = results.median_ratio(ratio);
+            let status = match measured.map(|measured| ratio.status(measured.median)) {
                 _ if !results.is_meaningful() => "not checked",
                 None | Some(Some(Status::Missed)) => "MISSED",
                 Some(Some(Status::Met)) => "met",
@@ -25,10 +25,13 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
                 required += 1;
                 met += usize::from(status != "MISSED");
             }
-            let factors = [measured, Spread::of(ratio.required), Spread::of(ratio.goal)].map(|value| {
-                let comparison = value.and_then(|value| Comparison::of(results, ratio, value));
-                comparison.map(|comparison| comparison.median()).unwrap_or_default()
-            });
+            let factors =
+                [measured, MedianRatio::of_rounds(ratio.required), MedianRatio::of_rounds(ratio.goal)].map(
+                    |value| {
+                        let comparison = value.and_then(|value| Comparison::of(results, ratio, value));
+                        comparison.map(|comparison| comparison.median()).unwrap_or_default()
+                    },
+                );
             let names = [&results.scenario, &ratio.case, &ratio.baseline].map(String::clone);
             table.push([&names[..], &factors, &[status.to_owned()]].concat());
         }

@@ -17,7 +17,7 @@ use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersi
 use redrive::types::{Offset, ProducerId};
 
 use crate::logs::{self, NOW_MS, ONE_THREAD};
-use crate::spread::median;
+use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Ratio, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(

@@ -20,7 +20,7 @@ use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 
 use super::durable::syncs_in_turn;
 use crate::logs::{self, NOW_MS, root};
-use crate::spread::median;
+use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new("coordinator", "Coordinator", "State changes run on one partition and thread without syncs. Durable commits come from 1,000 clients, with \

@@ -18,7 +18,7 @@ use redrive::log::Log;
 use redrive::types::Offset;
 
 use crate::logs::{self, NOW_MS, RECORD};
-use crate::spread::median;
+use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(

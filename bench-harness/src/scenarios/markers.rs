@@ -17,7 +17,7 @@ use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::logs::{self, NOW_MS};
-use crate::spread::median;
+use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(

@@ -4,7 +4,7 @@ use redrive::log::Log;
 use redrive::types::Offset;
 
 use crate::logs::{self, NOW_MS};
-use crate::spread::median;
+use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(

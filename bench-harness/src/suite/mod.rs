@@ -18,8 +18,8 @@ pub use redrive_tools::generate::Scenario as Writer;
 pub(crate) use results::Timeline;
 pub use results::{Case, Latency, Point, Ratio, Results, Status};
 pub use runner::{Runner, run_scenario_process};
+pub(crate) use shared::KAFKA_VERSION_NOTE;
 pub use shared::{Dataset, KafkaLoad};
-pub(crate) use shared::{KAFKA_SAMPLES_MIN, KAFKA_VERSION_NOTE};
 pub(crate) use steady_options::EngineName;
 pub use steady_options::SteadyOptions;
 pub use unit::Unit;
@@ -27,4 +27,4 @@ pub(crate) use unit::{count, figure, quantity, scale};
 
 pub use crate::error::Outcome;
 pub use crate::page_cache::Cache;
-pub use crate::spread::Spread;
+pub use crate::statistics::Spread;

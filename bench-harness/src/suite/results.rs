@@ -10,7 +10,7 @@ use super::unit::Unit;
 use crate::compat::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
-use crate::spread::Spread;
+use crate::statistics::{Bounds, MedianRatio, Spread};
 
 /// Format 1 is [`RunResult`](crate::matrix::result::RunResult).
 const FORMAT: u32 = 2;
@@ -101,9 +101,14 @@ impl Case {
         self.samples.iter().copied().enumerate().filter(|(round, _)| !self.invalid.contains_key(round))
     }
 
+    /// Returns the valid samples.
+    pub(crate) fn valid_values(&self) -> Vec<f64> {
+        self.valid().map(|(_, value)| value).collect()
+    }
+
     /// Returns the spread of the valid samples.
     pub fn spread(&self) -> Option<Spread> {
-        Spread::of(self.valid().map(|(_, value)| value))
+        Spread::of(self.valid_values())
     }
 }
 
@@ -147,6 +152,11 @@ impl Ratio {
     /// Whether both cases have a sample of each round.
     fn is_paired(&self, case: &Case, baseline: &Case) -> bool {
         !self.is_sequential && case.samples.len() == baseline.samples.len()
+    }
+
+    /// Whether the ratio is the case over its baseline. A speedup of times or sizes is the baseline over the case.
+    fn divides_by_baseline(&self, case: &Case) -> bool {
+        self.is_cost || case.unit.is_rate()
     }
 
     /// Sets the target that must be met.
@@ -213,7 +223,7 @@ impl Results {
                 true => baseline.valid().find(|(other, _)| *other == round)?.1,
                 false => baseline.spread()?.median,
             };
-            Some(if ratio.is_cost || case.unit.is_rate() { value / base } else { base / value })
+            Some(if ratio.divides_by_baseline(case) { value / base } else { base / value })
         };
         case.valid().filter_map(of_round).filter(|ratio: &f64| ratio.is_finite()).collect()
     }
@@ -227,12 +237,36 @@ impl Results {
             return Some(spread);
         }
         let base = baseline.spread()?;
-        let [low, high] = match ratio.is_cost || case.unit.is_rate() {
+        let [low, high] = match ratio.divides_by_baseline(case) {
             true => [base.median / base.max, base.median / base.min],
             false => [base.min / base.median, base.max / base.median],
         };
         let widen = |end: f64, factor: f64| if factor.is_finite() { end * factor } else { end };
         Some(Spread { min: widen(spread.min, low), max: widen(spread.max, high), ..spread })
+    }
+
+    /// Returns a ratio's median with its 95% interval, or with its range if either case has too few valid samples.
+    pub(crate) fn median_ratio(&self, ratio: &Ratio) -> Option<MedianRatio> {
+        let case = self.case(&ratio.case)?;
+        let baseline = self.case(&ratio.baseline)?;
+        if ratio.is_paired(case, baseline) {
+            return MedianRatio::of_rounds(self.ratio_by_round(ratio));
+        }
+
+        let own = case.valid_values();
+        let other = baseline.valid_values();
+        let of_groups = if ratio.divides_by_baseline(case) {
+            MedianRatio::of_groups(&own, &other)?
+        } else {
+            MedianRatio::of_groups(&other, &own)?
+        };
+        match of_groups.bounds {
+            Bounds::Interval => Some(of_groups),
+            // With so few samples, the quotient of the two printed medians is the figure that a reader can check.
+            Bounds::Range { .. } => {
+                Some(MedianRatio::of_range(self.spread(ratio)?, [own.len(), other.len()]))
+            }
+        }
     }
 
     /// Converts the result of a single-scenario subcommand, which does not name its scenario or size.

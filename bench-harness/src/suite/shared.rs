@@ -22,7 +22,7 @@ use crate::{broker, data, facts, page_cache};
 pub(crate) const KAFKA_VERSION_NOTE: &str = "Kafka is version ";
 
 /// The fewest samples behind a figure of Kafka.
-pub(crate) const KAFKA_SAMPLES_MIN: usize = 3;
+const KAFKA_SAMPLES_MIN: usize = 3;
 
 /// A log directory that must not be modified.
 #[derive(Clone, Debug)]

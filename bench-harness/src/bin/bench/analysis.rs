@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use redrive_bench::compare::{compare, compare_results};
+use redrive_bench::compare::RunComparison;
 use redrive_bench::error::BenchError;
 use redrive_bench::hot::gate::{self, Mode};
 use redrive_bench::hot::{HotPath, flamegraph};
@@ -136,28 +136,32 @@ impl Command {
     }
 }
 
+/// Prints the comparison of two results, and returns whether B is no worse than A.
 fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
-    if a.join("result.json").exists() || RunResult::read(a).is_ok() {
-        let verdict = compare(&RunResult::read(a)?, &RunResult::read(b)?);
-        print!("{}", verdict.text());
-        return Ok(!verdict.is_worse());
+    let is_matrix_run = a.join("result.json").exists() || RunResult::read(a).is_ok();
+    if is_matrix_run {
+        let comparison = RunComparison::of_runs(&RunResult::read(a)?, &RunResult::read(b)?);
+        print!("{}", comparison.text());
+        return Ok(!comparison.verdict.is_worse());
     }
-    let read = |path: &Path| -> Outcome<Vec<Results>> {
-        Ok(if path.is_dir() {
-            ResultSet::read(path)?.iter().cloned().collect()
-        } else {
-            vec![Results::read(path)?]
-        })
-    };
-    let (earlier, mut compared, mut worse) = (read(a)?, 0, Vec::new());
-    for after in read(b)? {
-        if let Some(before) = earlier.iter().find(|before| before.scenario == after.scenario) {
-            let verdict = compare_results(before, &after);
-            println!("== {}\n{}", after.scenario, verdict.text());
-            compared += usize::from(verdict.is_worse() || !verdict.changes.is_empty());
-            worse.extend(verdict.is_worse().then_some(after.scenario));
+
+    let earlier = read_scenarios(a)?;
+    let mut compared = 0;
+    let mut worse = Vec::new();
+    for after in read_scenarios(b)? {
+        let Some(before) = earlier.iter().find(|before| before.scenario == after.scenario) else { continue };
+        let comparison = RunComparison::of_results(before, &after);
+        println!("== {}\n{}", after.scenario, comparison.text());
+
+        let verdict = comparison.verdict;
+        if verdict.is_worse() || !verdict.changes.is_empty() {
+            compared += 1;
+        }
+        if verdict.is_worse() {
+            worse.push(after.scenario);
         }
     }
+
     match (compared, &worse[..]) {
         (0, _) => {
             return Err(
@@ -169,4 +173,13 @@ fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
         _ => println!("overall: worse in {}", worse.join(", ")),
     }
     Ok(worse.is_empty())
+}
+
+/// Reads one result file, or all those in a directory.
+fn read_scenarios(path: &Path) -> Outcome<Vec<Results>> {
+    if path.is_dir() {
+        Ok(ResultSet::read(path)?.iter().cloned().collect())
+    } else {
+        Ok(vec![Results::read(path)?])
+    }
 }

@@ -78,7 +78,7 @@ pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, ti
     for seconds in &times {
         b.record(&observed, Unit::Seconds, *seconds);
     }
-    let is_low = estimate < crate::spread::median(times);
+    let is_low = estimate < crate::statistics::median(times);
     let ratio = if is_low { b.cost(observed, estimated) } else { b.cost(estimated, observed) };
     ratio.required(2.0).goal(1.25);
 }

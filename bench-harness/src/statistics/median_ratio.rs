@@ -1,0 +1,199 @@
+//! The one method for every ratio: the median, with a 95% confidence interval that assumes no distribution.
+//!
+//! The interval narrows as rounds are added, whereas the range of the samples only widens. So the range is reported only if there are
+//! too few samples for an interval, and then with their number.
+
+use super::rank_sum::RankSum;
+use super::spread::Spread;
+
+/// Said of a ratio whose bounds include 1.
+pub(crate) const UNCLEAR: &str = "no clear difference";
+
+/// The probability that the true median is below the interval, and also that it is above.
+const TAIL: f64 = 0.025;
+
+/// The fewest samples that give a 95% interval. Five samples are all on one side of the true median in 1 of 16 runs.
+pub(crate) const INTERVAL_SAMPLES_MIN: usize = 6;
+
+/// Factors below this are printed as 1.
+const ROUNDS_TO_ONE: f64 = 1.005;
+
+/// A measured ratio and its uncertainty.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct MedianRatio {
+    pub(crate) median: f64,
+    pub(crate) low: f64,
+    pub(crate) high: f64,
+    pub(crate) bounds: Bounds,
+}
+
+/// The meaning of [`MedianRatio::low`] and [`MedianRatio::high`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bounds {
+    /// The 95% confidence interval of the median.
+    Interval,
+    /// The lowest and the highest ratio, with the numbers of samples of the case and of its baseline.
+    Range { samples: [usize; 2] },
+}
+
+impl MedianRatio {
+    /// Summarises one ratio from each round. Returns `None` for no rounds.
+    pub(crate) fn of_rounds(ratios: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let ratios = sorted(ratios);
+        let rounds = ratios.len();
+        let range = Self::of_range(Spread::of(ratios.iter().copied())?, [rounds; 2]);
+        if rounds < INTERVAL_SAMPLES_MIN {
+            return Some(range);
+        }
+        Some(range.narrowed(&ratios, outside_sign_interval(rounds)))
+    }
+
+    /// Summarises `numerators` over `denominators`, for samples that were not taken in the same rounds. The median is that of the
+    /// ratios of all pairs (Hodges–Lehmann). Returns `None` if no pair has a finite ratio.
+    pub(crate) fn of_groups(numerators: &[f64], denominators: &[f64]) -> Option<Self> {
+        let pairs = numerators.iter().flat_map(|above| denominators.iter().map(move |below| above / below));
+        let ratios = sorted(pairs.filter(|ratio| ratio.is_finite()));
+        let samples = [numerators.len(), denominators.len()];
+        let range = Self::of_range(Spread::of(ratios.iter().copied())?, samples);
+
+        let has_every_pair = ratios.len() == numerators.len() * denominators.len();
+        if !has_every_pair || samples.iter().any(|count| *count < INTERVAL_SAMPLES_MIN) {
+            return Some(range);
+        }
+        Some(range.narrowed(&ratios, outside_rank_sum_interval(samples)))
+    }
+
+    /// Describes a ratio by its range, and the numbers of samples behind it.
+    pub(crate) fn of_range(Spread { min, median, max }: Spread, samples: [usize; 2]) -> Self {
+        Self { median, low: min, high: max, bounds: Bounds::Range { samples } }
+    }
+
+    /// Replaces the range by the interval that leaves `outside` of the sorted ratios beyond each end.
+    fn narrowed(self, sorted: &[f64], outside: usize) -> Self {
+        let low = sorted[outside];
+        let high = sorted[sorted.len() - 1 - outside];
+        Self { median: self.median, low, high, bounds: Bounds::Interval }
+    }
+
+    /// Returns the ratio with its two sides swapped.
+    pub(crate) fn inverse(self) -> Self {
+        Self { median: self.median.recip(), low: self.high.recip(), high: self.low.recip(), ..self }
+    }
+
+    /// Whether the bounds, as printed, include 1, so that the median's direction may be noise.
+    pub(crate) fn is_unclear(&self) -> bool {
+        self.low < self.high && self.low < ROUNDS_TO_ONE && self.high.recip() < ROUNDS_TO_ONE
+    }
+
+    /// Formats the ratio as `1.20 (95% CI 1.10 … 1.30)`, without the median if the bounds include 1.
+    pub(crate) fn text(&self, figure: impl Fn(f64) -> String) -> String {
+        let median = if self.is_unclear() { UNCLEAR.to_owned() } else { figure(self.median) };
+        let ends = format!("{} … {}", figure(self.low), figure(self.high));
+        median + &self.bounds.in_parentheses((self.low < self.high).then_some(ends))
+    }
+}
+
+impl Bounds {
+    /// Returns the text that follows a median, such as ` (95% CI ENDS)` or ` (3 samples, range ENDS)`. `ends` is `None` if they are equal.
+    pub(crate) fn in_parentheses(self, ends: Option<String>) -> String {
+        let samples = match self {
+            Self::Interval => return ends.map(|ends| format!(" (95% CI {ends})")).unwrap_or_default(),
+            Self::Range { samples: [1, 1] } => "1 sample".to_owned(),
+            Self::Range { samples: [case, baseline] } if case == baseline => format!("{case} samples"),
+            Self::Range { samples: [case, baseline] } => format!("{case} and {baseline} samples"),
+        };
+        match ends {
+            Some(ends) => format!(" ({samples}, range {ends})"),
+            None => format!(" ({samples})"),
+        }
+    }
+}
+
+fn sorted(values: impl IntoIterator<Item = f64>) -> Vec<f64> {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values
+}
+
+/// Returns how many of the rounds' ratios are beyond each end of the interval of their median.
+///
+/// Each ratio is below the true median with a probability of one half, so the number of such ratios is binomial. The interval misses
+/// the median on one side if that number is at most the result.
+fn outside_sign_interval(rounds: usize) -> usize {
+    // The probabilities are kept as logarithms, because 2⁻ⁿ underflows above 1,074 rounds.
+    let mut log_probability = -(rounds as f64) * std::f64::consts::LN_2;
+    let mut cumulative = log_probability.exp();
+    let mut outside = 0;
+    loop {
+        log_probability += ((rounds - outside) as f64 / (outside + 1) as f64).ln();
+        cumulative += log_probability.exp();
+        if cumulative > TAIL {
+            return outside;
+        }
+        outside += 1;
+    }
+}
+
+/// Returns how many of the pairs' ratios are beyond each end of the interval of their median.
+fn outside_rank_sum_interval([first, second]: [usize; 2]) -> usize {
+    let distribution = RankSum::new(first, second);
+    let pairs = first * second;
+
+    // U is symmetric, so it is at most `count` as often as it is at least `pairs - count`.
+    let is_rare = |count: &usize| distribution.at_least(pairs - count) <= TAIL;
+    (1..pairs / 2).take_while(is_rare).last().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected ranks are those in the usual table of confidence limits for a median.
+    #[test]
+    fn the_interval_of_paired_rounds_has_the_ranks_of_the_sign_test() {
+        for (rounds, low, high) in [
+            (6, 1, 6),
+            (8, 1, 8),
+            (9, 2, 8),
+            (12, 3, 10),
+            (20, 6, 15),
+            (30, 10, 21),
+            (100, 40, 61),
+            (2000, 956, 1045),
+        ] {
+            let ratio = MedianRatio::of_rounds((1..=rounds).rev().map(f64::from)).expect("rounds");
+            assert_eq!((ratio.low, ratio.high, ratio.bounds), (low.into(), high.into(), Bounds::Interval));
+        }
+    }
+
+    /// The expected counts are the critical values of U in the two-sided table for 5%.
+    #[test]
+    fn the_interval_of_two_groups_has_the_ranks_of_the_mann_whitney_test() {
+        for (samples, outside) in [([6, 6], 5), ([8, 8], 13), ([10, 6], 11), ([10, 10], 23), ([20, 20], 127)]
+        {
+            assert_eq!(outside_rank_sum_interval(samples), outside, "{samples:?}");
+        }
+    }
+
+    #[test]
+    fn a_ratio_states_its_interval_or_else_its_count_and_range() {
+        let rounds = |ratios: &[f64]| MedianRatio::of_rounds(ratios.iter().copied());
+        for (ratio, expected) in [
+            (rounds(&[1.2]), "1.20 (1 sample)"),
+            (rounds(&[0.7, 0.8, 0.9]), "0.80 (3 samples, range 0.70 … 0.90)"),
+            (rounds(&[1.1, 1.2, 1.2, 1.2, 1.3]), "1.20 (5 samples, range 1.10 … 1.30)"),
+            (rounds(&[0.9, 1.2, 1.3]), "no clear difference (3 samples, range 0.90 … 1.30)"),
+            (rounds(&[1.001, 1.2, 1.3]), "no clear difference (3 samples, range 1.00 … 1.30)"),
+            (rounds(&[0.7, 0.8, 0.999]), "no clear difference (3 samples, range 0.70 … 1.00)"),
+            (rounds(&[0.5, 1.1, 1.2, 1.2, 1.2, 1.2, 1.2, 1.3, 9.0]), "1.20 (95% CI 1.10 … 1.30)"),
+            (
+                MedianRatio::of_groups(&[2.0; 8], &[0.5, 1.0, 1.6]),
+                "2.00 (8 and 3 samples, range 1.25 … 4.00)",
+            ),
+            (MedianRatio::of_groups(&[3.0; 6], &[1.0, 1.5, 1.5, 1.5, 1.5, 2.0]), "2.00 (95% CI 1.50 … 3.00)"),
+        ] {
+            assert_eq!(ratio.expect("samples").text(|ratio| format!("{ratio:.2}")), expected);
+        }
+        assert_eq!(rounds(&[]), None);
+    }
+}
