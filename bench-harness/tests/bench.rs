@@ -270,7 +270,7 @@ fn the_default_run_has_only_published_scenarios() {
     check_report(dir.path(), &["small"]);
 }
 
-const HEADLINES: [&str; 4] = ["replay", "lived-in", "event-log", "failover"];
+const HEADLINES: [&str; 3] = ["replay", "lived-in", "failover"];
 
 #[test]
 fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
@@ -278,8 +278,9 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     let (code, output) = smoke_of("headlines", dir.path(), &[]);
     assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
     assert!(check_report(dir.path(), &HEADLINES) > HEADLINES.len());
-    let headlines = Vec::from_iter(output.lines().filter(|line| line.starts_with("Time ")));
-    assert_eq!(headlines.len(), 7, "{output}");
+    // The table is alone on standard output, which comes first.
+    let headlines = Vec::from_iter(output.lines().skip(1).take_while(|line| !line.starts_with("[1/")));
+    assert_eq!(headlines.len(), 4, "{output}");
     assert!(headlines.iter().all(|line| !line.contains('{')), "{output}");
     assert!(!output.contains("== "), "only the report has every case: {output}");
     // A row has no figure if the page cache was not as its case needs it.
@@ -328,13 +329,13 @@ fn raft_engine_is_measured_with_the_peers_feature_and_skipped_without() {
 
 /// Publishes the results in `repository/out`, and returns these tables of the docs.
 fn docs_tables(repository: &Path, tables: &[&str]) -> Vec<String> {
-    for directory in ["bench-harness", "docs/reference"] {
+    for directory in ["bench-harness", "docs/design", "docs/reference"] {
         fs::create_dir_all(repository.join(directory)).expect("a directory");
     }
     fs::rename(repository.join("out"), repository.join("bench-harness/results")).expect("published");
     let mut pages = Vec::new();
     for table in tables {
-        for page in ["README.md", "docs/reference/performance.md"] {
+        for page in ["README.md", "docs/design/replay.md", "docs/reference/performance.md"] {
             fs::write(repository.join(page), format!("<!-- bench docs: {table} -->\n<!-- end -->"))
                 .expect("a page");
         }
@@ -642,7 +643,10 @@ fn the_docs_match_the_committed_results() {
     {
         let is_current = fs::read_to_string(&path).is_ok_and(|text| text == expected);
         assert!(is_current, "{} is stale; run `cargo run -p redrive-bench -- docs`", path.display());
-        assert!(!expected.contains("not measured |"), "figures.toml names a missing case:\n{expected}");
+        assert!(
+            !expected.contains("not measured |") && !expected.contains('{'),
+            "figures.toml names a missing case:\n{expected}"
+        );
     }
 }
 

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use redrive_tools::html::Chart;
-use redrive_tools::text::counted;
 use serde::Deserialize;
 
 use super::comparison::{Comparison, ratios};
@@ -13,23 +12,30 @@ use super::set::ResultSet;
 use super::tables::{Table, aligned, kafka_version};
 use crate::error::{BenchError, Outcome};
 use crate::scenarios::ALL;
-use crate::suite::{KAFKA_SAMPLES_MIN, Ratio, Results, quantity};
+use crate::suite::{Ratio, Results, quantity};
 
 const RESULTS: &str = "bench-harness/results";
-/// Followed by a block's name and [`NAME_END`].
+const LOAD_CHART: &str = "docs/images/load-time.svg";
+/// The pages that have generated blocks.
+const PAGES: [&str; 3] = ["docs/design/replay.md", "docs/reference/performance.md", "README.md"];
+
+/// Starts a block. The block's name and [`NAME_END`] follow.
 const BEGIN: &str = "<!-- bench docs: ";
 const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
 const NOT_MEASURED: &str = "not measured";
 
-/// A table of `figures.toml`.
+/// A block of `figures.toml`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Figures {
+    /// The column titles of a table. A block without any is running text.
     columns: Vec<String>,
     rows: Vec<Vec<String>>,
-    /// Whether a line below the table has the hardware and links to the results, for the README.
-    states_conditions: bool,
+    /// Whether a row is only its label, in which ` | ` separates the cells and placeholders stand for the figures.
+    is_prose: bool,
+    /// Whether a line below the table links to the raw results, for pages that do not state the conditions.
+    links_results: bool,
     /// If set, a row has no ratio, but a column with the case `SUBJECT, CASE` for each of these.
     subjects: Vec<String>,
 }
@@ -37,40 +43,41 @@ struct Figures {
 /// Returns each generated file of the repository with the contents that it should have.
 pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let mut set = ResultSet::read(&repository.join(RESULTS))?;
-    let tables = figures()?;
-    let mut files = vec![(repository.join("docs/images/load-time.svg"), set.load_chart().svg(760)?)];
-    // The stated conditions cover only the runs behind the tables.
-    let rows = || tables.values().flat_map(|figures| &figures.rows);
+    let blocks = figures()?;
+    let mut files = vec![(repository.join(LOAD_CHART), set.load_chart().svg(760)?)];
+
+    // The stated conditions cover only the runs behind the blocks.
+    let rows = || blocks.values().flat_map(|figures| &figures.rows);
     set.0.retain(|(_, results)| rows().any(|row| row[1] == results.scenario));
-    for page in ["docs/reference/performance.md", "README.md"] {
+
+    for page in PAGES {
         let path = repository.join(page);
         let old = fs::read_to_string(&path).map_err(BenchError::io("read", &path))?;
         let new = replace_blocks(&old, |name| match name {
             "conditions" => Some(conditions(&set)),
-            _ => Some(markdown(&set, tables.get(name)?)),
+            _ => Some(markdown(&set, blocks.get(name)?, page)),
         });
         files.push((path, new.map_err(|reason| format!("{page}: {reason}"))?));
     }
     Ok(files)
 }
 
+/// Replaces the contents of each block of a page by what `block` returns for its name.
 fn replace_blocks(page: &str, block: impl Fn(&str) -> Option<String>) -> Result<String, String> {
-    let (text, blocks) = page.split_once(BEGIN).ok_or(format!("no line starts with {BEGIN:?}"))?;
-    blocks.split(BEGIN).try_fold(text.to_owned(), |text, part| {
+    let (before, blocks) = page.split_once(BEGIN).ok_or(format!("no line starts with {BEGIN:?}"))?;
+    let mut text = before.to_owned();
+    for part in blocks.split(BEGIN) {
         let (name, rest) = part.split_once(NAME_END).unwrap_or((part, ""));
         let block = block(name).ok_or(format!("figures.toml has no table {name:?}"))?;
         let (_, after) = rest.split_once(END).ok_or(format!("add {END} after the block {name:?}"))?;
-        Ok(format!("{text}{BEGIN}{name}{NAME_END}\n{block}\n\n{END}{after}"))
-    })
+        text += &format!("{BEGIN}{name}{NAME_END}\n{block}\n\n{END}{after}");
+    }
+    Ok(text)
 }
 
 fn conditions(set: &ResultSet) -> String {
     let kafka = kafka_version(set.iter()).map(|version| format!(" The broker is Kafka {version}."));
     set.conditions() + &kafka.unwrap_or_default()
-}
-
-fn run_conditions(results: &Results) -> String {
-    format!("at {} size and commit {}", results.size, results.machine.short_commit())
 }
 
 /// Formats the README's table of headlines for a terminal, with the figures of one run.
@@ -92,52 +99,67 @@ fn figures() -> Outcome<BTreeMap<String, Figures>> {
 fn table(set: &ResultSet, figures: &Figures) -> Table {
     let mut table = vec![figures.columns.clone()];
     for row in &figures.rows {
-        let values = match &figures.subjects[..] {
-            [] => cells(set, &row[1..]),
-            subjects => side_by_side(set, subjects, &row[1..]),
-        };
         let label = label(set, row);
-        let values = values.filter(|_| label.is_some()).unwrap_or_else(|| vec![NOT_MEASURED.to_owned()]);
-        let mut cells = [vec![label.unwrap_or_else(|| row[0].clone())], values].concat();
-        cells.resize(figures.columns.len(), String::new());
+        let mut cells = match measured_cells(set, figures, row) {
+            Some(cells) => cells,
+            None => vec![label.unwrap_or_else(|| row[0].clone()), NOT_MEASURED.to_owned()],
+        };
+        cells.resize(figures.columns.len().max(1), String::new());
         table.push(cells);
     }
     table
 }
 
-fn markdown(set: &ResultSet, figures: &Figures) -> String {
-    let mut lines =
-        Vec::from_iter(table(set, figures).iter().map(|cells| format!("| {} |", cells.join(" | "))));
+/// Returns the cells of a row, or `None` if the results lack its case or a case that its label quotes.
+fn measured_cells(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<Vec<String>> {
+    let label = label(set, row)?;
+    if figures.is_prose {
+        return Some(label.split(" | ").map(str::to_owned).collect());
+    }
+    let values = match &figures.subjects[..] {
+        [] => against_baseline(set, &row[1..])?,
+        subjects => side_by_side(set, subjects, &row[1..])?,
+    };
+    Some([vec![label], values].concat())
+}
+
+/// Formats a block for `page`, which is a path in the repository.
+fn markdown(set: &ResultSet, figures: &Figures, page: &str) -> String {
+    let table = table(set, figures);
+    if figures.columns.is_empty() {
+        return table.concat().join(" ");
+    }
+
+    let mut lines = Vec::from_iter(table.iter().map(|cells| format!("| {} |", cells.join(" | "))));
     lines.insert(1, "|---".repeat(figures.columns.len()) + "|");
-    if figures.states_conditions {
-        lines.extend([String::new(), table_conditions(set, &figures.rows)]);
+    if figures.links_results {
+        lines.extend([String::new(), result_links(set, &figures.rows, page)]);
     }
     lines.join("\n")
 }
 
-/// Describes the runs behind a table's rows. Each machine is named once.
-fn table_conditions(set: &ResultSet, rows: &[Vec<String>]) -> String {
-    let used = || set.iter().filter(|results| rows.iter().any(|row| row[1] == results.scenario));
-    let mut by_machine: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for results in used() {
-        let Results { scenario, machine, cpu_path, .. } = results;
-        let processors = counted(machine.processors as u64, "vCPU");
-        let run = format!("[`{scenario}`]({RESULTS}/{scenario}.json) {}", run_conditions(results));
-        by_machine.entry(format!("{} ({processors}, {cpu_path})", machine.cpu)).or_default().push(run);
-    }
-    let machines =
-        by_machine.iter().map(|(machine, runs)| format!("Measured on {machine}: {}.", runs.join("; ")));
-    let kafka = kafka_version(used()).map(|version| format!("The broker is Kafka {version}."));
-    Vec::from_iter(machines.chain(kafka)).join(" ")
+/// Links from `page` to the result files behind a table's rows.
+fn result_links(set: &ResultSet, rows: &[Vec<String>], page: &str) -> String {
+    let to_top = "../".repeat(page.matches('/').count());
+    let scenarios = set.iter().map(|results| &results.scenario);
+    let used = scenarios.filter(|scenario| rows.iter().any(|row| row[1] == **scenario));
+    let links = used.map(|scenario| format!("[`{scenario}`]({to_top}{RESULTS}/{scenario}.json)"));
+    format!("Raw results: {}.", Vec::from_iter(links).join(", "))
 }
 
-/// Returns a row's label, in which each `{CASE}` stands for the median of that case.
+/// Returns a row's label with its placeholders filled in. The head of `figures.toml` lists them.
 fn label(set: &ResultSet, row: &[String]) -> Option<String> {
     let mut parts = row[0].split('{');
     let mut label = parts.next()?.to_owned();
     for part in parts {
-        let (case, after) = part.split_once('}')?;
-        label += &median(set.get(&row[1])?, case)?;
+        let (placeholder, after) = part.split_once('}')?;
+        let results = set.get(&row[1])?;
+        label += &match placeholder {
+            "value" => median(results, &row[2])?,
+            "samples" => results.case(&row[2])?.valid().count().to_string(),
+            "ratio" => comparison(results, &row[2], row.get(3)?)?.median(),
+            case => median(results, case)?,
+        };
         label += after;
     }
     Some(label)
@@ -146,6 +168,13 @@ fn label(set: &ResultSet, row: &[String]) -> Option<String> {
 fn median(results: &Results, case: &str) -> Option<String> {
     let case = results.case(case)?;
     Some(quantity(case.spread()?.median, case.unit))
+}
+
+fn comparison(results: &Results, case: &str, baseline: &str) -> Option<Comparison> {
+    // The median of an even number of rounds depends on the direction, so only a declared ratio is sure to match the report.
+    let declared = ratios(results).into_iter().find(|ratio| ratio.case == case && ratio.baseline == baseline);
+    let ratio = declared.unwrap_or_else(|| Ratio::new(case.to_owned(), baseline.to_owned()));
+    Comparison::measured(results, &ratio)
 }
 
 /// Returns the median of a case for each subject.
@@ -157,25 +186,15 @@ fn side_by_side(set: &ResultSet, subjects: &[String], row: &[String]) -> Option<
 }
 
 /// Returns a case's median, and its baseline's median and their ratio if the row names a baseline.
-fn cells(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
+fn against_baseline(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     let [scenario, case, rest @ ..] = row else { return None };
     let results = set.get(scenario)?;
-    let median = |case| median(results, case);
-    let [baseline, label @ ..] = rest else { return Some(vec![median(case)?]) };
-    if median(baseline).is_none() {
-        return Some(vec![median(case)?, NOT_MEASURED.to_owned()]);
-    }
-    // The median of an even number of rounds depends on the direction, so a declared ratio matches the report.
-    let declared =
-        ratios(results).into_iter().find(|ratio| ratio.case == *case && ratio.baseline == *baseline);
-    let ratio = declared.unwrap_or_else(|| Ratio::new(case.clone(), baseline.clone()));
-    let comparison = Comparison::measured(results, &ratio)?;
-    let mut against = [label, &[median(baseline)?]].concat().join(": ");
-    let samples = results.case(baseline)?.valid().count();
-    if baseline.contains("Kafka") && samples < KAFKA_SAMPLES_MIN {
-        against += &format!(" ({})", counted(samples as u64, "sample"));
-    }
-    Some(vec![median(case)?, against, comparison.to_string()])
+    let own = median(results, case)?;
+
+    let [baseline, baseline_label @ ..] = rest else { return Some(vec![own]) };
+    let Some(other) = median(results, baseline) else { return Some(vec![own, NOT_MEASURED.to_owned()]) };
+    let against = [baseline_label, &[other]].concat().join(": ");
+    Some(vec![own, against, comparison(results, case, baseline)?.to_string()])
 }
 
 #[cfg(test)]
@@ -205,16 +224,19 @@ mod tests {
     }
 
     fn last_line(results: Results, figures: &Figures) -> String {
-        let table = markdown(&ResultSet(vec![(&ALL[0], results)]), figures);
+        let table = markdown(&ResultSet(vec![(&ALL[0], results)]), figures, "README.md");
         table.lines().last().expect("a row").to_owned()
     }
 
     #[test]
     fn a_row_discloses_too_few_samples_of_kafka_and_an_unclear_ratio() {
         for (seconds, expected) in [
-            (&[4.0][..], "| load | 1 s | 4 s (1 sample) | 4× faster |"),
-            (&[3.0, 4.0, 5.0], "| load | 1 s | 4 s | 4× faster (3–5) |"),
-            (&[0.5, 4.0, 5.0], "| load | 1 s | 4 s | no clear difference (2× slower to 5× faster) |"),
+            (&[4.0][..], "| load | 1 s | 4 s | 4× faster (3 and 1 samples) |"),
+            (&[3.0, 4.0, 5.0], "| load | 1 s | 4 s | 4× faster (3 samples, range 3–5) |"),
+            (
+                &[0.5, 4.0, 5.0],
+                "| load | 1 s | 4 s | no clear difference (3 samples, range 2× slower to 5× faster) |",
+            ),
         ] {
             assert_eq!(last_line(against_kafka(seconds), &one_row("load")), expected);
         }
@@ -223,8 +245,8 @@ mod tests {
     #[test]
     fn a_label_quotes_the_median_of_a_case() {
         for (figures, expected) in [
-            (one_row("in {redrive} flat"), "| in 1 s flat | 1 s | 4 s | 4× faster |"),
-            (one_row("{redrive} of {Kafka}"), "| 1 s of 4 s | 1 s | 4 s | 4× faster |"),
+            (one_row("in {redrive} flat"), "| in 1 s flat | 1 s | 4 s | 4× faster (3 samples) |"),
+            (one_row("{redrive} of {Kafka}"), "| 1 s of 4 s | 1 s | 4 s | 4× faster (3 samples) |"),
             (one_row("{unknown}"), "| {unknown} | not measured |  |  |"),
         ] {
             assert_eq!(last_line(against_kafka(&[4.0; 3]), &figures), expected);
@@ -232,24 +254,28 @@ mod tests {
     }
 
     #[test]
-    fn a_table_states_its_machine_once_and_the_size_and_commit_of_each_result() {
-        let runs = [("a", "full", "111"), ("b", "default", "222"), ("c", "full", "111")];
-        let set = ResultSet(Vec::from(runs.map(|(scenario, size, commit)| {
-            let mut results = Results::new(scenario);
-            results.size = size.to_owned();
-            results.cpu_path = "avx2".to_owned();
-            results.machine.cpu = "EPYC".to_owned();
-            results.machine.processors = 2;
-            results.machine.commit = commit.to_owned();
-            (&ALL[0], results)
-        })));
+    fn a_prose_block_is_a_sentence_or_a_table_of_its_labels() {
+        let prose = |label, columns| Figures {
+            is_prose: true,
+            columns: vec![String::new(); columns],
+            ..one_row(label)
+        };
+        for (figures, expected) in [
+            (prose("It takes {value}: {ratio}.", 0), "It takes 1 s: 4× faster."),
+            (prose("load | {value} | {samples}", 3), "| load | 1 s | 3 |"),
+        ] {
+            assert_eq!(last_line(against_kafka(&[4.0]), &figures), expected);
+        }
+    }
+
+    #[test]
+    fn a_table_links_from_its_page_to_the_results_that_it_uses() {
+        let set = ResultSet(Vec::from(["a", "b", "c"].map(|scenario| (&ALL[0], Results::new(scenario)))));
         let rows = ["a", "b", "b"].map(|scenario| vec![String::new(), scenario.to_owned()]);
         assert_eq!(
-            table_conditions(&set, &rows),
-            "Measured on EPYC (2 vCPUs, avx2): [`a`](bench-harness/results/a.json) at full size and commit 111; \
-             [`b`](bench-harness/results/b.json) at default size and commit 222."
+            result_links(&set, &rows, "docs/page.md"),
+            "Raw results: [`a`](../bench-harness/results/a.json), [`b`](../bench-harness/results/b.json)."
         );
-        assert!(conditions(&set).ends_with(" Only `b` ran at default size and at commit 222."));
     }
 
     #[test]
@@ -288,16 +314,16 @@ mod tests {
     }
 
     #[test]
-    fn the_headlines_come_from_their_command_and_disclose_generated_logs_and_timeouts() {
-        let Figures { rows, states_conditions, .. } = &published()["headlines"];
-        assert!(*states_conditions);
-        assert!(rows.len() <= 7, "the README has at most seven headlines");
+    fn the_four_short_headlines_come_from_their_command_and_disclose_the_timeout() {
+        let Figures { rows, links_results, .. } = &published()["headlines"];
+        assert!(*links_results);
+        assert!(rows.len() <= 4, "the README has at most four headlines");
         for row in rows {
             assert!(HEADLINES.iter().any(|benchmark| benchmark.name == row[1]), "{row:?}");
-            assert_eq!(row[0].contains("generated"), row[1] != "lived-in", "{row:?}");
+            assert!(row[0].split(' ').count() <= 8, "{row:?}");
         }
         let failover = rows.iter().find(|row| row[1] == "failover").expect("a failover");
-        assert!(failover[0].contains("{timeout} timeout on both sides"), "{failover:?}");
+        assert!(failover[0].contains("{timeout} timeouts"), "{failover:?}");
         assert_eq!(failover[2], "redrive, kill to first commit");
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::comparison::{Comparison, ratios};
 use super::timelines;
-use crate::spread::Spread;
+use crate::statistics::Spread;
 use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, count, figure, quantity, scale};
 
 /// The prefixes of the cases and the note that fit the model of Kafka's load time. Only the JSON has them.

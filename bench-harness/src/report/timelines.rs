@@ -2,7 +2,7 @@
 
 use redrive_tools::html::{self, Axis, Lines, Page};
 
-use crate::spread::median;
+use crate::statistics::median;
 use crate::suite::{Timeline, Unit, quantity};
 
 /// The table divides a run into this many parts.
