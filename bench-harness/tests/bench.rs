@@ -149,7 +149,7 @@ fn compare_exits_with_1_on_a_regression_only() {
     assert_eq!(noise.status.code(), Some(0), "{}", text(&noise.stdout));
     let worse = bench(&["compare", &before, &slower]);
     assert_eq!(worse.status.code(), Some(1), "{}", text(&worse.stdout));
-    assert!(text(&worse.stdout).contains("SLOWER"), "{}", text(&worse.stdout));
+    assert!(text(&worse.stdout).contains("SLOWER (95% CI +4."), "{}", text(&worse.stdout));
     let better = bench(&["compare", &slower, &before]);
     assert_eq!(better.status.code(), Some(0), "{}", text(&better.stdout));
     let unreadable = bench(&["compare", &before, "nowhere"]);
@@ -282,6 +282,7 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     let headlines = Vec::from_iter(output.lines().skip(1).take_while(|line| !line.starts_with("[1/")));
     assert_eq!(headlines.len(), 4, "{output}");
     assert!(headlines.iter().all(|line| !line.contains('{')), "{output}");
+    assert!(output.contains("This machine's noise, as one load against itself: "), "{output}");
     assert!(!output.contains("== "), "only the report has every case: {output}");
     // A row has no figure if the page cache was not as its case needs it.
     assert!(headlines.iter().any(|line| line.contains(" ms  ") || line.contains(" µs  ")), "{output}");
@@ -364,6 +365,21 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
         let missing = Vec::from_iter(rows.map(|row| row.matches("not measured").count()));
         assert_eq!(missing, [4 - subjects; 10], "{page}");
     }
+}
+
+#[test]
+fn a_run_adds_the_rows_of_the_docs_that_wait_for_their_cases() {
+    let dir = scratch_dir();
+    let (code, output) = smoke(dir.path(), &["--only=replay,large-replay,event-log"]);
+    assert_eq!(code, Some(0), "{output}");
+
+    let [load, paths, log] = &docs_tables(dir.path(), &["load", "paths", "log"])[..] else {
+        panic!("three tables")
+    };
+    // One row comes from `replay`. The row for two threads needs a machine with two processors.
+    assert!(load.matches("| compacted log of ").count() >= 2, "{load}");
+    assert_eq!(paths.matches("the same load: ").count(), 1, "{paths}");
+    assert_eq!(log.matches("a bare loop: ").count(), 2, "{log}");
 }
 
 #[test]
@@ -670,6 +686,20 @@ fn the_default_report_has_no_targets_and_names_kafkas_version_once() {
         }
         assert!(output.contains("× faster") && output.contains("× slower"));
         assert_eq!(output.matches("4.4.0").count(), 1);
+    }
+}
+
+#[test]
+fn the_ratio_chart_has_intervals_ranges_and_labels_in_words() {
+    let [_, html] = published_report();
+    let texts = [
+        "95% interval",
+        "range of fewer than 6 samples",
+        "redrive against only reading the files (1 thread)",
+        "0.2×",
+    ];
+    for text in texts {
+        assert!(html.contains(text), "{text}");
     }
 }
 

@@ -32,12 +32,20 @@ struct Figures {
     /// The column titles of a table. A block without any is running text.
     columns: Vec<String>,
     rows: Vec<Vec<String>>,
+    /// Further rows, which are left out until the committed results have their cases.
+    rows_once_measured: Vec<Vec<String>>,
     /// Whether a row is only its label, in which ` | ` separates the cells and placeholders stand for the figures.
     is_prose: bool,
     /// Whether a line below the table links to the raw results, for pages that do not state the conditions.
     links_results: bool,
     /// If set, a row has no ratio, but a column with the case `SUBJECT, CASE` for each of these.
     subjects: Vec<String>,
+}
+
+impl Figures {
+    fn all_rows(&self) -> impl Iterator<Item = &Vec<String>> {
+        self.rows.iter().chain(&self.rows_once_measured)
+    }
 }
 
 /// Returns each generated file of the repository with the contents that it should have.
@@ -47,7 +55,7 @@ pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let mut files = vec![(repository.join(LOAD_CHART), set.load_chart().svg(760)?)];
 
     // The stated conditions cover only the runs behind the blocks.
-    let rows = || blocks.values().flat_map(|figures| &figures.rows);
+    let rows = || blocks.values().flat_map(Figures::all_rows);
     set.0.retain(|(_, results)| rows().any(|row| row[1] == results.scenario));
 
     for page in PAGES {
@@ -107,6 +115,7 @@ fn table(set: &ResultSet, figures: &Figures) -> Table {
         cells.resize(figures.columns.len().max(1), String::new());
         table.push(cells);
     }
+    table.extend(figures.rows_once_measured.iter().filter_map(|row| measured_cells(set, figures, row)));
     table
 }
 
@@ -254,6 +263,15 @@ mod tests {
     }
 
     #[test]
+    fn a_row_for_a_new_case_appears_only_once_it_is_measured() {
+        let mut figures = one_row("old");
+        figures.rows_once_measured = one_row("new").rows;
+        assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| new | 1 s | 4 s | 4× faster"));
+        figures.rows_once_measured[0][2] = "unknown".to_owned();
+        assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| old |"));
+    }
+
+    #[test]
     fn a_prose_block_is_a_sentence_or_a_table_of_its_labels() {
         let prose = |label, columns| Figures {
             is_prose: true,
@@ -341,14 +359,14 @@ mod tests {
 
     #[test]
     fn every_published_figure_comes_from_the_default_run() {
-        for row in published().values().flat_map(|figures| &figures.rows) {
+        for row in published().values().flat_map(Figures::all_rows) {
             assert!(crate::scenarios::PUBLISHED.contains(&row[1].as_str()), "{row:?}");
         }
     }
 
     #[test]
     fn no_published_case_needs_an_option_that_is_off_by_default() {
-        for row in published().values().flat_map(|figures| &figures.rows) {
+        for row in published().values().flat_map(Figures::all_rows) {
             let case = &row[2];
             for option in ["by hash", "counts deferred", "coalesced", "index-driven"] {
                 assert!(!case.contains(option), "{row:?}");

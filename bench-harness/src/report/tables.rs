@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::comparison::{Comparison, ratios};
 use super::timelines;
+use crate::scenarios::replay::{SINGLE, SINGLE_AGAIN};
 use crate::statistics::Spread;
 use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, count, figure, quantity, scale};
 
@@ -114,6 +115,13 @@ pub fn text(results: &Results) -> String {
     }
     lines.extend(notes(results));
     printable(&(lines.join("\n") + "\n"))
+}
+
+/// Returns a line that shows the machine's noise, from the first scenario that has compared a load with itself.
+pub fn noise<'a>(all: impl IntoIterator<Item = &'a Results>) -> Option<String> {
+    let ratio = Ratio { is_cost: true, ..Ratio::new(SINGLE_AGAIN.to_owned(), SINGLE.to_owned()) };
+    let comparison = all.into_iter().find_map(|results| Comparison::measured(results, &ratio))?;
+    Some(format!("This machine's noise, as one load against itself: {comparison}."))
 }
 
 /// Returns one line that counts the scenarios, then one for each failed scenario and skipped peer.

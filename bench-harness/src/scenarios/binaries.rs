@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::offsets_logs;
 use crate::data::hex;
 use crate::error::BenchError;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, count, stdout_of, timed};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, alternating, count, stdout_of, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "binaries",
@@ -27,7 +27,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 )
 .gib([2, 8], [3, 10]);
 
-const ROUNDS: u32 = 9;
+/// The time budget for the rounds on one log.
+const SECONDS_PER_WORKLOAD: u64 = 20;
 /// The names of the executables, in the order of [`Options::binaries`](crate::suite::Options::binaries).
 const SIDES: [&str; 2] = ["old", "new"];
 
@@ -74,7 +75,7 @@ fn run(b: &mut Bench) -> Outcome {
                 ids: data.ids,
                 records: data.records,
             };
-            alternate(b, programs, &workload)?;
+            take_turns(b, programs, &workload)?;
         }
     }
 
@@ -97,7 +98,7 @@ fn run(b: &mut Bench) -> Outcome {
         ids: keys,
         records: keys,
     };
-    alternate(b, programs, &workload)
+    take_turns(b, programs, &workload)
 }
 
 /// Identifies the old and the new executable in the notes.
@@ -119,16 +120,14 @@ fn identify(program: &Path) -> Outcome<String> {
     Ok(format!("{}, with SHA-256 {:.12}", version.trim(), hex(&Sha256::digest(bytes))))
 }
 
-fn alternate(b: &mut Bench, programs: [&Path; 2], workload: &Workload<'_>) -> Outcome {
+fn take_turns(b: &mut Bench, programs: [&Path; 2], workload: &Workload<'_>) -> Outcome {
     // This also brings both executables into the page cache.
     compare_listings(b, programs, workload)?;
     let name = &workload.name;
     let loads = SIDES.map(|side| format!("{name}, {side}"));
     let commands = SIDES.map(|side| format!("{name}, whole command, {side}"));
-    for round in b.rounds_or(b.size(1, ROUNDS, ROUNDS)) {
-        // The second process may profit from memory that the first has freed, so each goes first in turn.
-        let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
-        for side in order {
+    for round in b.rounds_within(SECONDS_PER_WORKLOAD) {
+        for side in alternating(round, 0..SIDES.len()) {
             b.cache(workload.root, Cache::Warm)?;
             let (load, command_seconds) = timed(|| workload.load(programs[side]));
             let load = load?;

@@ -10,7 +10,7 @@ use redrive::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareC
 use redrive::transaction_log::encode_key;
 use tempfile::TempDir;
 
-use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, Writer, count, timed};
+use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, Writer, alternating, count, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "checkpoints",
@@ -26,6 +26,9 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 /// Unfinished transactions and tail records per partition, where logs of different sizes are compared.
 const UNFINISHED: usize = 100;
 const TAIL: usize = 200;
+
+/// The ways in which [`load`] treats checkpoints: using them, ignoring them, and using them without counting the states.
+const MODES: [&str; 3] = ["auto", "off", "deferred"];
 
 /// The pending completions' number and sum of offsets, the number of records, and the ids by state.
 type Answer = (usize, i64, u64, [u64; 8]);
@@ -45,18 +48,13 @@ fn run(b: &mut Bench) -> Outcome {
         for (cache, state) in [(Cache::Warm, "warm"), (Cache::Cold, "cold")] {
             let cases = ["checkpoints", "full replay", "counts deferred"]
                 .map(|how| format!("{name}, {state}, {how}"));
-            for _ in b.rounds_up_to(if cache == Cache::Cold { 3 } else { u32::MAX }) {
-                b.cache(dir.path(), cache)?;
-                let answer = measure(b, &cases[0], dir.path(), "auto")?;
-                b.cache(dir.path(), cache)?;
-                let expected = measure(b, &cases[1], dir.path(), "off")?;
-                b.same_answer("pending completions and counts", answer, expected)?;
-                if tail > 0 {
-                    b.cache(dir.path(), cache)?;
-                    let answer = measure(b, &cases[2], dir.path(), "deferred")?;
-                    b.same_answer("pending completions and counts", answer, expected)?;
-                }
+
+            // Without a tail there are no counts to defer.
+            let modes = if tail > 0 { &MODES[..] } else { &MODES[..2] };
+            for round in b.rounds_within(0) {
+                measure_round(b, round, dir.path(), cache, &cases, modes)?;
             }
+
             let ratio = b.speedup(&cases[0], &cases[1]);
             if cache == Cache::Warm || tail == 0 {
                 ratio.required(required).goal(goal);
@@ -82,11 +80,8 @@ fn scattered(b: &mut Bench, data: &Dataset) -> Outcome {
         append(&outcome, outcome.map().into_iter().flat_map(|map| map.iter()).step_by(100), true)?;
     }
     let cases = ["checkpoints", "full replay"].map(|how| format!("scattered 1 % tail, warm, {how}"));
-    for _ in b.rounds() {
-        b.cache(dir.path(), Cache::Warm)?;
-        let answer = measure(b, &cases[0], dir.path(), "auto")?;
-        let expected = measure(b, &cases[1], dir.path(), "off")?;
-        b.same_answer("pending completions and counts", answer, expected)?;
+    for round in b.rounds_within(0) {
+        measure_round(b, round, dir.path(), Cache::Warm, &cases, &MODES[..2])?;
     }
     b.speedup(&cases[0], &cases[1]);
     Ok(())
@@ -99,8 +94,8 @@ fn by_size(b: &mut Bench) -> Outcome {
     for ids in sizes {
         dirs.push(prepare(b, &b.dataset(Writer::Distinct, ids, partitions(b))?, Some(UNFINISHED), TAIL)?);
     }
-    for _ in b.rounds() {
-        for (case, dir) in cases.iter().zip(&dirs) {
+    for round in b.rounds_within(0) {
+        for (case, dir) in alternating(round, cases.iter().zip(&dirs)) {
             // The larger log may not fit in the page cache. This caches the pages that a load reads.
             b.in_child::<(Answer, f64)>(&[&dir.path().to_string_lossy(), "auto"])?;
             measure(b, case, dir.path(), "auto")?;
@@ -111,6 +106,24 @@ fn by_size(b: &mut Bench) -> Outcome {
         "The cases named by their ids are warm, with at most {UNFINISHED} open transactions and {TAIL} tail records per \
          partition."
     ));
+    Ok(())
+}
+
+/// Records one load in each mode under the corresponding case, and checks that all give the same answer.
+fn measure_round(
+    b: &mut Bench,
+    round: u32,
+    root: &Path,
+    cache: Cache,
+    cases: &[String],
+    modes: &[&str],
+) -> Outcome {
+    let mut first_answer = None;
+    for (case, mode) in alternating(round, cases.iter().zip(modes)) {
+        b.cache(root, cache)?;
+        let answer = measure(b, case, root, mode)?;
+        b.same_answer("pending completions and counts", answer, *first_answer.get_or_insert(answer))?;
+    }
     Ok(())
 }
 

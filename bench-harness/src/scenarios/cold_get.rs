@@ -13,7 +13,7 @@ use super::table_logs::scramble;
 use crate::facts::storage_read_bytes;
 use crate::page_cache::{self, Cache};
 use crate::storage_reads::StorageReads;
-use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "cold-get",
@@ -71,9 +71,9 @@ fn run(b: &mut Bench) -> Outcome {
         b.in_child::<()>(&[&serde_json::to_string(&case)?, "fill"])?;
         cases.push((name, case, dir));
     }
-    for _ in b.rounds() {
+    for round in b.rounds() {
         b.record("keys and values", Unit::Bytes, workload.bytes(workload.keys));
-        for (name, case, _) in &cases {
+        for (name, case, _) in alternating(round, &cases) {
             measure(b, name, case)?;
         }
     }

@@ -14,7 +14,7 @@ use crate::facts::storage_read_bytes;
 use crate::page_cache::{self, Cache};
 use crate::read;
 use crate::storage_reads::StorageReads;
-use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "cold-scan",
@@ -29,6 +29,9 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 /// The records of an iteration for each lookup beside it.
 const RECORDS_PER_GET: u64 = 1000;
 
+const PLAIN_READ: &str = "plain read";
+
+/// Reads a whole topic, and returns the number of records.
 type Scan = fn(&Topic, Workload) -> Outcome<u64>;
 
 const SCANS: [(&str, Scan); 3] = [
@@ -49,24 +52,21 @@ fn run(b: &mut Bench) -> Outcome {
     workload.fill(&*engine)?;
     engine.close()?;
 
-    for _ in b.rounds() {
-        measure(b, "plain read", dir.path(), || {
-            Ok(read::buffered(&page_cache::files_below(dir.path())?, NonZero::<usize>::MIN)?)
-        })?;
-        for (name, scan) in SCANS {
-            measure(b, name, dir.path(), || {
-                let store = Store::open(dir.path())?;
-                let topic = store.get_topic(&engines::topic_name(0)).ok_or("the topic is missing")?;
-                let records = scan(&topic, workload)?;
-                if records != workload.keys {
-                    return Err(format!("{name} gave {records} records instead of {}", workload.keys).into());
+    let cases = [(PLAIN_READ, None)].into_iter().chain(SCANS.map(|(name, scan)| (name, Some(scan))));
+    let cases = Vec::from_iter(cases);
+    for round in b.rounds() {
+        for &(name, scan) in alternating(round, &cases) {
+            match scan {
+                None => measure(b, name, dir.path(), || read_files(dir.path()))?,
+                Some(scan) => {
+                    measure(b, name, dir.path(), || open_and_scan(dir.path(), workload, name, scan))?
                 }
-                Ok(store)
-            })?;
+            }
         }
     }
+
     for (name, _) in SCANS {
-        b.cost(name, "plain read");
+        b.cost(name, PLAIN_READ);
     }
     Ok(())
 }
@@ -82,6 +82,21 @@ fn measure<T>(b: &mut Bench, name: &str, dir: &Path, case: impl FnOnce() -> Outc
     b.invalid = not_cold;
     b.record(name, Unit::Seconds, seconds);
     Ok(())
+}
+
+fn read_files(dir: &Path) -> Outcome<u64> {
+    Ok(read::buffered(&page_cache::files_below(dir)?, NonZero::<usize>::MIN)?)
+}
+
+/// Returns the store, so that closing it is not measured.
+fn open_and_scan(dir: &Path, workload: Workload, name: &str, scan: Scan) -> Outcome<Store> {
+    let store = Store::open(dir)?;
+    let topic = store.get_topic(&engines::topic_name(0)).ok_or("the topic is missing")?;
+    let records = scan(&topic, workload)?;
+    if records != workload.keys {
+        return Err(format!("{name} gave {records} records instead of {}", workload.keys).into());
+    }
+    Ok(store)
 }
 
 fn read_topic(topic: &Topic, _: Workload) -> Outcome<u64> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use redrive::store::{Producer, Topic};
 use redrive::{Store, TopicConfig};
 
-use crate::suite::{Bench, Benchmark, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "commits",
@@ -70,22 +70,26 @@ fn run(b: &mut Bench) -> Outcome {
             &[(1.0, 0.1), (1.0, 0.3)][..],
         ),
     ] {
-        for _ in b.rounds() {
-            let seconds = measure::<Redrive>(b, load)?;
-            b.record(name, Unit::Seconds, seconds);
-            for (index, (peer, measure)) in PEERS.iter().enumerate() {
-                let peer = format!("{peer}, {name}");
+        let mut cases = vec![(name.to_owned(), measure::<Redrive> as Measure)];
+        for (index, (peer, measure)) in PEERS.iter().enumerate() {
+            let case = format!("{peer}, {name}");
+            let ratio = b.cost(name, &case);
+            if let Some(&(required, goal)) = targets.get(index) {
+                ratio.required(required).goal(goal);
+            }
+            cases.push((case, *measure));
+        }
+
+        for round in b.rounds_within(0) {
+            for (case, measure) in alternating(round, &cases) {
                 let seconds = measure(b, load)?;
-                b.record(&peer, Unit::Seconds, seconds);
-                let ratio = b.cost(name, peer);
-                if let Some(&(required, goal)) = targets.get(index) {
-                    ratio.required(required).goal(goal);
-                }
+                b.record(case, Unit::Seconds, seconds);
             }
         }
     }
-    for _ in b.rounds() {
-        for (name, partitions) in [("50 partitions", 50), ("1 partition", 1)] {
+
+    for round in b.rounds_within(0) {
+        for (name, partitions) in alternating(round, [("50 partitions", 50), ("1 partition", 1)]) {
             let seconds = measure::<Redrive>(b, Load { partitions, ..one(1) })?;
             b.record(name, Unit::Seconds, seconds);
         }
@@ -96,7 +100,8 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Returns the seconds per commit. A shorter run comes first, so that creating files is not counted.
 fn measure<S: Subject>(b: &Bench, load: Load) -> Outcome<f64> {
-    let (dir, time) = (b.temp_dir()?, Duration::from_millis(b.size(5, 600, 1500)));
+    let dir = b.temp_dir()?;
+    let time = Duration::from_millis(b.size(5, 250, 1500));
     let subject = S::open(dir.path(), load)?;
     let warm_up = commit_for(&subject, load, 0, time / 10)?;
     let started = Instant::now();

@@ -42,13 +42,13 @@ const ID_BYTES: usize = 36;
 const APPENDED: usize = 4096;
 
 fn run(b: &mut Bench) -> Outcome {
-    let mib = b.size(1, 128, 256);
+    let mib = b.size(1, 64, 256);
     let memory = b.memory_dir((7 * mib) << 20);
     let medium = if memory.is_some() { "in memory (tmpfs)" } else { "on disk, since /dev/shm is too small" };
     b.note(format!("Each log has {mib} MiB and is {medium}."));
     let dir = memory.clone().unwrap_or_else(|| b.options.scratch.clone());
     measure(b, &dir, mib << 20, memory.is_none())?;
-    for _ in b.rounds() {
+    for _ in b.rounds_within(0) {
         let pass = |dir: &Path| clean(dir, STATE_LOG, VERSIONS);
         let log = (STATE_LOG, mib << 20, VERSIONS);
         against_copy(b, "95% superseded, by key with the self-check", &dir, log, memory.is_none(), pass)?;
@@ -58,7 +58,7 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Compaction syncs its output, so on a disk it is also compared with a synced copy.
 pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -> Outcome {
-    for _ in b.rounds() {
+    for _ in b.rounds_within(0) {
         for (case, name, versions, required, goal) in [
             ("all live", LOG, 1, 0.45, 0.8),
             ("95% superseded", LOG, VERSIONS, 1.1, 2.0),
@@ -88,10 +88,14 @@ fn against_copy<'b>(
     let dir = tempfile::tempdir_in(parent)?;
     let dir = dir.path();
     write(dir, name, bytes, versions);
-    // The first copy pays for memory that a hypervisor has not yet backed, and compaction would not.
+
+    // The pass rewrites the log, so the two cannot alternate: the copy always runs first.
+    // An earlier copy pays for memory that a hypervisor has not yet backed, and compaction would not.
     copy(&dir.join(name), dir)?;
     let [copied, synced] = copy(&dir.join(name), dir)?;
-    let ((seconds, bytes), baseline) = (pass(dir), format!("copy, {case}"));
+    let (seconds, bytes) = pass(dir);
+
+    let baseline = format!("copy, {case}");
     b.pair([case, &baseline], Unit::BytesPerSecond, [bytes / seconds, bytes / copied]);
     if is_disk {
         b.record(format!("synced {baseline}"), Unit::BytesPerSecond, bytes / synced);

@@ -27,7 +27,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Time per durable append of a 200-byte record. Latency is measured from each scheduled arrival, at half the \
      peak rate without coalescing. The ideal is the wait for the sync in flight and the next one, if each had one \
      record. On the plain file, one thread calls `pwrite` for each arrival, and another calls `fdatasync` in a loop.",
-    |b| measure(b, Duration::from_millis(b.size(5, 500, 600))),
+    |b| measure(b, Duration::from_millis(b.size(5, 250, 600))),
 );
 
 /// Appends in flight in the throughput rows.
@@ -62,7 +62,7 @@ pub(crate) const CASES: [&str; 11] = [
 
 /// Runs each case for at least `time` per round.
 pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
-    for _ in b.rounds() {
+    for _ in b.rounds_within(0) {
         let dir = b.temp_dir()?;
         // Otherwise the first sync would pay for deleting the last round's files.
         File::open(&b.options.scratch)?.sync_all()?;

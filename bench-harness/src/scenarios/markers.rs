@@ -18,14 +18,14 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::logs::{self, NOW_MS};
 use crate::statistics::median;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternate, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "markers",
     "Transaction markers",
     "Times are per marker, on 10 logs in turn. Each appended marker ends an open transaction unless stated; \
      opening it is not timed.",
-    |b| measure(b, b.size(1000, 500_000, 500_000)),
+    |b| measure(b, b.size(1000, 250_000, 500_000)),
 );
 
 /// Logs that take turns.
@@ -34,24 +34,59 @@ const LOGS: usize = 10;
 const TRANSACTIONS: usize = 1000;
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
+/// One measurement of a round.
+#[derive(Clone, Copy)]
+enum Step {
+    Encode,
+    OneByOne,
+    /// Appends of `group` markers per call. If `ends` is set, each marker ends an open transaction.
+    AtOnce {
+        case: &'static str,
+        group: usize,
+        ends: bool,
+    },
+    Durable,
+}
+
 pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
     const EACH: &str = "one pwrite each";
-    for _ in b.rounds() {
+    const DURABLE: &str = "durable, 1,000 transactions × 10 logs outstanding";
+    const SYNCED: &str = "one fdatasync each";
+
+    let steps = [
+        Step::Encode,
+        Step::OneByOne,
+        Step::AtOnce { case: "64 at once", group: 64, ends: true },
+        Step::AtOnce { case: "1,024 at once", group: 1024, ends: true },
+        Step::AtOnce { case: "1,024 at once that end nothing", group: 1024, ends: false },
+        Step::Durable,
+    ];
+    for round in b.rounds_within(0) {
         let dir = b.temp_dir()?;
-        b.pair(["encoding", "the general batch builder"], Unit::Seconds, encode(markers));
-        let (written, synced) = one_by_one(dir.path(), markers)?;
-        b.record(EACH, Unit::Seconds, written);
-        for (case, group, ends) in [
-            ("64 at once", 64, true),
-            ("1,024 at once", 1024, true),
-            ("1,024 at once that end nothing", 1024, false),
-        ] {
-            b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends));
-            b.speedup(case, EACH);
+        for step in alternating(round, steps) {
+            match step {
+                Step::Encode => {
+                    _ = b.pair(
+                        ["encoding", "the general batch builder"],
+                        Unit::Seconds,
+                        encode(round, markers),
+                    )
+                }
+                Step::OneByOne => {
+                    let (written, synced) = one_by_one(dir.path(), markers)?;
+                    b.record(EACH, Unit::Seconds, written);
+                    b.record(SYNCED, Unit::Seconds, synced);
+                }
+                Step::AtOnce { case, group, ends } => {
+                    b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends));
+                    b.speedup(case, EACH);
+                }
+                Step::Durable => _ = b.record(DURABLE, Unit::Seconds, durable(dir.path(), markers)),
+            }
         }
-        let names = ["durable, 1,000 transactions × 10 logs outstanding", "one fdatasync each"];
-        b.pair(names, Unit::Seconds, [durable(dir.path(), markers), synced]);
     }
+
+    b.speedup(DURABLE, SYNCED);
     b.note("The durable case reuses its producers, so only their first markers end a transaction.");
     b.speedup("1,024 at once", EACH).required(9.0).goal(14.0);
     Ok(())
@@ -70,8 +105,12 @@ fn seconds(started: Instant, count: usize) -> f64 {
     started.elapsed().as_secs_f64() / count as f64
 }
 
-/// Times the marker encoder and the general batch builder.
-fn encode(count: usize) -> [f64; 2] {
+/// Returns the seconds per marker of the marker encoder and of the general batch builder.
+fn encode(round: u32, count: usize) -> [f64; 2] {
+    alternate(round, || with_encoder(count), || with_builder(count)).into()
+}
+
+fn with_encoder(count: usize) -> f64 {
     let mut batches = MarkerBatches::new(Offset(0), 0);
     let started = Instant::now();
     for producer in 0..count {
@@ -80,7 +119,10 @@ fn encode(count: usize) -> [f64; 2] {
         }
         black_box(batches.push(&marker(producer), NOW_MS));
     }
-    let own = seconds(started, count);
+    seconds(started, count)
+}
+
+fn with_builder(count: usize) -> f64 {
     let started = Instant::now();
     for producer in 0..count {
         let TransactionMarker { producer_id, producer_epoch, end } = marker(producer);
@@ -88,7 +130,7 @@ fn encode(count: usize) -> [f64; 2] {
         builder.producer(producer_id, producer_epoch, -1).transactional().control();
         black_box(builder.push_marker(NOW_MS, end).expect("a marker").build().expect("a batch"));
     }
-    [own, seconds(started, count)]
+    seconds(started, count)
 }
 
 /// Seconds of a marker that is encoded and written by itself, and of one that is synced as well.
@@ -131,7 +173,7 @@ pub(crate) fn open_transactions(log: &Log, producers: std::ops::Range<usize>) {
     log.append_as_follower(&bytes, 0, NOW_MS).expect("an append");
 }
 
-/// So many markers at once, to several logs in turn.
+/// Returns the seconds per marker, appending `group` markers per call to several logs in turn.
 fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     let name = |number: usize| format!("group{group}{ends}{number}-0");
     let logs: Vec<Log> = (0..LOGS).map(|number| logs::open(dir, &name(number), true)).collect();

@@ -20,11 +20,13 @@ mod idle;
 pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
+mod large_replay;
 pub(crate) mod lived_in;
 mod many_cores;
 pub(crate) mod markers;
 mod mirror;
 mod nodes;
+mod noise;
 mod offsets;
 mod offsets_logs;
 mod offsets_model;
@@ -35,7 +37,7 @@ pub(crate) mod queries;
 mod raft_engine_peer;
 mod recovery;
 mod reopen;
-mod replay;
+pub(crate) mod replay;
 mod restart;
 mod scaling;
 mod server;
@@ -59,6 +61,7 @@ pub const HEADLINES: &[crate::suite::Benchmark] =
 pub const PUBLISHED: &[&str] = &[
     "replay",
     "lived-in",
+    "large-replay",
     "updates",
     "offsets",
     "checkpoints",
@@ -73,7 +76,6 @@ pub const PUBLISHED: &[&str] = &[
     "table",
     "steady",
     "small",
-    "idle",
     "cold-get",
     "cold-scan",
     "standby",
@@ -93,6 +95,7 @@ macro_rules! registry {
 registry! {
     replay,
     lived_in,
+    large_replay,
     updates,
     offsets,
     scaling,
@@ -134,5 +137,6 @@ registry! {
     profile,
     kafka_model,
     offsets_model,
+    noise,
     binaries,
 }

@@ -7,9 +7,9 @@ use redrive::replay::CpuPath;
 use serde::{Deserialize, Serialize};
 
 use super::offsets_logs::{generate, kafka_load};
-use super::replay::{KAFKA, SINGLE};
-use crate::job::{resident_bytes_peak, resolve_cpu};
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count, quantity};
+use super::replay::{KAFKA, SINGLE, other_cpu_paths};
+use crate::job::resident_bytes_peak;
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, count, quantity};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "offsets",
@@ -23,6 +23,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .child(child);
 
 const COMMITS: &str = "update-heavy --transactions=100";
+
+const MEMORY_CASES: [&str; 2] = ["peak map size", "peak resident set"];
 
 /// The batch size in Kafka's `GroupCoordinatorShardLoadingBenchmark`.
 const LARGE_BATCH: u64 = 2048;
@@ -50,53 +52,88 @@ fn run(b: &mut Bench) -> Outcome {
     large_batches(b)
 }
 
+/// A load of one of the uncompacted logs.
+#[derive(Clone, Copy)]
+enum Variant {
+    /// Plain commits on one thread, which is the baseline of the others.
+    Usual,
+    Transactional,
+    /// A log with a tenth of the records, over the same keys.
+    Short,
+    AllThreads,
+    OnCpu(CpuPath),
+}
+
 fn uncompacted(b: &mut Bench) -> Outcome {
+    const TRANSACTIONAL: &str = "every commit in a transaction";
+    const PLAIN: &str = "plain commits";
+    const ALL_THREADS: &str = "redrive, all threads";
+    const SHORT: &str = ", a tenth of the records";
+
     let keys = b.size(200, 100_000, 100_000);
     let plain = generate(b, keys, COMMITS)?;
     let transactional = generate(b, keys, &format!("{COMMITS} --transactional=1"))?;
     let short = generate(b, keys, "update-heavy --transactions=10")?;
-    let selected = [CpuPath::Auto, resolve_cpu(CpuPath::Auto)?];
-    for _ in b.rounds() {
-        let own = load(b, plain.path(), 1, CpuPath::Auto)?;
-        b.same_answer("offsets and records", (own.offsets, own.records), (keys, 100 * keys))?;
-        b.record(SINGLE, Unit::Seconds, own.seconds);
-        let (records, bytes) = (count(own.records as f64), quantity(own.bytes as f64, Unit::Bytes));
-        b.note(format!("The log has {records} commits over {} keys in {bytes}.", count(keys as f64)));
 
-        let other = load(b, transactional.path(), 1, CpuPath::Auto)?;
-        b.same_answer("offsets in transactions", other.offsets, keys)?;
-        b.pair(
-            ["every commit in a transaction", "plain commits"],
-            Unit::BytesPerSecond,
-            [other.rate(), own.rate()],
-        )
-        .required(0.6)
-        .goal(0.9);
+    let mut variants = vec![Variant::Usual, Variant::Transactional, Variant::Short, Variant::AllThreads];
+    variants.extend(other_cpu_paths()?.into_iter().map(Variant::OnCpu));
+    for round in b.rounds_within(0) {
+        for variant in alternating(round, &variants) {
+            match *variant {
+                Variant::Usual => {
+                    let own = load(b, plain.path(), 1, CpuPath::Auto)?;
+                    b.same_answer("offsets and records", (own.offsets, own.records), (keys, 100 * keys))?;
+                    b.record(SINGLE, Unit::Seconds, own.seconds);
+                    b.record(PLAIN, Unit::BytesPerSecond, own.rate());
+                    record_memory(b, &own, "");
 
-        let other = load(b, short.path(), 1, CpuPath::Auto)?;
-        for (name, [long, short]) in [
-            ("peak map size", [own.map_bytes, other.map_bytes]),
-            ("peak resident set", [own.resident_bytes, other.resident_bytes]),
-        ] {
-            let tenth = format!("{name}, a tenth of the records");
-            b.record(name, Unit::Bytes, long as f64);
-            b.record(&tenth, Unit::Bytes, short as f64);
-            b.cost(name, tenth).required(1.2).goal(1.0);
-        }
-
-        let all = load(b, plain.path(), b.threads().get(), CpuPath::Auto)?;
-        b.record("redrive, all threads", Unit::Seconds, all.seconds);
-        b.speedup("redrive, all threads", SINGLE);
-        for cpu in CpuPath::ALL.into_iter().filter(|cpu| cpu.is_supported() && !selected.contains(cpu)) {
-            let (case, other) = (format!("{SINGLE}, {cpu}"), load(b, plain.path(), 1, cpu)?);
-            b.record(&case, Unit::Seconds, other.seconds);
-            b.speedup(case, SINGLE);
+                    let records = count(own.records as f64);
+                    let bytes = quantity(own.bytes as f64, Unit::Bytes);
+                    b.note(format!(
+                        "The log has {records} commits over {} keys in {bytes}.",
+                        count(keys as f64)
+                    ));
+                }
+                Variant::Transactional => {
+                    let other = load(b, transactional.path(), 1, CpuPath::Auto)?;
+                    b.same_answer("offsets in transactions", other.offsets, keys)?;
+                    b.record(TRANSACTIONAL, Unit::BytesPerSecond, other.rate());
+                }
+                Variant::Short => {
+                    let other = load(b, short.path(), 1, CpuPath::Auto)?;
+                    record_memory(b, &other, SHORT);
+                }
+                Variant::AllThreads => {
+                    let other = load(b, plain.path(), b.threads().get(), CpuPath::Auto)?;
+                    b.record(ALL_THREADS, Unit::Seconds, other.seconds);
+                }
+                Variant::OnCpu(cpu) => {
+                    let case = format!("{SINGLE}, {cpu}");
+                    let other = load(b, plain.path(), 1, cpu)?;
+                    b.record(&case, Unit::Seconds, other.seconds);
+                    b.speedup(case, SINGLE);
+                }
+            }
         }
     }
-    b.note("64 transactions are open at once. The resident set includes one mapped segment of 100 MiB.");
+
+    b.speedup(TRANSACTIONAL, PLAIN).required(0.6).goal(0.9);
+    for case in MEMORY_CASES {
+        b.cost(case, format!("{case}{SHORT}")).required(1.2).goal(1.0);
+    }
+    b.speedup(ALL_THREADS, SINGLE);
     b.speedup(SINGLE, KAFKA).required(15.0).goal(40.0);
+    b.note("64 transactions are open at once. The resident set includes one mapped segment of 100 MiB.");
+
+    // Kafka's copy of the log needs the disk space.
     drop((transactional, short));
-    record_kafka(b, KAFKA, plain.path())
+    record_kafka(b, KAFKA, plain.path(), b.kafka_rounds())
+}
+
+fn record_memory(b: &mut Bench, load: &Load, suffix: &str) {
+    for (case, bytes) in MEMORY_CASES.into_iter().zip([load.map_bytes, load.resident_bytes]) {
+        b.record(format!("{case}{suffix}"), Unit::Bytes, bytes as f64);
+    }
 }
 
 /// One commit of each key, as the cleaner leaves them.
@@ -105,7 +142,7 @@ fn compacted(b: &mut Bench) -> Outcome {
     const OTHER: &str = "compacted, Kafka, first load";
     let keys = b.size(2000, 3_000_000, 3_000_000);
     let logs = generate(b, keys, "distinct")?;
-    for _ in b.rounds() {
+    for _ in b.rounds_within(0) {
         let own = load(b, logs.path(), 1, CpuPath::Auto)?;
         b.same_answer("offsets and records when compacted", (own.offsets, own.records), (keys, keys))?;
         b.record(OWN, Unit::Seconds, own.seconds);
@@ -118,7 +155,7 @@ fn compacted(b: &mut Bench) -> Outcome {
         ));
     }
     b.speedup(OWN, OTHER);
-    record_kafka(b, OTHER, logs.path())
+    record_kafka(b, OTHER, logs.path(), b.kafka_rounds())
 }
 
 /// The shape of Kafka's own benchmark of its loader: in each batch, one group commits partition 0 of the same 2,048 topics.
@@ -142,13 +179,15 @@ fn large_batches(b: &mut Bench) -> Outcome {
         ));
     }
     b.speedup(OWN, OTHER);
-    record_kafka(b, OTHER, logs.path())
+
+    // No published figure needs this case, so only a full run starts the usual number of brokers.
+    record_kafka(b, OTHER, logs.path(), b.size(1, 1, b.kafka_rounds()))
 }
 
 /// Records the loads of a log by new brokers, unless Kafka is skipped.
-fn record_kafka(b: &mut Bench, case: &str, logs: &Path) -> Outcome {
+fn record_kafka(b: &mut Bench, case: &str, logs: &Path, brokers: usize) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
-    for _ in 0..b.kafka_rounds() {
+    for _ in 0..brokers {
         let seconds = kafka_load(b, &kafka, logs)?;
         b.record(case, Unit::Seconds, seconds);
     }

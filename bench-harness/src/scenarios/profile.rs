@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, stdout_of, timed};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, stdout_of, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "profile",
@@ -15,9 +15,9 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 
 fn run(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
-    for _ in b.rounds() {
+    for round in b.rounds_within(10) {
         b.cache(&data.root, Cache::Warm)?;
-        for name in ["replay", "profile"] {
+        for name in alternating(round, ["replay", "profile"]) {
             let mut command = b.redrive();
             command.arg(name).arg(&data.root);
             let (stdout, seconds) = timed(|| stdout_of(&mut command));

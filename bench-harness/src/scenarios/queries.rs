@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, stdout_of, timed};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, stdout_of, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "queries",
@@ -25,8 +25,8 @@ fn run(b: &mut Bench) -> Outcome {
 }
 
 pub(crate) fn measure(b: &mut Bench, root: &Path, redrive: impl Fn(&Bench) -> Command) -> Outcome {
-    for round in b.rounds() {
-        for name in COMMANDS.iter().cycle().skip(round as usize).take(COMMANDS.len()) {
+    for round in b.rounds_within(10) {
+        for name in alternating(round, COMMANDS) {
             b.cache(root, Cache::Warm)?;
             let (output, seconds) =
                 timed(|| stdout_of(redrive(b).args(name.split(' ')).arg(root).stdout(Stdio::null())));

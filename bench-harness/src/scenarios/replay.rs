@@ -4,13 +4,14 @@ use std::num::NonZero;
 use std::path::PathBuf;
 
 use redrive::replay::CpuPath;
+use redrive_tools::text::counted;
 
 use super::every_id;
 use crate::job::{IdentityName, IoName, Job, Once, Work, resolve_cpu};
 use crate::logs::ONE_THREAD;
 use crate::read::Pages;
 use crate::storage_reads::StorageReads;
-use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, alternating};
 use crate::{cores, data, read};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -24,41 +25,64 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([1, 5], [4, 14])
 .child(every_id::load_and_decode);
 
-pub(super) const SINGLE: &str = "redrive, 1 thread";
+pub(crate) const SINGLE: &str = "redrive, 1 thread";
+/// The same load as [`SINGLE`]. Any difference between the two is the machine's noise.
+pub(crate) const SINGLE_AGAIN: &str = "redrive, 1 thread, again";
 pub(super) const KAFKA: &str = "Kafka, first load";
 const KAFKA_WARM: &str = "Kafka, warm JVM";
 const DECODED: &str = "redrive, 1 thread, every id decoded";
 const COLD: &str = "redrive, cold, all threads";
 const COLD_PREAD: &str = "redrive with pread, cold, all threads";
-const DIRECT: &str = "direct read";
 const DIRECT_HUGE: &str = "direct read into huge pages";
 const PLAIN: &str = "HashMap loader";
 
+/// The time budget for the rounds of all warm cases.
+const WARM_SECONDS: u64 = 40;
+
+/// A case that runs with a warm page cache.
+pub(super) struct WarmCase {
+    name: String,
+    work: WarmWork,
+    /// The case's line and number of threads in the chart of load times.
+    point: Option<(&'static str, NonZero<usize>)>,
+}
+
+enum WarmWork {
+    /// A load in a fresh process.
+    Load(Work, CpuPath),
+    /// [`read::first`].
+    FirstRead(NonZero<usize>),
+    /// [`read::checked`].
+    CheckedRead(NonZero<usize>),
+}
+
 fn run(b: &mut Bench) -> Outcome {
     if let Some(root) = b.options.log_dir.clone() {
-        return compare(b, &survey(root)?);
+        return compare(b, &survey(root)?, WARM_SECONDS);
     }
     let data = b.standard_dataset()?;
     b.note("The log is compacted and has 50 partitions.");
     b.record("ids", Unit::Count, data.ids as f64);
     b.speedup(SINGLE, KAFKA).required(40.0).goal(80.0);
-    compare(b, &data)?;
+
+    compare(b, &data, WARM_SECONDS)?;
     decoded_loads(b, &data)?;
     io_modes(b, &data)
 }
 
 fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
     let root = data.root.to_str().ok_or("the path of --data is not UTF-8")?;
-    for _ in b.rounds() {
+    for _ in b.rounds_within(0) {
         b.cache(&data.root, Cache::Warm)?;
         let (seconds, ids): (f64, u64) = b.in_child(&[root])?;
         b.same_answer("the decoded ids", ids, data.ids)?;
         b.record(DECODED, Unit::Seconds, seconds);
     }
-    b.speedup(DECODED, KAFKA_WARM);
+    b.speedup(DECODED, KAFKA_WARM).goal(10.0);
     Ok(())
 }
 
+/// Describes one load that compares ids exactly.
 fn load(threads: NonZero<usize>, io: IoName) -> Work {
     Work::Redrive { threads, identity: IdentityName::Exact, io, loads: 1 }
 }
@@ -77,26 +101,18 @@ fn survey(root: PathBuf) -> Outcome<Dataset> {
     Ok(Dataset { root: job.root, ids, records, bytes })
 }
 
-pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
+/// Measures redrive's warm loads for about `seconds`, and then the plain loader and Kafka.
+pub(super) fn compare(b: &mut Bench, data: &Dataset, seconds: u64) -> Outcome {
     b.note(data);
     for peer in [KAFKA, KAFKA_WARM, PLAIN] {
         b.speedup(SINGLE, peer);
     }
-    b.rounds().try_for_each(|_| {
-        thread_scaling(b, data).and_then(|()| other_cpu_paths(b, data)).and_then(|()| other_modes(b, data))
-    })?;
 
-    let job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
-    let own = job(load(b.threads(), IoName::Auto))?;
-    match job(Work::Naive) {
-        Ok(plain) => {
-            b.same_answer("the maps of redrive and the HashMap loader", own.answer, plain.answer)?;
-            b.record(PLAIN, Unit::Seconds, plain.times[0].seconds);
-        }
-        // Unlike redrive, it refuses a torn tail.
-        Err(error) if b.options.log_dir.is_some() => b.skip(PLAIN, error),
-        Err(error) => return Err(error.into()),
-    }
+    let mut cases = by_threads(b);
+    cases.extend(variants(b)?);
+    measure_warm(b, data, &cases, seconds)?;
+
+    plain_load(b, data)?;
     for kafka in b.kafka_loads(data)? {
         b.record(KAFKA, Unit::Seconds, kafka.first);
         b.record(KAFKA_WARM, Unit::Seconds, kafka.warm);
@@ -104,104 +120,148 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
     Ok(())
 }
 
-/// Runs one round on each CPU path that the machine supports but does not select.
-fn other_cpu_paths(b: &mut Bench, data: &Dataset) -> Outcome {
-    let selected = [CpuPath::Auto, resolve_cpu(CpuPath::Auto)?];
-    for cpu in CpuPath::ALL.into_iter().filter(|cpu| cpu.is_supported() && !selected.contains(cpu)) {
-        let (case, once) = (format!("{SINGLE}, {cpu}"), b.replay_on(cpu, data, ONE_THREAD, Cache::Warm)?);
-        b.record(&case, Unit::Seconds, once.seconds);
-        b.speedup(case, SINGLE);
-    }
-    Ok(())
-}
+/// Returns a load and both plain reads for each power of two of threads, and for all threads. Declares their ratios.
+pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
+    let all = b.threads();
+    let fewer = (1..all.get()).filter(|count| count.is_power_of_two()).filter_map(NonZero::new);
 
-/// Runs one round with each option that replaces a default.
-fn other_modes(b: &mut Bench, data: &Dataset) -> Outcome {
-    for (name, identity, io) in
-        [("pread", IdentityName::Exact, IoName::Pread), ("by hash", IdentityName::Hash, IoName::Auto)]
-    {
-        b.cache(&data.root, Cache::Warm)?;
-        let work = Work::Redrive { threads: ONE_THREAD, identity, io, loads: 1 };
-        let once =
-            Job { root: data.root.clone(), work, answer: false }.run_in(&b.options.program)?.times.remove(0);
-        b.same_answer(format!("the ids with {name}"), once.ids, data.ids)?;
-        b.record(format!("{SINGLE}, {name}"), Unit::Seconds, once.seconds);
-        b.cost(format!("{SINGLE}, {name}"), SINGLE);
-    }
-    Ok(())
-}
-
-/// Runs one round on each power of two of threads, and on all.
-fn thread_scaling(b: &mut Bench, data: &Dataset) -> Outcome {
-    let (all, files) = (b.threads(), data::segments(&data.root)?);
-    if !cores::is_enough(cores::ratio(all), all) {
-        b.note("In at least one round, the processors did not each have a core of their own.");
-    }
-    for threads in (1..all.get()).filter(|n| n.is_power_of_two()).filter_map(NonZero::new).chain([all]) {
-        let name = |line| format!("{line}, {threads} thread{}", if threads == ONE_THREAD { "" } else { "s" });
-        let own = b.replay(data, threads, Cache::Warm)?.seconds;
-        let first = read::first(&files, threads)?;
-        let checked = read::checked(&files, threads)?;
-        for (line, seconds) in [("redrive", own), ("first read", first), ("checked read", checked)] {
-            b.record(name(line), Unit::Seconds, seconds).plot(
-                "Load time",
-                "threads",
-                line,
-                threads.get() as f64,
-            );
+    let mut cases = Vec::new();
+    for threads in fewer.chain([all]) {
+        let name = |line| format!("{line}, {}", counted(threads.get() as u64, "thread"));
+        for (line, work) in [
+            ("redrive", WarmWork::Load(load(threads, IoName::Auto), CpuPath::Auto)),
+            ("first read", WarmWork::FirstRead(threads)),
+            ("checked read", WarmWork::CheckedRead(threads)),
+        ] {
+            cases.push(WarmCase { name: name(line), work, point: Some((line, threads)) });
         }
+
         b.speedup(name("redrive"), name("first read"));
         b.speedup(name("redrive"), name("checked read"));
+        if threads != ONE_THREAD {
+            b.speedup(name("redrive"), SINGLE);
+        }
+    }
+    cases
+}
+
+/// Returns the loads on one thread that differ from [`SINGLE`] in one option, or in none. Declares their ratios.
+fn variants(b: &mut Bench) -> Outcome<Vec<WarmCase>> {
+    let variant = |name, work, cpu| WarmCase { name, work: WarmWork::Load(work, cpu), point: None };
+    let usual = load(ONE_THREAD, IoName::Auto);
+
+    let mut cases = Vec::new();
+    for cpu in other_cpu_paths()? {
+        let name = format!("{SINGLE}, {cpu}");
+        b.speedup(&name, SINGLE);
+        cases.push(variant(name, usual.clone(), cpu));
+    }
+
+    let by_hash =
+        Work::Redrive { threads: ONE_THREAD, identity: IdentityName::Hash, io: IoName::Auto, loads: 1 };
+    for (name, work) in [
+        (format!("{SINGLE}, pread"), load(ONE_THREAD, IoName::Pread)),
+        (format!("{SINGLE}, by hash"), by_hash),
+        (SINGLE_AGAIN.to_owned(), usual),
+    ] {
+        b.cost(&name, SINGLE);
+        cases.push(variant(name, work, CpuPath::Auto));
+    }
+    Ok(cases)
+}
+
+/// Returns the CPU paths that the machine supports but does not select.
+pub(super) fn other_cpu_paths() -> Outcome<Vec<CpuPath>> {
+    let selected = [CpuPath::Auto, resolve_cpu(CpuPath::Auto)?];
+    Ok(CpuPath::ALL.into_iter().filter(|cpu| cpu.is_supported() && !selected.contains(cpu)).collect())
+}
+
+/// Runs every case in each round, with a time budget of `seconds`.
+pub(super) fn measure_warm(b: &mut Bench, data: &Dataset, cases: &[WarmCase], seconds: u64) -> Outcome {
+    let files = data::segments(&data.root)?;
+    for round in b.rounds_within(seconds) {
+        if !cores::is_enough(cores::ratio(b.threads()), b.threads()) {
+            b.note("In at least one round, the processors did not each have a core of their own.");
+        }
+
+        for case in alternating(round, cases) {
+            let seconds = match &case.work {
+                WarmWork::Load(work, cpu) => b.sample(data, work.clone(), *cpu, Cache::Warm)?.seconds,
+                WarmWork::FirstRead(threads) => read::first(&files, *threads)?,
+                WarmWork::CheckedRead(threads) => read::checked(&files, *threads)?,
+            };
+            let recorded = b.record(&case.name, Unit::Seconds, seconds);
+            if let Some((line, threads)) = case.point {
+                recorded.plot("Load time", "threads", line, threads.get() as f64);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Times the plain `HashMap` loader once, and checks that its map equals redrive's.
+fn plain_load(b: &mut Bench, data: &Dataset) -> Outcome {
+    let job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
+    let own = job(load(b.threads(), IoName::Auto))?;
+    match job(Work::Naive) {
+        Ok(plain) => {
+            b.same_answer("the maps of redrive and the HashMap loader", own.answer, plain.answer)?;
+            b.record(PLAIN, Unit::Seconds, plain.times[0].seconds);
+        }
+        // Unlike redrive, the plain loader refuses a torn tail, which a user's log may have.
+        Err(error) if b.options.log_dir.is_some() => b.skip(PLAIN, error),
+        Err(error) => return Err(error.into()),
     }
     Ok(())
 }
 
 /// Measures time and memory without a mapping, and with a cold cache.
 fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
-    let mut loads = vec![("mmap", b.replay(data, b.threads(), Cache::Warm)?)];
+    let mapped = b.replay(data, b.threads(), Cache::Warm)?;
+    record_memory(b, data, "mmap", &mapped);
+
     for _ in b.rounds_up_to(3) {
-        b.cache(&data.root, Cache::Warm)?;
-        let job = Job { root: data.root.clone(), work: load(b.threads(), IoName::Pread), answer: false };
-        let once = job.run_in(&b.options.program)?.times.remove(0);
-        b.same_answer("ids by state", &once.by_state, &loads[0].1.by_state)?;
+        let once = b.sample(data, load(b.threads(), IoName::Pread), CpuPath::Auto, Cache::Warm)?;
+        b.same_answer("ids by state", &once.by_state, &mapped.by_state)?;
         b.record("redrive with pread, all threads", Unit::Seconds, once.seconds);
-        loads.push(("pread", once));
+        record_memory(b, data, "pread", &once);
     }
-    for _ in b.rounds() {
-        let once = cold_load(b, data, COLD, IoName::Auto)?;
-        b.note(format!("With a cold cache, redrive chooses {}.", once.io));
-        loads.push(("cold", once));
-        cold_load(b, data, COLD_PREAD, IoName::Pread)?;
-        for (case, pages) in [(DIRECT, Pages::Usual), (DIRECT_HUGE, Pages::Huge)] {
-            match read::cold_into(&data::segments(&data.root)?, pages) {
-                Ok(read) => _ = b.record(case, Unit::Seconds, read.best.as_secs_f64()),
-                Err(error) => b.skip(case, error),
+
+    for round in b.rounds_within(8) {
+        for case in alternating(round, [COLD, COLD_PREAD, DIRECT_HUGE]) {
+            match case {
+                COLD => {
+                    let once = cold_load(b, data, COLD, IoName::Auto)?;
+                    b.note(format!("With a cold cache, redrive chooses {}.", once.io));
+                    record_memory(b, data, "cold", &once);
+                }
+                COLD_PREAD => _ = cold_load(b, data, COLD_PREAD, IoName::Pread)?,
+                _ => match read::cold_into(&data::segments(&data.root)?, Pages::Huge) {
+                    Ok(read) => _ = b.record(DIRECT_HUGE, Unit::Seconds, read.best.as_secs_f64()),
+                    Err(error) => b.skip(DIRECT_HUGE, error),
+                },
             }
         }
     }
-    b.cost(COLD, DIRECT).required(1.2).goal(1.0);
     b.cost(COLD, DIRECT_HUGE);
-    b.cost(COLD_PREAD, DIRECT);
     b.speedup(COLD, COLD_PREAD);
-    for (mode, once) in loads {
-        let [loaded, peak] =
-            [once.map_bytes, once.map_bytes_peak].map(|bytes| bytes as f64 / data.ids as f64);
-        b.record("memory per id after the load, any mode", Unit::Bytes, loaded);
-        b.record(format!("peak memory per id, {mode}"), Unit::Bytes, peak);
-    }
     Ok(())
+}
+
+fn record_memory(b: &mut Bench, data: &Dataset, mode: &str, load: &Once) {
+    let ids = data.ids as f64;
+    b.record("memory per id after the load, any mode", Unit::Bytes, load.map_bytes as f64 / ids);
+    b.record(format!("peak memory per id, {mode}"), Unit::Bytes, load.map_bytes_peak as f64 / ids);
 }
 
 /// Evicts the segments, and records a load's time and the requests that the device has served.
 fn cold_load(b: &mut Bench, data: &Dataset, case: &str, io: IoName) -> Outcome<Once> {
-    let job = Job { root: data.root.clone(), work: load(b.threads(), io), answer: false };
-    let totals = [data.bytes, data.ids, data.records];
     let requests_so_far = || StorageReads::now(&data.root).ok()?.requests;
     let before = requests_so_far();
-    let (mut measured, mut invalid) = job.sample(&b.options.program, CpuPath::Auto, Cache::Cold, totals)?;
-    let once = measured.times.remove(0);
-    let invalid = invalid.pop();
-    b.invalid.clone_from(&invalid);
+    let once = b.sample(data, load(b.threads(), io), CpuPath::Auto, Cache::Cold)?;
+
+    // Recording a sample consumes the reason why it is invalid, which applies to both samples.
+    let invalid = b.invalid.clone();
     b.record(case, Unit::Seconds, once.seconds);
     if let Some((before, after)) = before.zip(requests_so_far()) {
         b.invalid = invalid;

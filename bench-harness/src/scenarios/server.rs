@@ -10,7 +10,7 @@ use std::{fs, thread};
 use redrive_kafka::Process;
 use redrive_wire::{Client, Producer, Protocol, RequestError};
 
-use crate::suite::{Bench, Benchmark, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "server",
@@ -33,28 +33,30 @@ const SHORT_BACKOFF: &str = "add.partitions.to.txn.retry.backoff.ms=1";
 const JIT_THREADS: &str = "CompilerThre";
 
 fn run(b: &mut Bench) -> Outcome {
-    let [warm_up_max, round] = b.size([50, 50], [20_000, 2000], [100_000, 2000]).map(Duration::from_millis);
+    let [warm_up_max, warm_up_step] =
+        b.size([50, 50], [20_000, 2000], [100_000, 2000]).map(Duration::from_millis);
     let dir = b.temp_dir()?;
     let (_default, default) = start(b, &dir.path().join("default"), &[])?;
     let (_equal, equal) = start(b, &dir.path().join("equal"), &["--set", STATE_PARTITIONS])?;
     let mut loads = vec![
-        ("redrive", Load::new(equal, round / 4)?),
-        ("redrive, 1 state partition", Load::new(default, round / 4)?),
+        ("redrive", Load::new(equal, warm_up_step / 4)?),
+        ("redrive, 1 state partition", Load::new(default, warm_up_step / 4)?),
     ];
     let settings = [STATE_PARTITIONS, SYNC_EACH_APPEND, SHORT_BACKOFF];
     let kafka = b.kafka().map(|kafka| kafka.start(&dir.path().join("kafka"), &settings)).transpose()?;
     if let Some(kafka) = &kafka {
-        let mut load = Load::new(kafka.address().parse()?, round)?;
-        let seconds = load.warm_up_jit(kafka.pid(), warm_up_max, round)?.as_secs();
+        let mut load = Load::new(kafka.address().parse()?, warm_up_step)?;
+        let seconds = load.warm_up_jit(kafka.pid(), warm_up_max, warm_up_step)?.as_secs();
         b.note(format!("Kafka warmed up for {seconds} s and {} commits.", load.commits));
         loads.push(("Kafka", load));
     }
     let jvm_time = |threads| kafka.as_ref().map_or(Duration::ZERO, |kafka| cpu_time(kafka.pid(), threads));
     let before = [JIT_THREADS, ""].map(jvm_time);
-    for _ in b.rounds() {
-        for (name, load) in &mut loads {
+    let round_time = Duration::from_millis(b.size(50, 1000, 2000));
+    for round in b.rounds_within(0) {
+        for (name, load) in alternating(round, &mut loads) {
             let started = Instant::now();
-            let latencies = load.run(PRODUCERS, round)?;
+            let latencies = load.run(PRODUCERS, round_time)?;
             b.record(*name, Unit::PerSecond, latencies.len() as f64 / started.elapsed().as_secs_f64());
             b.latencies(*name, latencies);
         }

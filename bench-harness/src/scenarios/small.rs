@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::engines::{self, Layout, redrive_and_fjall, write_and_read};
 use super::nodes::finish_writeback;
 use crate::facts::written_bytes;
-use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, stdout_of, timed};
+use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, alternating, stdout_of, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "small",
@@ -47,9 +47,9 @@ fn run(b: &mut Bench) -> Outcome {
         b.skip("the counts of syncs", "install strace, and allow ptrace");
     }
     let many = b.size(3, 100, 100);
-    for _ in b.rounds_or(b.size(1, 9, 21)) {
+    for round in b.rounds_within(20) {
         for topics in [1, many] {
-            for &(engine_name, engine) in &engines {
+            for &(engine_name, engine) in alternating(round, &engines) {
                 let dir = b.temp_dir()?;
                 let case =
                     Case { dir: dir.path().join("store"), engine, layout: Layout { topics, partitions: 1 } };

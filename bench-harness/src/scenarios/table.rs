@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::table_logs::{self, COMMIT_RECORDS, Key, key, scramble, value};
 use crate::facts::anonymous_bytes;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternate, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "table",
@@ -59,20 +59,40 @@ fn measure(b: &Bench, dir: &Path, what: &str, count: u64) -> Outcome<Measured> {
     Ok(measured)
 }
 
+/// Runs two measurements of [`child`] in the round's order.
+fn measure_both(
+    b: &Bench,
+    round: u32,
+    dir: &Path,
+    [first, second]: [&str; 2],
+    count: u64,
+) -> Outcome<(Measured, Measured)> {
+    let (first, second) =
+        alternate(round, || measure(b, dir, first, count), || measure(b, dir, second, count));
+    Ok((first?, second?))
+}
+
 fn loads(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
-    for _ in b.rounds() {
-        let one = measure(b, dir, "one thread", keys)?;
-        let two = measure(b, dir, "two threads", keys)?;
-        let map = measure(b, dir, "HashMap", keys)?;
-        b.pair(["load, 1 thread", "HashMap"], Unit::Seconds, [one.seconds, map.seconds])
-            .required(12.0)
-            .goal(30.0);
-        b.record("load, 2 threads", Unit::Seconds, two.seconds);
-        let per_key = [one.bytes, map.bytes].map(|bytes| bytes / keys as f64);
-        b.pair(["memory per key", "HashMap, memory per key"], Unit::Bytes, per_key);
-        let iterator = measure(b, dir, "iterator", keys)?;
-        b.record("read_committed iterator alone", Unit::Seconds, iterator.seconds);
+    for round in b.rounds_within(0) {
+        for (what, case, memory_case) in alternating(
+            round,
+            [
+                ("one thread", "load, 1 thread", Some("memory per key")),
+                ("two threads", "load, 2 threads", None),
+                ("HashMap", "HashMap", Some("HashMap, memory per key")),
+                ("iterator", "read_committed iterator alone", None),
+            ],
+        ) {
+            let measured = measure(b, dir, what, keys)?;
+            b.record(case, Unit::Seconds, measured.seconds);
+            if let Some(memory_case) = memory_case {
+                b.record(memory_case, Unit::Bytes, measured.bytes / keys as f64);
+            }
+        }
     }
+
+    b.speedup("load, 1 thread", "HashMap").required(12.0).goal(30.0);
+    b.speedup("memory per key", "HashMap, memory per key");
     b.speedup("load, 2 threads", "load, 1 thread").required(1.5).goal(1.9);
     Ok(())
 }
@@ -81,9 +101,8 @@ fn updates(b: &mut Bench, records: u64) -> Outcome {
     let dir = b.temp_dir()?;
     let keys = records / 10;
     table_logs::write(dir.path(), "producer", 0..records, keys)?;
-    for _ in b.rounds() {
-        let table = measure(b, dir.path(), "one thread", keys)?;
-        let map = measure(b, dir.path(), "HashMap", keys)?;
+    for round in b.rounds_within(0) {
+        let (table, map) = measure_both(b, round, dir.path(), ["one thread", "HashMap"], keys)?;
         let cases = ["load, 10 records per key", "HashMap, 10 records per key"];
         b.pair(cases, Unit::Seconds, [table.seconds, map.seconds]).required(5.0).goal(15.0);
     }
@@ -98,10 +117,10 @@ fn codecs(b: &mut Bench, keys: u64) -> Outcome {
         table_logs::write(dir.path(), codec, 0..keys, keys)?;
         let load = format!("load, {codec}");
         let baseline = format!("only decompressing, {codec}");
-        for _ in b.rounds() {
-            let table = measure(b, dir.path(), "one thread", keys)?;
+        for round in b.rounds_within(0) {
+            let (table, decompressing) =
+                measure_both(b, round, dir.path(), ["one thread", "decompress"], keys)?;
             b.record(&load, Unit::Seconds, table.seconds);
-            let decompressing = measure(b, dir.path(), "decompress", keys)?;
             b.record(&baseline, Unit::Seconds, decompressing.seconds);
         }
         b.cost(load, baseline).required(2.0).goal(1.2);
@@ -118,11 +137,16 @@ fn reopening(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     let path = dir.join(table_logs::PARTITION).join(CHECKPOINT);
     let checkpoint = fs::read(&path)?;
     table_logs::write(dir, "producer", keys..keys + keys / 100, keys)?;
-    for _ in b.rounds() {
-        // A store may replace it when it closes.
-        fs::write(&path, &checkpoint)?;
-        let resumed = measure(b, dir, "checkpoint", keys)?;
-        let full = measure(b, dir, "one thread", keys)?;
+    for round in b.rounds_within(0) {
+        let resume = || {
+            // A store may replace the checkpoint when it closes.
+            fs::write(&path, &checkpoint)?;
+            measure(b, dir, "checkpoint", keys)
+        };
+        let (resumed, full) = alternate(round, resume, || measure(b, dir, "one thread", keys));
+        let resumed = resumed?;
+        let full = full?;
+
         let cases = ["load from a checkpoint, 1% tail", "load without the checkpoint"];
         b.pair(cases, Unit::Seconds, [resumed.seconds, full.seconds]).required(8.0).goal(40.0);
         b.record("the same and the first len", Unit::Seconds, resumed.seconds + resumed.count_seconds);
@@ -144,21 +168,25 @@ fn lookups(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     let peers = peers::filled(b, peers_dir.path(), keys)?;
 
     let count = b.size(200, 50_000, 100_000);
-    // The first round maps the pages and fills the caches.
-    for round in 0..=u64::from(b.rounds().end) {
-        let numbers = (0..count).map(|number| scramble(round << 32 | number) % keys);
+    let mut cases = vec![("random get".to_owned(), &ours)];
+    cases.extend(peers.iter().map(|(name, get)| (format!("{name}, random get"), get)));
+
+    // Pass 0 maps the pages and fills the caches, and is not recorded. Each later pass is a round.
+    for pass in std::iter::once(0).chain(b.rounds_within(0).map(|round| round + 1)) {
+        let numbers = (0..count).map(|number| scramble(u64::from(pass) << 32 | number) % keys);
         let expected: u64 = numbers.clone().map(|number| u64::from(value(number)[READ_AT])).sum();
         let sought: Vec<Key> = numbers.map(key).collect();
-        let peers = peers.iter().map(|(name, get)| (format!("{name}, random get"), get));
-        for (case, get) in [("random get".to_owned(), &ours)].into_iter().chain(peers) {
+
+        for (case, get) in alternating(pass + 1, &cases) {
             let (sum, seconds) =
                 timed(|| sought.iter().map(|key| get(key).map(u64::from)).sum::<Outcome<u64>>());
-            b.same_answer(&case, sum?, expected)?;
-            if round > 0 {
-                b.record(&case, Unit::Seconds, seconds / count as f64);
+            b.same_answer(case, sum?, expected)?;
+            if pass > 0 {
+                b.record(case, Unit::Seconds, seconds / count as f64);
             }
         }
     }
+
     for (name, _) in &peers {
         b.cost("random get", format!("{name}, random get")).required(1.0).goal(0.3);
     }
@@ -168,9 +196,9 @@ fn lookups(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
 /// Durable commits to three stores, which take turns so that a slow sync is as likely for each.
 fn commits(b: &mut Bench) -> Outcome {
     const CASES: [&str; 3] = ["commit without a table", "commit with a table", "commit and a get"];
-    let turns = b.size(1, 20, 30);
+    let turns = b.size(1, 10, 30);
     let commits_per_turn = b.size(2, 20, 20);
-    for _ in b.rounds() {
+    for round in b.rounds_within(0) {
         let dir = b.temp_dir()?;
         let mut writers = Vec::new();
         for case in CASES {
@@ -180,7 +208,7 @@ fn commits(b: &mut Bench) -> Outcome {
             writers.push((case, store.producer("writer")?, topic, table, 0.0));
         }
         for turn in 0..turns {
-            for (case, producer, topic, table, total) in &mut writers {
+            for (case, producer, topic, table, total) in alternating(round, &mut writers) {
                 let commit = |number: u64| -> Outcome {
                     let first = number * COMMIT_RECORDS;
                     table_logs::commit(producer, topic, first..first + COMMIT_RECORDS, u64::MAX)?;

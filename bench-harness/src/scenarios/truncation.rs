@@ -5,7 +5,7 @@ use redrive::types::Offset;
 
 use crate::logs::{self, NOW_MS};
 use crate::statistics::median;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "truncation",
@@ -23,9 +23,9 @@ fn run(b: &mut Bench) -> Outcome {
     for (log, mib) in logs.iter().zip(sizes) {
         logs::fill(log, mib << 20)?;
     }
-    for _ in b.rounds() {
-        for (log, case) in logs.iter().zip(&cases) {
-            let times = (0..b.size(1, 9, 9)).map(|_| truncate(log)).collect::<Outcome<Vec<_>>>()?;
+    for round in b.rounds_within(0) {
+        for (log, case) in alternating(round, logs.iter().zip(&cases)) {
+            let times = (0..b.size(1, 5, 9)).map(|_| truncate(log)).collect::<Outcome<Vec<_>>>()?;
             b.record(case, Unit::Seconds, median(times));
         }
     }

@@ -175,6 +175,40 @@ mod tests {
         }
     }
 
+    /// Returns the ratio of each round in 20 recorded runs of the same work against itself, multiplied by `planted`.
+    fn recorded_runs(planted: f64) -> Vec<Vec<f64>> {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/noise.txt");
+        let text = std::fs::read_to_string(path).expect("the fixture");
+        let parse = |word: &str| planted * word.parse::<f64>().expect("a ratio");
+        let lines = text.lines().filter(|line| !line.starts_with('#'));
+        let runs = Vec::from_iter(lines.map(|line| line.split(' ').map(parse).collect()));
+        assert_eq!(runs.len(), 20);
+        runs
+    }
+
+    fn recorded_ratios(planted: f64) -> impl Iterator<Item = MedianRatio> {
+        recorded_runs(planted).into_iter().map(|run| MedianRatio::of_rounds(run).expect("rounds"))
+    }
+
+    #[test]
+    fn recorded_noise_shows_a_difference_in_at_most_2_of_20_runs() {
+        let differences = recorded_ratios(1.0).filter(|ratio| !ratio.is_unclear()).count();
+        assert!(differences <= 2, "{differences}");
+    }
+
+    #[test]
+    fn ten_percent_planted_in_recorded_noise_are_found_in_9_of_10_runs_although_every_range_includes_one() {
+        let slower = recorded_ratios(1.1).filter(|ratio| !ratio.is_unclear() && ratio.median > 1.0).count();
+        let faster =
+            recorded_ratios(1.0 / 1.1).filter(|ratio| !ratio.is_unclear() && ratio.median < 1.0).count();
+        assert!(slower >= 18 && faster >= 18, "{slower} and {faster} of 20");
+
+        for run in recorded_runs(1.1) {
+            let range = Spread::of(run).expect("rounds");
+            assert!(range.min < 1.0 && range.max > 1.0, "{range:?}");
+        }
+    }
+
     #[test]
     fn a_ratio_states_its_interval_or_else_its_count_and_range() {
         let rounds = |ratios: &[f64]| MedianRatio::of_rounds(ratios.iter().copied());

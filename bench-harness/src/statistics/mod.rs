@@ -7,7 +7,7 @@ mod median_ratio;
 mod rank_sum;
 mod spread;
 
-pub(crate) use median_ratio::{Bounds, MedianRatio, UNCLEAR};
+pub(crate) use median_ratio::{Bounds, INTERVAL_SAMPLES_MIN, MedianRatio, UNCLEAR};
 pub(crate) use rank_sum::RankSum;
 pub use spread::Spread;
 pub(crate) use spread::median;

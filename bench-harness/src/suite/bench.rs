@@ -14,10 +14,12 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::results::{Case, Latency, Ratio, Results, Timeline};
+use super::rounds::Rounds;
 use super::steady_options::SteadyOptions;
 use super::unit::Unit;
 use crate::error::{BenchError, Outcome};
 use crate::facts::{Facts, free_bytes};
+use crate::statistics::MedianRatio;
 
 /// The size of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +141,18 @@ impl Bench {
         self.options.size.pick(smoke, default, full)
     }
 
-    /// Returns the rounds to run.
+    /// Returns the rounds of a comparison: enough for a confidence interval, and then more until `seconds` have passed, or three
+    /// times as many at full size. A smoke run has one round, and a number that the user chose is exact.
+    pub(crate) fn rounds_within(&self, seconds: u64) -> Rounds {
+        match (self.options.rounds, self.options.size) {
+            (Some(chosen), _) => Rounds::exactly(chosen.get()),
+            (None, Size::Smoke) => Rounds::exactly(1),
+            (None, Size::Default) => Rounds::within(Duration::from_secs(seconds)),
+            (None, Size::Full) => Rounds::within(Duration::from_secs(3 * seconds)),
+        }
+    }
+
+    /// Returns a fixed number of rounds, for cases that are too slow to reach a confidence interval at the default size.
     pub fn rounds(&self) -> Range<u32> {
         self.rounds_or(self.size(1, 3, 6))
     }
@@ -196,6 +209,11 @@ impl Bench {
     /// Returns a case's sample of a round, unless it is missing or invalid.
     pub(crate) fn valid_sample(&self, case: &str, round: u32) -> Option<f64> {
         self.results.case(case)?.valid().find(|(own, _)| *own == round as usize).map(|(_, value)| value)
+    }
+
+    /// Returns a ratio over the rounds so far.
+    pub(crate) fn median_ratio(&self, ratio: &Ratio) -> Option<MedianRatio> {
+        self.results.median_ratio(ratio)
     }
 
     /// Adds a round's latencies to a histogram, and records the cases `NAME, p50` and `NAME, p99`.

@@ -6,6 +6,7 @@
 mod bench;
 mod benchmark;
 mod results;
+mod rounds;
 mod runner;
 mod shared;
 mod steady_options;
@@ -17,6 +18,7 @@ pub use benchmark::Benchmark;
 pub use redrive_tools::generate::Scenario as Writer;
 pub(crate) use results::Timeline;
 pub use results::{Case, Latency, Point, Ratio, Results, Status};
+pub(crate) use rounds::{alternate, alternating};
 pub use runner::{Runner, run_scenario_process};
 pub(crate) use shared::KAFKA_VERSION_NOTE;
 pub use shared::{Dataset, KafkaLoad};

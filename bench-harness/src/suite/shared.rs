@@ -90,17 +90,13 @@ impl Bench {
 
     /// Times a full replay in a fresh process and checks its counts.
     pub fn replay(&mut self, data: &Dataset, threads: NonZero<usize>, cache: Cache) -> Outcome<Once> {
-        self.replay_on(CpuPath::Auto, data, threads, cache)
+        let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
+        self.sample(data, work, CpuPath::Auto, cache)
     }
 
-    pub(crate) fn replay_on(
-        &mut self,
-        cpu: CpuPath,
-        data: &Dataset,
-        threads: NonZero<usize>,
-        cache: Cache,
-    ) -> Outcome<Once> {
-        let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
+    /// Times one load in a fresh process and checks its counts. If the page cache or the I/O mode was not as asked, the next sample
+    /// is marked invalid.
+    pub(crate) fn sample(&mut self, data: &Dataset, work: Work, cpu: CpuPath, cache: Cache) -> Outcome<Once> {
         let job = Job { root: data.root.clone(), work, answer: false };
         let totals = [data.bytes, data.ids, data.records];
         let (mut measured, mut invalid) = job.sample(&self.options.program, cpu, cache, totals)?;

@@ -30,7 +30,7 @@ pub(crate) struct SuiteFlags {
     /// The largest sizes
     #[arg(long)]
     full: bool,
-    /// Rounds [default: 3; 1 with --smoke, 6 with --full; 9 in binaries and small, 1 in steady and idle]
+    /// Rounds of every case [default: at least 6 and as many as a time budget allows; fewer for slow cases; 1 with --smoke]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
     /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` and `headlines` without --smoke]
@@ -156,7 +156,7 @@ pub(crate) fn run(
     // The table of headlines is alone on standard output.
     let tell = |line: &str| if selection.is_for_headlines { eprintln!("{line}") } else { println!("{line}") };
     tell(&times(&all));
-    for line in report::summary(&all) {
+    for line in report::summary(&all).into_iter().chain(report::noise(&all)) {
         tell(&line);
     }
     if let Some(out) = &flags.out {

@@ -4,7 +4,7 @@ use super::commands::{Program, Task};
 use super::files::{LogFiles, Workload, Writes};
 use crate::read;
 use crate::scenarios::binaries;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, count, quantity, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, count, quantity, timed};
 
 pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
     "as-used",
@@ -25,6 +25,12 @@ const IO_MODES: [(&str, &[&str]); 3] =
 
 /// A program, and the suffix of its cases.
 type Side<'a> = (Program<'a>, &'static str);
+
+/// One measurement of a round.
+enum Step<'a> {
+    PlainRead,
+    Command(Task, Side<'a>),
+}
 
 fn run(b: &mut Bench) -> Outcome {
     let executables = b.options.binaries.clone();
@@ -58,11 +64,6 @@ fn case_name(workload: Workload, task: Task) -> String {
     format!("{}, {}", workload.name(), task.name())
 }
 
-/// Starts with another item in each round, because a process may profit from memory that the last one has freed.
-fn in_turn<T>(items: &[T], round: u32) -> impl Iterator<Item = &T> {
-    items.iter().cycle().skip(round as usize).take(items.len())
-}
-
 fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcome {
     let workload = log.workload;
     let mut tasks = vec![Task::StoppedLoad, Task::RunningLoad, Task::Profile, Task::Verify];
@@ -76,17 +77,23 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
     }
 
     let plain_read = format!("{}, plain read", workload.name());
-    let threads = b.threads();
-    for round in b.rounds() {
-        log.warm(b)?;
-        let (bytes, seconds) = timed(|| read::buffered(&log.segments, threads));
-        b.same_answer(format!("the bytes of \"{plain_read}\""), bytes?, log.totals.bytes)?;
-        b.record(&plain_read, Unit::Seconds, seconds);
-        for &task in &tasks {
-            for &(program, suffix) in in_turn(sides, round) {
-                log.warm(b)?;
-                let seconds = program.time(b, log, task, &[])?;
-                b.record(case_name(workload, task) + suffix, Unit::Seconds, seconds);
+    let mut steps = vec![Step::PlainRead];
+    for &task in &tasks {
+        steps.extend(sides.iter().map(|&side| Step::Command(task, side)));
+    }
+    for round in b.rounds_within(0) {
+        for step in alternating(round, &steps) {
+            log.warm(b)?;
+            match *step {
+                Step::PlainRead => {
+                    let (bytes, seconds) = timed(|| read::buffered(&log.segments, b.threads()));
+                    b.same_answer(format!("the bytes of \"{plain_read}\""), bytes?, log.totals.bytes)?;
+                    b.record(&plain_read, Unit::Seconds, seconds);
+                }
+                Step::Command(task, (program, suffix)) => {
+                    let seconds = program.time(b, log, task, &[])?;
+                    b.record(case_name(workload, task) + suffix, Unit::Seconds, seconds);
+                }
             }
         }
     }
@@ -109,8 +116,8 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
 
 fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outcome {
     let case = |mode: &str| format!("{}, {}, {mode}", log.workload.name(), log.writes.name());
-    for round in b.rounds() {
-        for &(mode, flags) in in_turn(&IO_MODES, round) {
+    for round in b.rounds_within(0) {
+        for (mode, flags) in alternating(round, IO_MODES) {
             log.warm(b)?;
             let seconds = program.time(b, log, Task::StoppedLoad, flags)?;
             b.record(case(mode), Unit::Seconds, seconds);
@@ -126,7 +133,8 @@ fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outc
 
 /// Records each round's geometric mean over the logs. The ratio of two such means is the mean of the ratios.
 fn record_profile_means(b: &mut Bench, sides: &[Side<'_>]) {
-    for round in b.rounds() {
+    // Without a time budget, every log has had the same number of rounds.
+    for round in b.rounds_within(0) {
         for &(_, suffix) in sides {
             let cases = Workload::ALL.map(|workload| case_name(workload, Task::Profile) + suffix);
             let product: Option<f64> = cases.iter().map(|case| b.valid_sample(case, round)).product();

@@ -1,4 +1,8 @@
 //! Runs each workload on each engine, and checks that no increment was lost.
+//!
+//! Each engine holds the keys in one partition, keyspace or table. redrive gives each thread a transactional id of its own. "With locks",
+//! the program holds a mutex from its read until the commit returns. fjall repeats an optimistic transaction until it has no conflict,
+//! and redb runs one write transaction at a time.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +10,7 @@ use std::time::Duration;
 use super::subject::{Redrive, Subject, THREADS_MAX, WithLocks};
 use super::workload::{Data, Workload};
 use crate::scenarios::engines::NEEDS_PEERS;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
     "ycsb",
@@ -53,8 +57,8 @@ fn run(b: &mut Bench) -> Outcome {
         b.skip("fjall and redb", NEEDS_PEERS);
     }
     let data = Data::new(b.size(100, 100_000, 100_000));
-    for round in b.rounds() {
-        for (engine, open) in OURS.iter().chain(PEERS) {
+    for round in b.rounds_within(0) {
+        for (engine, open) in alternating(round, OURS.iter().chain(PEERS)) {
             measure(b, &data, engine, *open)?;
         }
         for (workload, threads) in loads() {
@@ -83,7 +87,7 @@ fn run(b: &mut Bench) -> Outcome {
 fn measure(b: &mut Bench, data: &Data, engine: &str, open: Open) -> Outcome {
     let dir = b.temp_dir()?;
     let subject = &*open(dir.path())?;
-    let time = Duration::from_millis(b.size(5, 600, 1500));
+    let time = Duration::from_millis(b.size(5, 200, 1500));
     data.load(subject)?;
     for (workload, threads) in loads() {
         let name = case(engine, workload, threads);
