@@ -5,6 +5,8 @@
 //! | [`suite`] | the scenario model, runner and result format |
 //! | [`scenarios`] | one file per scenario |
 //! | [`report`], [`mod@compare`] | tables, `report.html`, generated docs, and regressions between two runs |
+//! | `statistics` | medians and their confidence intervals |
+//! | `floors` | the plainest loops that do the work of a read |
 //! | [`hot`] | flamegraphs and the instruction count gate |
 //! | [`data`], [`page_cache`], [`cores`], [`facts`] | datasets and the environment |
 //! | [`job`], [`answer`], [`mod@read`], [`broker`] | one load in a fresh process, its digest and its baselines |
@@ -26,6 +28,7 @@ pub mod data;
 pub mod dataset;
 pub mod error;
 pub mod facts;
+mod floors;
 pub mod hot;
 pub mod job;
 mod logs;

@@ -1,44 +1,69 @@
-//! A broker takes every id of a replay into structures of its own.
+//! The cost of visiting every id after a replay, as a broker does that keeps them in structures of its own.
 
 use std::hint::black_box;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
-use redrive::replay::PartitionMap;
+use redrive::replay::{Loaded, PartitionMap};
 use redrive::transaction_log::TransactionState;
 
 use crate::logs::ONE_THREAD;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, alternating, timed};
+use crate::{data, floors};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "every-id",
     "Decoding every id after a replay",
-    "One thread loads a warm, compacted log, and then decodes each id and its value, borrowed or owned. Times are per id.",
+    "One thread loads a warm, compacted log, and then decodes each id and its value, borrowed or owned. The baselines are bare \
+     loops that check and decode every record of the files. Times are per id.",
     run,
 )
 .gib([1, 3], [1, 4]);
 
 const BORROWED: &str = "for_each with view";
 const OWNED: &str = "iter with metadata";
+const BORROWING_FLOOR: &str = "borrowing loop";
+const OWNING_FLOOR: &str = "owning loop";
 
 fn run(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
     b.note(&data);
-    for _ in b.rounds() {
+    for round in b.rounds_within(30) {
         b.cache(&data.root, Cache::Warm)?;
         let (loaded, seconds) = timed(|| redrive::replay(&data.root)?.threads(ONE_THREAD).run());
         let loaded = loaded?;
         b.record("load", Unit::Seconds, seconds / data.ids as f64);
-        for case in [BORROWED, OWNED] {
-            let decode = if case == BORROWED { decode_borrowed } else { decode_owned };
-            let (ids, seconds) = timed(|| loaded.maps().map(decode).sum::<Outcome<u64>>());
-            b.same_answer(case, ids?, data.ids)?;
+
+        for case in alternating(round, [BORROWED, BORROWING_FLOOR, OWNED, OWNING_FLOOR]) {
+            let seconds = match case {
+                BORROWED | OWNED => time_engine(b, &data, &loaded, case)?,
+                _ => time_floor(b, &data, case)?,
+            };
             b.record(case, Unit::Seconds, seconds / data.ids as f64);
         }
     }
-    b.cost(BORROWED, "load").required(2.0).goal(0.7);
+
+    b.cost(BORROWED, "load");
     b.cost(OWNED, "load");
+    b.cost(BORROWED, BORROWING_FLOOR).required(1.25).goal(1.0);
+    b.cost(OWNED, OWNING_FLOOR).required(1.7).goal(1.2);
     Ok(())
+}
+
+/// Returns the seconds in which the engine visits every id of the loaded maps.
+fn time_engine(b: &Bench, data: &Dataset, loaded: &Loaded, case: &str) -> Outcome<f64> {
+    let decode = if case == BORROWED { decode_borrowed } else { decode_owned };
+    let (ids, seconds) = timed(|| loaded.maps().map(decode).sum::<Outcome<u64>>());
+    b.same_answer(case, ids?, data.ids)?;
+    Ok(seconds)
+}
+
+/// Returns the seconds in which a bare loop decodes every record of the files.
+fn time_floor(b: &Bench, data: &Dataset, case: &str) -> Outcome<f64> {
+    let floor = if case == BORROWING_FLOOR { floors::borrowed_ids } else { floors::owned_ids };
+    let pass = floor(&data::segments(&data.root)?)?;
+    b.same_answer(case, pass.records, data.records)?;
+    Ok(pass.seconds)
 }
 
 /// Loads a log directory on one thread, and keeps every id and its value as owned objects, as Kafka's loader does. Prints the

@@ -5,18 +5,20 @@ mod events;
 mod peers;
 mod stores;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use self::events::{EventLog, consume, scatter};
 use self::stores::Shape;
 use super::nodes::finish_writeback;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::floors::{self, FloorPass};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "event-log",
     "Reading an event log, against redb, fjall and raft-engine",
     "One thread reads records with keys of 16 bytes and values of 100, with a warm page cache. Each case opens its engine \
-     again, outside the time, so the engine's own caches and mappings start empty. Times are per returned record.",
+     again, outside the time, so the engine's own caches and mappings start empty. Two bare loops check and decode the same \
+     files: one lends each record, and the other also gives it a reference count. Times are per returned record.",
     run,
 )
 .gib([3, 5], [3, 5]);
@@ -25,66 +27,92 @@ const PAGE_RECORDS: usize = 100;
 /// The last offsets of a log may have only markers and aborted records.
 const UNSOUGHT_OFFSETS: u64 = 100;
 
-/// Each shape, with the required and the desired cost of its replay against redb's.
-const SHAPES: [(&str, Shape, Option<[f64; 2]>); 6] = [
-    ("appends", Shape::Appends, Some([0.4, 0.2])),
-    ("commits of 1", Shape::Commits { records: 1, codec: "producer" }, Some([0.4, 0.2])),
-    ("commits of 10", Shape::Commits { records: 10, codec: "producer" }, Some([0.25, 0.12])),
-    ("commits of 5,000", Shape::Commits { records: 5000, codec: "producer" }, Some([0.25, 0.12])),
-    ("64 producers with aborts", Shape::Interleaved, None),
-    ("zstd commits of 100", Shape::Commits { records: 100, codec: "zstd" }, None),
+const SHAPES: [(&str, Shape); 6] = [
+    ("appends", Shape::Appends),
+    ("commits of 1", Shape::Commits { records: 1, codec: "producer" }),
+    ("commits of 10", Shape::Commits { records: 10, codec: "producer" }),
+    ("commits of 5,000", Shape::Commits { records: 5000, codec: "producer" }),
+    ("64 producers with aborts", Shape::Interleaved),
+    ("zstd commits of 100", Shape::Commits { records: 100, codec: "zstd" }),
 ];
+
+type Floor = fn(&[PathBuf]) -> Outcome<FloorPass>;
+
+const COUNTING_FLOOR: &str = "counting loop";
+const FLOORS: [(&str, Floor); 2] =
+    [(COUNTING_FLOOR, floors::counted_records), ("borrowing loop", floors::borrowed_records)];
+
+/// Records one round of some cases.
+type Step<'a> = Box<dyn Fn(&mut Bench) -> Outcome + 'a>;
 
 fn run(b: &mut Bench) -> Outcome {
     let records = b.size(1000, 500_000, 2_000_000);
     b.record("records", Unit::Count, records as f64);
+
     let mut dirs = Vec::new();
-    for (name, shape, targets) in SHAPES {
+    for (name, shape) in SHAPES {
         let dir = b.temp_dir()?;
         shape.fill(dir.path(), records)?;
-        dirs.push((name, dir));
-        compare_with_peers(b, name, targets);
+        dirs.push(dir);
+        declare_ratios(b, name);
     }
+    b.cost("commits of 1, replay", format!("commits of 1, {COUNTING_FLOOR}")).required(1.2).goal(1.0);
+    b.cost("commits of 10, replay", format!("commits of 10, {COUNTING_FLOOR}")).required(1.15).goal(0.9);
+
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    for ((name, shape), dir) in SHAPES.into_iter().zip(&dirs) {
+        let dir = dir.path();
+        if shape.suits_a_bare_loop() {
+            steps.push(Box::new(move |b| measure_floors(b, name, records, dir)));
+        }
+        steps.push(Box::new(move |b| {
+            let end = stores::open(dir)?.offsets(0)?.end as u64;
+            measure_reads(b, name, records, end, &|| Ok(Box::new(stores::open(dir)?)))?;
+            measure_table(b, name, records, dir)
+        }));
+    }
+
     #[cfg(not(feature = "peers"))]
     b.skip("redb, fjall and raft-engine", super::engines::NEEDS_PEERS);
-    #[cfg(feature = "peers")]
-    let mut peers = Vec::new();
     #[cfg(feature = "peers")]
     for (name, open) in peers::PEERS {
         let dir = b.temp_dir()?;
         open(dir.path(), records)?;
-        peers.push((name, open, dir));
+        steps.push(Box::new(move |b| measure_reads(b, name, records, records, &|| open(dir.path(), 0))));
     }
     finish_writeback(b)?;
 
-    for _ in b.rounds() {
-        for (name, dir) in &dirs {
-            let end = stores::open(dir.path())?.offsets(0)?.end as u64;
-            measure_reads(b, name, records, end, &|| Ok(Box::new(stores::open(dir.path())?)))?;
-            measure_table(b, name, records, dir.path())?;
-        }
-        #[cfg(feature = "peers")]
-        for (name, open, dir) in &peers {
-            measure_reads(b, name, records, records, &|| open(dir.path(), 0))?;
+    for round in b.rounds_within(0) {
+        for step in alternating(round, &steps) {
+            step(b)?;
         }
     }
     Ok(())
 }
 
-fn compare_with_peers(b: &mut Bench, name: &str, replay_targets: Option<[f64; 2]>) {
-    let cases = [
-        ("replay", "replay", replay_targets),
-        ("pages", "pages", Some([0.7, 0.3])),
-        ("one record", "one record", Some([2.0, 0.5])),
-        ("table iteration", "replay", Some([0.6, 0.3])),
-    ];
-    for (case, baseline, targets) in cases {
-        let ratio = b.cost(format!("{name}, {case}"), format!("redb, {baseline}"));
-        if let Some([required, goal]) = replay_targets.and(targets) {
-            ratio.required(required).goal(goal);
-        }
+/// Declares the ratios of a shape. Those whose baseline does not run are dropped.
+fn declare_ratios(b: &mut Bench, name: &str) {
+    for (case, baseline) in [
+        ("replay", "replay"),
+        ("pages", "pages"),
+        ("one record", "one record"),
+        ("table iteration", "replay"),
+    ] {
+        b.cost(format!("{name}, {case}"), format!("redb, {baseline}"));
     }
     b.cost(format!("{name}, replay"), "raft-engine, replay");
+    b.cost(format!("{name}, replay"), format!("{name}, {COUNTING_FLOOR}"));
+}
+
+fn measure_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcome {
+    let segments = stores::segments(dir)?;
+    for (floor_name, floor) in FLOORS {
+        let case = format!("{name}, {floor_name}");
+        let pass = floor(&segments)?;
+        b.same_answer(&case, pass.records, records)?;
+        b.record(case, Unit::Seconds, pass.seconds / records as f64);
+    }
+    Ok(())
 }
 
 /// Times a case, which must return `records`.

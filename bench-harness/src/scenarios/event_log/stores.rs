@@ -1,6 +1,6 @@
 //! The shapes of log that an application writes to a `Store`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
 use redrive::types::ProducerId;
@@ -27,6 +27,11 @@ pub(super) enum Shape {
 }
 
 impl Shape {
+    /// Whether the log has neither compressed batches nor aborted transactions.
+    pub(super) fn suits_a_bare_loop(self) -> bool {
+        matches!(self, Self::Appends | Self::Commits { codec: "producer", .. })
+    }
+
     /// Writes this many committed records.
     pub(super) fn fill(self, dir: &Path, records: u64) -> Outcome {
         let open = |codec: &str| {
@@ -103,6 +108,11 @@ fn write_interleaved(dir: &Path, records: u64) -> Outcome {
         round += 1;
     }
     Ok(log.close()?)
+}
+
+/// Lists the segments of the events' partition.
+pub(super) fn segments(dir: &Path) -> Outcome<Vec<PathBuf>> {
+    logs::files(&dir.join(format!("{TOPIC}-0")), "log")
 }
 
 /// Opens the store without a table checkpoint. Dropping the topic closes it.

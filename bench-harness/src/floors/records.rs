@@ -1,0 +1,190 @@
+//! The floor for `read_committed`: a checked walk over the records of uncompressed segments without aborted transactions.
+
+use std::hint::black_box;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use redrive::io::{FileSystem, Storage};
+
+use super::checksum::Checksum;
+use super::cursor::Cursor;
+use crate::error::{BenchError, Outcome};
+
+const MAGIC: i8 = 2;
+/// Bits of a batch's attributes.
+const CODEC_BITS: i16 = 0x07;
+const CONTROL_BIT: i16 = 0x20;
+/// The header's fields between the last offset delta and the number of records: two timestamps, and the producer's id, epoch and sequence.
+const UNUSED_HEADER_BYTES: usize = 8 + 8 + 8 + 2 + 4;
+
+/// The result of one pass over some segments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FloorPass {
+    /// The time, with mapping the files but without unmapping them, as for the engine.
+    pub(crate) seconds: f64,
+    /// The records, without markers.
+    pub(crate) records: u64,
+}
+
+/// A record inside a mapped segment. A null key or value is empty.
+pub(super) struct RecordView<'a> {
+    offset: i64,
+    pub(super) key: &'a [u8],
+    pub(super) value: &'a [u8],
+}
+
+/// Lends each record to a consumer, which reads one byte of the value.
+pub(crate) fn borrowed_records(segments: &[PathBuf]) -> Outcome<FloorPass> {
+    visit_records(segments, consume)
+}
+
+/// Like [`borrowed_records`], but each record also holds a reference count, as one that may outlive its iterator must.
+pub(crate) fn counted_records(segments: &[PathBuf]) -> Outcome<FloorPass> {
+    let owner = Arc::new(());
+    visit_records(
+        segments,
+        #[inline(always)]
+        |record| {
+            let _held = black_box(Arc::clone(&owner));
+            consume(record)
+        },
+    )
+}
+
+#[inline(always)]
+fn consume(RecordView { offset, key, value }: RecordView<'_>) -> Option<()> {
+    black_box((offset, key.len(), value.get(value.len() / 2).copied()));
+    Some(())
+}
+
+/// Maps each segment and passes its records to `visit`, which returns `None` for a record that it cannot decode.
+pub(super) fn visit_records(
+    segments: &[PathBuf],
+    mut visit: impl FnMut(RecordView<'_>) -> Option<()>,
+) -> Outcome<FloorPass> {
+    let started = Instant::now();
+    let mut mappings = Vec::new();
+    let mut records = 0;
+    for path in segments {
+        let mapping =
+            FileSystem.open(path).and_then(|file| file.map()).map_err(BenchError::io("map", path))?;
+        let walked = Checksum::with(
+            #[inline(always)]
+            |checksum| walk_segment(&mapping, checksum, &mut visit),
+        );
+        records += walked
+            .ok_or_else(|| format!("{} is corrupt, compressed or of another format", path.display()))?;
+        mappings.push(mapping);
+    }
+    Ok(FloorPass { seconds: started.elapsed().as_secs_f64(), records })
+}
+
+/// Returns the number of records, or `None` at the first failed check.
+#[inline(always)]
+fn walk_segment(
+    segment: &[u8],
+    checksum: Checksum,
+    visit: &mut impl FnMut(RecordView<'_>) -> Option<()>,
+) -> Option<u64> {
+    let mut segment = Cursor(segment);
+    let mut next_offset = 0;
+    let mut records = 0;
+    while !segment.0.is_empty() {
+        let base_offset = segment.i64()?;
+        let len = segment.i32()?;
+        let mut batch = Cursor(segment.bytes(len.try_into().ok()?)?);
+
+        // The CRC covers all that follows it.
+        let _leader_epoch = batch.i32()?;
+        let magic = batch.i8()?;
+        let crc = batch.i32()?.cast_unsigned();
+        if base_offset < next_offset || magic != MAGIC || checksum.of(batch.0) != crc {
+            return None;
+        }
+
+        let attributes = batch.i16()?;
+        let last_offset_delta = batch.i32()?;
+        next_offset = base_offset.checked_add(i64::from(last_offset_delta) + 1)?;
+        if attributes & CODEC_BITS != 0 {
+            return None;
+        }
+        if attributes & CONTROL_BIT != 0 {
+            continue;
+        }
+
+        batch.bytes(UNUSED_HEADER_BYTES)?;
+        for _ in 0..batch.i32()? {
+            visit(parse_record(batch.sized_bytes()?, base_offset)?)?;
+            records += 1;
+        }
+    }
+    Some(records)
+}
+
+/// Parses a record without headers.
+#[inline(always)]
+fn parse_record(bytes: &[u8], base_offset: i64) -> Option<RecordView<'_>> {
+    let mut record = Cursor(bytes);
+    let _attributes = record.i8()?;
+    let _timestamp_delta = black_box(record.varint()?);
+    let offset = base_offset.wrapping_add(record.varint()?);
+    let key = record.sized_bytes()?;
+    let value = record.sized_bytes()?;
+
+    // All that remains is the number of headers.
+    (record.0 == [0]).then_some(RecordView { offset, key, value })
+}
+
+#[cfg(test)]
+mod tests {
+    use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
+    use redrive::types::{Offset, ProducerId};
+
+    use super::*;
+
+    /// A transaction of two records at offsets 5 and 6, and its marker.
+    fn transaction() -> Vec<u8> {
+        let mut data = BatchBuilder::new(Offset(5));
+        data.producer(ProducerId(1), 0, 0).transactional();
+        for (key, value) in [(&b"a"[..], &[1; 200][..]), (b"bc", &[2; 3])] {
+            data.push(&NewRecord { timestamp: 9, key: Some(key), value: Some(value), headers: &[] })
+                .expect("a record");
+        }
+
+        let mut marker = BatchBuilder::new(Offset(7));
+        let commit = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+        marker
+            .producer(ProducerId(1), 0, -1)
+            .transactional()
+            .control()
+            .push_marker(9, commit)
+            .expect("a marker");
+        [data.build().expect("a batch"), marker.build().expect("a batch")].concat()
+    }
+
+    fn walk(segment: &[u8]) -> Option<Vec<(i64, Vec<u8>, usize)>> {
+        let mut seen = Vec::new();
+        let mut visit = |record: RecordView<'_>| {
+            seen.push((record.offset, record.key.to_vec(), record.value.len()));
+            Some(())
+        };
+        Checksum::with(|checksum| walk_segment(segment, checksum, &mut visit))?;
+        Some(seen)
+    }
+
+    #[test]
+    fn a_walk_gives_each_record_and_skips_markers() {
+        assert_eq!(walk(&transaction()), Some(vec![(5, b"a".to_vec(), 200), (6, b"bc".to_vec(), 3)]));
+    }
+
+    #[test]
+    fn a_flipped_bit_a_torn_tail_and_falling_offsets_are_refused() {
+        let intact = transaction();
+        let mut flipped = intact.clone();
+        flipped[100] ^= 1;
+        for segment in [&flipped[..], &intact[..intact.len() - 1], &intact.repeat(2)] {
+            assert_eq!(walk(segment), None);
+        }
+    }
+}
