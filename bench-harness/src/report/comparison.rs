@@ -16,7 +16,10 @@ pub(super) struct Comparison {
     pub(super) direction: &'static str,
     /// The direction of a bound that is below 1.
     opposite: &'static str,
+    /// Whether the case is faster or smaller than its baseline. For an estimate, that means too low.
     pub(super) is_better: bool,
+    /// Whether the case is a prediction of its baseline.
+    pub(super) is_estimate: bool,
 }
 
 impl Comparison {
@@ -37,7 +40,7 @@ impl Comparison {
         let is_better = (value.median >= 1.0) != is_cost;
         let factor = if value.median >= 1.0 { value } else { value.inverse() };
         let (direction, opposite) = if is_better { (better, worse) } else { (worse, better) };
-        Some(Self { factor, direction, opposite, is_better: is_better && !is_estimate })
+        Some(Self { factor, direction, opposite, is_better, is_estimate })
     }
 
     /// Whether the bounds include 1, so that the median's direction may be noise.

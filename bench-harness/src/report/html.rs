@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
+use redrive_tools::html::{self, Axis, Lines, Page, Tone};
 
-use super::comparison::{Comparison, ratios};
+use super::ratio_chart::ratio_chart;
 use super::set::ResultSet;
-use super::tables::{notes, summary, tables};
+use super::tables::{noise, notes, summary, tables};
 use super::timelines;
 use crate::error::{BenchError, Outcome};
-use crate::statistics::{Spread, UNCLEAR};
+use crate::statistics::Spread;
 use crate::suite::Results;
 
 /// Writes `report.html` from the results in `dir`, and returns its path.
@@ -30,14 +30,19 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
         "Figures are medians, with min–max over the rounds. A ratio has the 95% confidence interval (CI) of its median. \
          With fewer than six samples there is no interval, and the ratio has their number and its range instead.",
     );
-    lines[1..].iter().for_each(|line| _ = page.text(line));
+    for line in lines[1..].iter().chain(&noise(set.iter())) {
+        page.text(line);
+    }
+
     if set.get("replay").is_some_and(|replay| !replay.cases.is_empty()) {
         page.heading("Load window").chart("Load times on the same log", &set.load_chart());
     }
     for (benchmark, results) in &set.0 {
         page.heading(benchmark.title).text(&benchmark.about.replace('`', ""));
         timelines::draw(&mut page, &results.timelines);
-        ratio_chart(&mut page, results);
+        if let Some(chart) = ratio_chart(results) {
+            page.chart("Ratios to the baselines", &chart);
+        }
         line_charts(&mut page, results);
         for table in tables(results) {
             page.table(&table[0].iter().map(String::as_str).collect::<Vec<_>>(), table[1..].iter().cloned());
@@ -48,33 +53,6 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     let path = dir.join("report.html");
     fs::write(&path, page.render()?).map_err(BenchError::io("write", &path))?;
     Ok(path)
-}
-
-/// Draws each ratio as a bar on a linear axis, so that lengths compare as the factors do.
-fn ratio_chart(page: &mut Page, results: &Results) {
-    let ratios = ratios(results);
-    let mut bars = Bars::new(Axis::new(html::Unit::Ratio));
-    let measured = ratios.iter().filter_map(|ratio| Some((ratio, Comparison::measured(results, ratio)?)));
-    let measured = Vec::from_iter(measured);
-    for (ratio, comparison) in &measured {
-        let is_ambiguous = ratios.iter().filter(|other| other.case == ratio.case).count() > 1;
-        let label = if is_ambiguous || ratio.case.len() + ratio.baseline.len() <= 44 {
-            format!("{} vs {}", ratio.case, ratio.baseline)
-        } else {
-            ratio.case.clone()
-        };
-        let (series, color) = match comparison.is_better {
-            _ if comparison.is_unclear() => (UNCLEAR, Color::Gray),
-            true => (comparison.direction, Color::Blue),
-            false => (comparison.direction, Color::Orange),
-        };
-        bars.series(series, color);
-        bars.spans(&label, [(series, 0.0, comparison.factor.median)], &comparison.median());
-    }
-    // A single bar has nothing to compare with.
-    if measured.len() > 1 {
-        page.chart("Ratios to the baselines", bars.reference(1.0));
-    }
 }
 
 fn line_charts(page: &mut Page, results: &Results) {

@@ -3,6 +3,7 @@
 mod comparison;
 mod docs;
 mod html;
+mod ratio_chart;
 mod set;
 mod tables;
 mod targets;
@@ -11,5 +12,5 @@ mod timelines;
 pub use docs::{generated_files, headlines};
 pub use html::write_html;
 pub use set::ResultSet;
-pub use tables::{summary, text};
+pub use tables::{noise, summary, text};
 pub use targets::targets;
