@@ -29,6 +29,7 @@ pub struct Answer {
     pub sha256: String,
 }
 
+/// Builds an [`Answer`] from the partitions, which must be added in ascending order.
 struct Hasher {
     sha256: Sha256,
     ids: u64,
@@ -39,6 +40,7 @@ impl Hasher {
         Self { sha256: Sha256::new(), ids: 0 }
     }
 
+    /// Adds a partition's entries: the id, the offset of its newest record, and its state.
     fn partition(&mut self, partition: i32, mut entries: Vec<(Box<str>, i64, i8)>) {
         entries.sort_unstable();
         for (id, offset, state) in entries {

@@ -55,15 +55,20 @@ pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2],
     let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
     let settings = |_| settings.iter().map(ToString::to_string).collect();
     let mut cluster = Cluster::start(kafka, dir, 1, Controllers::Dedicated, settings)?;
+
+    // The broker adopts the copied partitions when it creates the topic.
     let (copy, mut files) = (cluster.broker(BROKER).log_dir(), data::partition_files(root)?);
     // The new cluster has its own topic id and leader epochs.
     files.retain(|file| !file.ends_with("partition.metadata") && !file.ends_with("leader-epoch-checkpoint"));
     data::copy(&files, root, &copy)?;
     let warm_up = || page_cache::bring_and_check(&data::segments(&copy)?, Cache::Warm);
 
+    // The first load runs in a new JVM.
     let cached = warm_up()?;
     cluster.create_transaction_log(None)?;
     let first = expected.wait_for_load(&mut cluster, 0)?;
+
+    // A fenced broker loses its partitions, and loads them again once it is re-elected.
     cluster.broker(BROKER).signal(Signal::SIGSTOP)?;
     cluster.broker(CONTROLLER).wait_for("fencing", LOAD_LIMIT, |log| log.contains(FENCING).then_some(()))?;
     let cached = cached.and(warm_up()?);
@@ -97,10 +102,12 @@ impl Expected {
         let finished =
             |log: &str| Some(nth_loads(&loads(log), nth)).filter(|loads| loads.len() == self.partitions);
         let loads = cluster.broker(BROKER).wait_for("the load", LOAD_LIMIT, finished)?;
+
         let ids: u64 = loads.iter().map(|load| load.ids).sum();
         if ids != self.ids {
             return Err(format!("Kafka loaded {ids} ids, but redrive loaded {}", self.ids).into());
         }
+
         let request = ListTransactionsRequest::default().with_state_filters(vec!["Ongoing".into()]);
         let list = wait_for("ListTransactions", LOAD_LIMIT, || {
             Ok(Some(cluster.call(&request)?).filter(|list| list.error_code == 0))
@@ -110,6 +117,7 @@ impl Expected {
         if let Some(id) = self.ongoing.symmetric_difference(&ongoing).next() {
             return Err(format!("Kafka and redrive disagree on whether {id:?} is Ongoing").into());
         }
+
         Ok(loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum::<u64>() as f64 / 1e3)
     }
 }
@@ -142,6 +150,7 @@ pub(crate) fn rows_in(
     let kafka = fetch(version, &settings.data)?;
     let (root, _) = data::prepare(&made.data, &settings.data)?;
     check_answer(&root, answer, settings)?;
+
     let mut rows = [Memory::Fresh, Memory::Reused].map(|memory| Row {
         key: RowKey {
             loader: Loader::Broker { version: version.to_owned(), memory },
@@ -151,6 +160,7 @@ pub(crate) fn rows_in(
         samples: Vec::new(),
         answer: None,
     });
+
     for round in 0..settings.broker_starts.get() {
         let dir = tempfile::tempdir_in(scratch).map_err(BenchError::io("create a directory in", scratch))?;
         let (times, invalid) =
@@ -178,7 +188,7 @@ fn check_answer(root: &Path, answer: Option<&Answer>, settings: &Settings) -> Re
     }
 }
 
-/// One line about a load.
+/// A "Finished loading" line of a broker's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Load {
     partition: String,

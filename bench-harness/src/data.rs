@@ -109,6 +109,7 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
     let now_ms = now_ms();
     let dir = cache.join(dir_name(data)?);
     let (logs, made_path) = (dir.join("logs"), dir.join("made.json"));
+
     if let Ok(text) = fs::read(&made_path) {
         let made: Made = serde_json::from_slice(&text)
             .map_err(BenchError::content(made_path.to_string_lossy().into_owned()))?;
@@ -117,11 +118,13 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
             return Ok((logs, made));
         }
     }
+
     // Any existing data is stale or incomplete.
     if dir.exists() {
         fs::remove_dir_all(&dir).map_err(BenchError::io("remove", &dir))?;
     }
     fs::create_dir_all(&dir).map_err(BenchError::io("create", &dir))?;
+
     let summary = generate(&spec(data, now_ms), &logs, &mut ())?;
     let sum = |count: fn(&redrive_tools::generate::PartitionSummary) -> u64| {
         summary.partitions.iter().map(count).sum::<u64>()
@@ -134,6 +137,8 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
         records: sum(|partition| partition.records),
         bytes: sum(|partition| partition.bytes),
     };
+
+    // This file is written last, so that it marks the dataset as complete.
     let text = serde_json::to_vec_pretty(&made).map_err(BenchError::content("made.json"))?;
     fs::write(&made_path, text).map_err(BenchError::io("write", &made_path))?;
     Ok((logs, made))

@@ -38,8 +38,8 @@ pub fn batches() -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A log directory with the shipped partitions `times` over, under new numbers, in a memory file system where there
-/// is one. Only the `.log` files are copied. Removed when dropped.
+/// Creates a temporary log directory that has `times` copies of the shipped partitions, under new numbers. It is in tmpfs if the
+/// machine has one. Only the `.log` files are copied.
 ///
 /// # Errors
 /// If a file cannot be copied.

@@ -51,12 +51,14 @@ impl Facts {
         // Asking git and rustup takes longer than a small scenario.
         static COMMIT: LazyLock<String> = LazyLock::new(commit);
         static RUSTC: LazyLock<String> = LazyLock::new(|| said("rustc", &["--version"]));
+
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let field = |name: &str| -> String {
             let line = cpu.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'));
             line.unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
         };
         let flags = [field("flags"), field("Features")].join(" ");
+
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         Self {
             cpu: field("model name"),
@@ -143,11 +145,13 @@ fn meminfo(field: &str) -> u64 {
     bytes.min(number_after("/sys/fs/cgroup/memory.max", "").unwrap_or(u64::MAX))
 }
 
+/// Returns the number that follows the first `label` in a file.
 fn number_after(path: &str, label: &str) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
     text.split_once(label)?.1.split_whitespace().next()?.parse().ok()
 }
 
+/// Returns the repository's commit, with `+` if the sources have uncommitted changes.
 fn commit() -> String {
     let here = env!("CARGO_MANIFEST_DIR");
     let head = said("git", &["-C", here, "rev-parse", "HEAD"]);
@@ -157,6 +161,7 @@ fn commit() -> String {
     if differs { head + "+" } else { head }
 }
 
+/// Returns a command's trimmed output, which is empty if the command cannot run.
 fn said(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()

@@ -38,8 +38,8 @@ pub(crate) fn files_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Evicts the files of an engine that is running in this process, also where redrive has mapped them. Dirty pages stay, and so
-/// do files that are renamed or removed during the call.
+/// Evicts the files of an engine that is running in this process, including the pages that redrive has mapped. Dirty pages stay
+/// cached, as do files that are renamed or removed during the call.
 pub(crate) fn evict_in_use(dir: &Path) -> std::io::Result<()> {
     for path in files_below(dir).unwrap_or_default() {
         if let Ok(file) = File::open(path) {

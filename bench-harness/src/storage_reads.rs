@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::facts::storage_read_bytes;
 use crate::suite::{Bench, Outcome, Unit};
 
+/// Reads from storage: either the totals so far, or those between two moments.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StorageReads {
     /// The bytes that this process has caused to be read.
@@ -22,6 +23,8 @@ impl StorageReads {
     /// The totals so far, for the device that holds a directory.
     pub(crate) fn now(dir: &Path) -> Outcome<Self> {
         let bytes = storage_read_bytes().ok_or("the kernel reports no read_bytes")?;
+
+        // The first field of the device's statistics counts its completed reads.
         let device = fs::metadata(dir)?.dev();
         let stat = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)));
         let requests = stat.ok().and_then(|stat| stat.split_whitespace().next()?.parse().ok());
@@ -33,7 +36,7 @@ impl StorageReads {
         Self { bytes: self.bytes - earlier.bytes, requests }
     }
 
-    /// The mean of so many operations.
+    /// Returns the mean for one of `operations`.
     pub(crate) fn per(self, operations: u64) -> Self {
         let operations = operations as f64;
         Self { bytes: self.bytes / operations, requests: self.requests.map(|requests| requests / operations) }

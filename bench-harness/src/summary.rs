@@ -66,11 +66,13 @@ fn read_one(dir: &Path) -> io::Result<Measured> {
     let numbers = |value: &Value| -> Vec<f64> {
         value.as_array().into_iter().flatten().filter_map(Value::as_f64).collect()
     };
+
     let sample = json(&dir.join("new/sample.json"))?;
     let about = json(&dir.join("new/benchmark.json"))?;
     let per_iteration = [("Bytes", "bytes"), ("Elements", "elements")]
         .into_iter()
         .find_map(|(key, unit)| Some((about["throughput"][key].as_u64()?, unit)));
+
     let nanoseconds = numbers(&sample["times"])
         .into_iter()
         .zip(numbers(&sample["iters"]))
@@ -98,6 +100,7 @@ pub fn table(all: &[Measured]) -> String {
     let mut out = String::from(
         "| benchmark | min ns | median ns | max ns | rate | of slowest |\n|---|---|---|---|---|---|\n",
     );
+
     for measured in all {
         let Some((min, median, max)) = measured.min_median_max() else { continue };
         let slowest = all
@@ -105,6 +108,7 @@ pub fn table(all: &[Measured]) -> String {
             .filter(|other| group(other) == group(measured))
             .filter_map(|other| Some(other.min_median_max()?.1))
             .fold(median, f64::max);
+
         let rate = match measured.per_iteration {
             Some((bytes, "bytes")) => format!("{:.3} GB/s", bytes as f64 / median),
             Some((count, unit)) => format!("{:.3} M {unit}/s", count as f64 * 1e3 / median),

@@ -13,6 +13,7 @@ fn main() -> ExitCode {
         eprintln!("usage: bench-summary CRITERION_DIR OUT_DIR (the first is target/criterion)");
         return ExitCode::from(2);
     };
+
     let written = || -> io::Result<String> {
         let all = summary::read(&criterion)?;
         let table = summary::table(&all);
@@ -22,6 +23,7 @@ fn main() -> ExitCode {
         fs::write(out.join("summary.md"), &table)?;
         Ok(table)
     };
+
     match written() {
         Ok(table) => {
             print!("{table}");

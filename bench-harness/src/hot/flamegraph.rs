@@ -25,13 +25,14 @@ pub fn run(name: &str, out: &Path, scratch: &Path) -> Outcome<String> {
     options.title = format!("bench flamegraph {name}");
     options.subtitle = Some(format!("commit {}, {} build, {}", facts.short_commit(), facts.build, facts.cpu));
     (options.deterministic, options.min_width) = (true, 0.15);
+
     let (mut svg, path) = (Vec::new(), out.join(name).with_extension("svg"));
     inferno::flamegraph::from_lines(&mut options, stacks.lines(), &mut svg)?;
     fs::write(&path, svg).map_err(BenchError::io("write", &path))?;
     Ok(format!("{}\n{}", path.display(), hottest(&stacks)))
 }
 
-/// Returns folded stacks.
+/// Profiles a hot path or a scenario, and returns its stacks in the folded format: one line per stack, with its number of samples.
 fn record(name: &str, scratch: &Path) -> Outcome<String> {
     let samples = scratch.join("perf.data");
     let perf = |hertz: &str| {
@@ -43,6 +44,8 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
     };
     stdout_of(perf("99").arg("true"))
         .map_err(|error| format!("{error}; install perf and set kernel.perf_event_paranoid to 1"))?;
+
+    // A hot path prints its measured sections. A scenario counts from start to end.
     let sections = if let Ok(path) = HotPath::from_str(name, false) {
         let (input, mut perf) = (path.prepare(scratch, 4_000_000)?, perf("997"));
         let repeats = match path {
@@ -57,10 +60,12 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
         stdout_of(perf("199").arg(env::current_exe()?).args(arguments).arg(scratch))?;
         vec![[0.0, f64::MAX]]
     };
+
     let mut script = Command::new("perf");
     // perf's inlined frames can replace the real one.
     script.args(["script", "-F", "comm,tid,time,event,ip,sym,dso", "--no-inline", "-i"]).arg(&samples);
     let script = within(&String::from_utf8_lossy(&stdout_of(&mut script)?), &sections);
+
     let (mut options, mut folded) = (inferno::collapse::perf::Options::default(), Vec::new());
     options.annotate_kernel = true;
     Collapser::from(options).collapse(script.as_bytes(), &mut folded)?;
@@ -99,6 +104,7 @@ fn hottest(stacks: &str) -> String {
         let function = entry.or(stack.rsplit(';').next()).unwrap_or_default();
         *functions.entry(function).or_insert(0.0) += samples.parse().unwrap_or(0.0);
     }
+
     let total: f64 = functions.values().sum();
     let mut functions: Vec<(&str, f64)> = functions.into_iter().collect();
     functions.sort_by(|a, b| b.1.total_cmp(&a.1));

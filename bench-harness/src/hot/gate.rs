@@ -31,6 +31,7 @@ pub enum Mode {
     SelfTest,
 }
 
+/// The contents of `instructions.json`.
 #[derive(Serialize, Deserialize)]
 struct Baseline {
     format: u32,
@@ -43,10 +44,12 @@ struct Baseline {
 pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
     stdout_of(Command::new("valgrind").arg("--version"))
         .map_err(|error| format!("{error}; install valgrind"))?;
+
     let facts = Facts::here(scratch);
     let lto =
         option_env!("CARGO_PROFILE_RELEASE_LTO").map(|lto| format!(" with lto={lto}")).unwrap_or_default();
     let build = format!("{}, {}, {}{lto}", facts.rustc, std::env::consts::ARCH, facts.build);
+
     let mut baseline = match mode {
         Mode::Update => Baseline { format: 1, build: build.clone(), instructions: BTreeMap::new() },
         _ => serde_json::from_slice(&fs::read(file).map_err(BenchError::io("read", file))?)
@@ -58,6 +61,8 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
             format!("{problem}; use that build, or record your own with --update --baseline FILE").into()
         );
     }
+
+    // One repeat more than the baseline's ten is the planted 10%.
     let (repeats, expected) = if mode == Mode::SelfTest { (REPEATS + 1, SLOWER) } else { (REPEATS, OK) };
     let mut has_passed = true;
     for &path in HotPath::value_variants().iter().filter(|path| path.is_counted()) {
@@ -71,6 +76,7 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
         println!("{name:20} {counted:>12} instructions {:+6.2}%  {}", change * 100.0, verdict(change));
         has_passed &= verdict(change) == expected;
     }
+
     if mode == Mode::Update {
         fs::write(file, serde_json::to_string_pretty(&baseline)? + "\n")
             .map_err(BenchError::io("write", file))?;
@@ -101,19 +107,21 @@ fn count(path: HotPath, repeats: u32, scratch: &Path) -> Outcome<u64> {
     ]);
     valgrind.args([format!("--zero-before={BEGIN}"), format!("--dump-before={END}")]);
     path.under(&mut valgrind, input.path(), repeats)?;
+
     let sections: Vec<serde_json::Value> = serde_json::from_slice(&stdout_of(&mut valgrind)?)?;
     let text = fs::read_to_string(dumps.path().join("out"))?;
     let totals: Vec<u64> =
         text.lines().filter_map(|line| line.strip_prefix("totals: ")?.trim().parse().ok()).collect();
-    // The last dump is that of the exit.
+
+    // callgrind writes one dump for each section, and a last dump when the process exits.
     if totals.len() != sections.len() + 1 {
         return Err(format!("callgrind did not find the sections of {path}; use an unstripped build").into());
     }
     Ok(typical_total(&totals[..sections.len()], repeats))
 }
 
-/// The total of the sections if every repeat were the median one. With a few hash seeds in a hundred, a table overflows and
-/// grows once more, which alone would put a plain sum outside the tolerance.
+/// Returns the total of the sections as if every repeat had the median count. A few hash seeds in a hundred make a table
+/// overflow and grow once more, and one such repeat would put a plain sum outside the tolerance.
 fn typical_total(sections: &[u64], repeats: u32) -> u64 {
     let per_repeat = sections.len() / repeats as usize;
     let mut counts: Vec<u64> = sections.chunks(per_repeat).map(|repeat| repeat.iter().sum()).collect();

@@ -1,4 +1,7 @@
 //! Profiles and instruction counts of the hot paths.
+//!
+//! `paths` and `store_paths` define the workloads, and `section` marks the part of each that is measured. `flamegraph` runs a workload
+//! under perf, and `gate` under callgrind.
 
 pub mod flamegraph;
 pub mod gate;

@@ -72,11 +72,12 @@ impl HotPath {
         let dir = tempfile::tempdir_in(parent)?;
         let generated = |writer, ids| -> Outcome {
             let mut spec = Spec::new(writer, 1, NOW_MS);
-            // The partition size of 10 M ids in 50 partitions.
+            // Partitions are as large as those of a log with 10 M ids in 50 partitions.
             (spec.volume, spec.partitions) =
                 (Volume::Ids(ids), u32::try_from(ids.div_ceil(200_000))?.try_into()?);
             Ok(generate(&spec, dir.path(), &mut ()).map(drop)?)
         };
+
         match self {
             Self::ReplayDistinct => generated(Writer::Distinct, records)?,
             Self::ReplayUpdateHeavy | Self::ProfileCommand => generated(Writer::UpdateHeavy, records / 22)?,
@@ -120,6 +121,7 @@ impl HotPath {
         Ok(serde_json::to_string(&sections)?)
     }
 
+    /// Runs the workload once, and adds its measured sections to `sections`.
     fn once(self, dir: &Path, sections: &mut Vec<Section>) -> Outcome {
         match self {
             Self::ReplayDistinct | Self::ReplayUpdateHeavy => load(dir, Checkpoints::Off, sections)?,
@@ -130,6 +132,7 @@ impl HotPath {
                 let request =
                     |producer| MarkerRequest { marker: markers::marker(producer), transaction_version: 0 };
                 let requests: Vec<_> = (0..1024).map(request).collect();
+
                 for _ in 0..20 {
                     markers::open_transactions(&log, 0..requests.len());
                     let appended = section(sections, || log.append_markers(&requests, 0, NOW_MS))?;
@@ -158,7 +161,7 @@ impl HotPath {
                 assert!(!table.is_empty()?);
                 log.close()?;
             }
-            // A restart uses only the first id, whatever the size.
+            // A restart commits with only the first id, so the size of the history does not matter here.
             Self::Window => section(sections, || History::flink(1).restart(dir))?.store.close()?,
             Self::OffsetsLoad => {
                 let loaded = section(sections, || redrive::replay(dir)?.run_offsets())?;

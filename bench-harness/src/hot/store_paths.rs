@@ -9,7 +9,7 @@ use crate::suite::Outcome;
 
 const COMMITS: u64 = 3000;
 const RECORDS_PER_COMMIT: u64 = 100;
-/// A third of the updates, so that the cleaner has work.
+/// Each key is updated three times, so that the cleaner has work.
 const TABLE_KEYS: u64 = COMMITS * RECORDS_PER_COMMIT / 3;
 /// A prime, which scatters the updates of a commit over all keys.
 const KEY_STRIDE: u64 = 7919;
@@ -19,6 +19,7 @@ pub(super) fn commit(dir: &Path, sections: &mut Vec<Section>) -> Outcome {
     let store = Store::open(dir)?;
     let topic = store.topic("orders", TopicConfig::partitions(1))?;
     let producer = store.producer("writer")?;
+
     section(sections, || {
         for _ in 0..COMMITS {
             let mut txn = producer.begin()?;
@@ -29,6 +30,7 @@ pub(super) fn commit(dir: &Path, sections: &mut Vec<Section>) -> Outcome {
         }
         Outcome::Ok(())
     })?;
+
     Ok(store.close()?)
 }
 
@@ -38,6 +40,7 @@ pub(super) fn update_table(dir: &Path, sections: &mut Vec<Section>) -> Outcome {
     let topic = store.topic("balances", TopicConfig::partitions(1).compacted())?;
     let table = topic.table()?;
     let producer = store.producer("writer")?;
+
     let mut key = 0;
     section(sections, || {
         for commit in 0..COMMITS {
@@ -52,5 +55,6 @@ pub(super) fn update_table(dir: &Path, sections: &mut Vec<Section>) -> Outcome {
         }
         Outcome::Ok(())
     })?;
+
     Ok(store.close()?)
 }

@@ -92,7 +92,7 @@ pub enum Loader {
     },
     /// The naive loader, with fresh memory.
     Naive,
-    /// A real broker, its loading thread alone.
+    /// A real broker. Only the time of its loading thread counts.
     Broker {
         /// Its version.
         version: String,
@@ -116,6 +116,7 @@ impl fmt::Display for RowKey {
         let threads = |f: &mut fmt::Formatter<'_>| {
             write!(f, ", {} thread{}", self.threads, if self.threads.get() == 1 { "" } else { "s" })
         };
+
         match &self.loader {
             Loader::Read if self.cache == Cache::Cold => f.write_str("direct read")?,
             Loader::Read => {
@@ -141,6 +142,7 @@ impl fmt::Display for RowKey {
                 write!(f, "broker {version}, elected again")?
             }
         }
+
         if self.cache == Cache::Cold { f.write_str(", cold") } else { Ok(()) }
     }
 }

@@ -29,14 +29,14 @@ pub const BENCHMARK: Benchmark = Benchmark::new(
     run_requested,
 );
 
-/// Has the load scenario and the CPU path. Like the result, it is in the run's shared directory.
+/// The file that passes the load scenario and the CPU path to the measuring process. Like the result, it is in the run's shared directory.
 const REQUEST_FILE: &str = "request.json";
 
 /// A process that is started in each round, and the rows that it fills.
 struct Step {
     work: Work,
     cache: Cache,
-    /// One for each time that the work is done; positions in the result.
+    /// The positions in [`RunResult::rows`] of the rows to fill, one for each load of the process.
     rows: Vec<usize>,
 }
 
@@ -52,6 +52,7 @@ pub fn run_supervised(scenario: &Scenario, settings: &Settings, cpu: CpuPath) ->
         ..Options::default()
     };
     let runner = Runner::new(options, &settings.data, true)?;
+
     let path = runner.shared().join(REQUEST_FILE);
     fs::write(&path, serde_json::to_vec(&(scenario, cpu.name()))?).map_err(BenchError::io("write", &path))?;
     match runner.run(&BENCHMARK, Duration::MAX, |_| {})?.error {
@@ -69,6 +70,7 @@ fn run_requested(b: &mut Bench) -> Outcome {
         data: options.datasets.clone(),
         broker_starts: options.broker_starts.unwrap_or(NonZero::<u32>::MIN),
     };
+
     let machine = options.machine.clone();
     let mut progress = |line: &str| eprintln!("{line}");
     let result = measure(scenario, &settings, cpu.parse()?, machine, &options.scratch, &mut progress)?;
@@ -121,6 +123,7 @@ fn measure(
         rows: Vec::new(),
         scenario,
     };
+
     let steps = steps(&mut result);
     let threads: Vec<_> = result.scenario.measure.threads.iter().copied().filter(|n| n.get() > 1).collect();
     let rounds = result.scenario.measure.repeats.get();
@@ -133,10 +136,11 @@ fn measure(
             ));
             result.probes.push(Probe { round, threads, ratio, is_enough: cores::is_enough(ratio, threads) });
         }
+
         // Rotate the starting step to spread order effects.
         for position in 0..steps.len() {
             let step = &steps[(position + round as usize) % steps.len()];
-            // Answers are hashed once: that takes longer than a load.
+            // Only the first round digests the answers, because that takes longer than a load.
             let job = Job { root: root.clone(), work: step.work.clone(), answer: round == 0 };
             let (measured, mut invalid) = job.sample(&settings.program, cpu, step.cache, totals)?;
             if result.machine.build != "release" {
@@ -146,6 +150,8 @@ fn measure(
             record(&mut result, step, round, (measured, invalid), progress);
         }
     }
+
+    // A broker takes too long to run in every round.
     for against in result.scenario.measure.against.clone() {
         if let Against::Broker(version) = against {
             progress(&format!("starting a broker {version} on the same log"));
@@ -170,6 +176,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
         }));
         steps.push(Step { work, cache, rows: (first..result.rows.len()).collect() });
     };
+
     let one = NonZero::<usize>::MIN;
     for &cache in &measure.caches {
         if measure.against.contains(&Against::Read) {
@@ -182,6 +189,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
                 Cache::Cold => add(Work::ReadDirect, cache, one, vec![Loader::Read]),
             }
         }
+
         // A cold load selects its own I/O mode, and cannot be repeated in the same process.
         let (ios, memories) = match cache {
             Cache::Warm => (&measure.io[..], &[Memory::Fresh, Memory::Reused][..]),
@@ -197,6 +205,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
                 }
             }
         }
+
         if measure.against.contains(&Against::Naive) {
             add(Work::Naive, cache, one, vec![Loader::Naive]);
         }

@@ -48,16 +48,19 @@ pub(super) fn table(timelines: &[Timeline]) -> Vec<Vec<String>> {
 
     let mut table = vec![header];
     for timeline in by_chart(timelines).concat() {
+        // The values in the parts from `after` up to, but without, `last`.
         let values = |after: u32, last: u32| {
             let points =
                 timeline.points.iter().filter(move |(at, _)| end_of(after) < *at && *at <= end_of(last));
             points.map(|(_, value)| *value)
         };
+
         let mut row = vec![timeline.name.clone(), timeline.line.clone()];
         for part in 0..PARTS {
             let peak = values(part, part + 1).reduce(f64::max);
             row.push(peak.map_or("–".to_owned(), |peak| quantity(peak, timeline.unit)));
         }
+
         let growth = median(values(PARTS * 3 / 4, PARTS)) / median(values(PARTS / 4, PARTS / 2)) - 1.0;
         row.push(if growth.is_finite() { format!("{:+.0}%", growth * 100.0) } else { "–".to_owned() });
         table.push(row);

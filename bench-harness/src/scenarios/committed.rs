@@ -37,19 +37,24 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
     let (dir, chain) = (b.temp_dir()?, Chain::new(chase_bytes));
     write(dir.path(), "large-0", 16 << 10, log_bytes);
     write(dir.path(), "small-0", 200, log_bytes);
+
     for (size, name) in b.rounds().flat_map(|_| [("16 KiB", "large-0"), ("200 B", "small-0")]) {
+        // Without snapshots, opening must rebuild the open transactions from the batch headers.
         logs::files(&dir.path().join(name), "snapshot")?.iter().try_for_each(fs::remove_file)?;
         let (log, opened) = timed(|| logs::open(dir.path(), name, true));
         assert!(log.last_stable_offset() <= log.log_end_offset() && !log.ongoing_transactions().is_empty());
+
         let (batches, hop) = (0..3).map(|_| hop(&log)).min_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_default();
         let [first, repeated] =
             read::first_and_best(&logs::files(&dir.path().join(name), "log")?, ONE_THREAD)?;
+
         let [scan, open, first_read, reread] =
             ["header scan", "open", "first read", "repeated read"].map(|case| format!("{case}, {size}"));
         b.record(&scan, Unit::Seconds, hop);
         b.pair([&open, &reread], Unit::Seconds, [opened / batches, repeated / batches]);
         b.record(&first_read, Unit::Seconds, first / batches);
         b.speedup(open, first_read);
+
         if name == "large-0" {
             b.record("memory latency", Unit::Seconds, chain.chase());
             b.speedup(scan, "memory latency");
@@ -64,25 +69,27 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
     Ok(())
 }
 
-/// A log of transactions of several producers that take turns, a tenth of them aborted, the last ones open.
+/// Writes a log in which the producers take turns. A tenth of their transactions are aborted, and the last ones stay open.
 pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) {
     let log = logs::open(dir, name, true);
     let value: Vec<u8> = (0..batch_bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
     let mut data: Vec<Vec<u8>> = (0..PRODUCERS).map(|producer| batch(producer, Some(&value), true)).collect();
     let mut markers: Vec<Vec<u8>> =
         (0..2 * PRODUCERS).map(|number| batch(number / 2, None, number % 2 == 0)).collect();
+
     let (mut next, mut steps, mut bytes) = (0_i64, 0_usize, Vec::with_capacity(2 * APPEND_BYTES));
     while log.size() < log_bytes {
         bytes.clear();
         while bytes.len() < APPEND_BYTES {
             let (producer, turn) = (steps % PRODUCERS, steps / PRODUCERS);
-            // Each ends when it is its turn, one after the other.
+            // Adding the producer's number staggers the ends of the transactions.
             let is_marker = (turn + producer) % (TRANSACTION_BATCHES + 1) == TRANSACTION_BATCHES;
             let is_committed = !steps.is_multiple_of(10);
             let batch = match is_marker {
                 true => &mut markers[2 * producer + usize::from(!is_committed)],
                 false => &mut data[producer],
             };
+
             batch[..8].copy_from_slice(&next.to_be_bytes());
             bytes.extend_from_slice(batch);
             (next, steps) = (next + 1, steps + 1);
@@ -92,7 +99,7 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
     log.close().expect("closed");
 }
 
-/// A batch of one record, or a marker; offsets are stamped into it.
+/// Builds a batch of one record, or a marker if there is no value. The caller sets its base offset.
 fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
     let mut builder = BatchBuilder::new(Offset(0));
     builder.producer(ProducerId(producer as i64), 0, if value.is_some() { 0 } else { -1 }).transactional();
@@ -107,7 +114,7 @@ fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
     builder.build().expect("a batch")
 }
 
-/// How many batches, and seconds for each.
+/// Follows the batch headers of the whole log. Returns the number of batches, and the seconds per batch.
 fn hop(log: &Log) -> (f64, f64) {
     let held = log.view();
     let (mut batches, mut sum) = (0_u64, 0);
@@ -140,7 +147,7 @@ pub(crate) fn consume(log: &Log, isolation: Isolation) -> f64 {
     seconds / end.0 as f64
 }
 
-/// Cache lines each of which names the next.
+/// Cache lines in a random cycle. Each holds the number of the next, so that no load can start before the previous one ends.
 struct Chain(Vec<[u32; 16]>);
 
 impl Chain {
@@ -148,7 +155,7 @@ impl Chain {
         let count = bytes / 64;
         let mut order: Vec<u32> = (0..count as u32).collect();
         let mut random = 1_u64;
-        // Sattolo's shuffle: one cycle through all.
+        // Sattolo's shuffle gives one cycle through all lines.
         for last in (1..count).rev() {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             order.swap(last, (random >> 33) as usize % last);
@@ -156,7 +163,7 @@ impl Chain {
         Self(order.into_iter().map(|next| [next; 16]).collect())
     }
 
-    /// Seconds of each load.
+    /// Follows the cycle, and returns the seconds per load from memory.
     fn chase(&self) -> f64 {
         let (loads, mut at, started) = (self.0.len().min(2_000_000), 0_u32, Instant::now());
         for _ in 0..loads {

@@ -33,6 +33,7 @@ const CLIENTS: usize = 1000;
 const SHARED: i32 = 5;
 const PARTITIONS: NonZero<u32> = NonZero::new(50).unwrap();
 
+/// Hands out producer ids without storing them.
 struct Counter(AtomicI64);
 
 impl ProducerIds for Counter {
@@ -59,17 +60,21 @@ pub(crate) fn measure(b: &mut Bench, transactions: u32, ids: u64, idle_ids: u64)
         count(ids as f64),
         count(idle_ids as f64)
     ));
+
     let loaded = b.temp_dir()?;
     b.dataset(Scenario::Distinct, ids, PARTITIONS.get())?.copy_to(&loaded)?;
+
     for _ in b.rounds() {
         let dir = b.temp_dir()?;
         b.record("state change", Unit::Seconds, state_changes(dir.path(), transactions));
+
         let syncs = syncs_in_turn(dir.path(), 1, Duration::from_millis(b.size(5, 300, 300)))?;
         let [commit, syncs_per_1000] =
             durable_commits(&dir.path().join("durable"), transactions.div_ceil(100));
         let sync = median(syncs.iter().map(Duration::as_secs_f64));
         b.pair(["durable commit, amortized", "one fdatasync"], Unit::Seconds, [commit, sync]);
         b.record("fdatasyncs per 1,000 commits", Unit::Count, syncs_per_1000);
+
         b.cache(&loaded, Cache::Warm)?;
         b.pair(["election, per id", "plain replay, per id"], Unit::Seconds, windows(loaded.path(), ids));
 
@@ -91,6 +96,7 @@ pub(crate) fn measure(b: &mut Bench, transactions: u32, ids: u64, idle_ids: u64)
     Ok(())
 }
 
+/// Loads the transaction log in `dir`, and leads it.
 fn shard(log: &Arc<Log>, dir: &Path) -> Shard {
     let loaded = redrive::replay(dir).expect("a log directory").run().expect("a load");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
@@ -105,20 +111,23 @@ fn append(shard: &Shard) {
     shard.acknowledge(NOW_MS);
 }
 
+/// Returns a reply that panics unless its request is accepted.
 fn accepted() -> Reply {
     Box::new(|answer: Answer| _ = answer.expect("it is accepted"))
 }
 
-/// Seconds of a change of one id's state: three for each transaction.
+/// Returns the seconds per change of an id's state. Each transaction makes three: Ongoing, PrepareCommit and CompleteCommit.
 fn state_changes(dir: &Path, transactions: u32) -> f64 {
     let log = Arc::new(logs::open(dir, "__transaction_state-0", true));
     let shard = shard(&log, dir);
+
     let ids: Vec<String> = (0..CLIENTS).map(|id| format!("billing-{id:028}")).collect();
     ids.iter().for_each(|id| shard.init_producer_id(id.as_bytes(), &request(), NOW_MS, accepted()));
     append(&shard);
     let producer = |id: &[u8]| shard.describe(id).expect("the leader").expect("it was made").producer();
     let mut producers: Vec<_> = ids.iter().map(|id| (id.as_bytes(), producer(id.as_bytes()))).collect();
     let partitions: PartitionSet = [("orders", 3)].into_iter().collect();
+
     let started = Instant::now();
     for _ in 0..transactions {
         for (id, producer) in &producers {
@@ -135,13 +144,14 @@ fn state_changes(dir: &Path, transactions: u32) -> f64 {
         }
         append(&shard);
     }
+
     let changes = 3 * CLIENTS as u64 * u64::from(transactions);
     let seconds = started.elapsed().as_secs_f64() / changes as f64;
     assert_eq!(log.log_end_offset().0 as u64, CLIENTS as u64 + changes);
     seconds
 }
 
-/// Seconds of a commit, and how many `fdatasync`s there were for a thousand.
+/// Returns the seconds per commit, and the number of `fdatasync` calls per thousand commits.
 fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
     let (root, syncer) = (root(dir), Syncer::start(const { NonZero::new(8).unwrap() }).expect("threads"));
     let open = |topic: &str, number| {
@@ -151,10 +161,13 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
             .expect("a mode");
         log
     };
+
     let state = open("__transaction_state", 0);
     let data: Vec<_> = (0..SHARED).map(|number| open("orders", number)).collect();
     let logs = [&[Arc::clone(&state)], &data[..]].concat();
     let syncs = || logs.iter().map(|log| log.syncs()).sum::<u64>();
+
+    // The coordinator leads one partition, and writes its markers directly to the data logs.
     let lead = move |partition: &TopicPartition| {
         let log = data.get(partition.partition as usize).ok_or(MarkerError::UnknownTopicOrPartition)?;
         Ok(LedLog { log: Arc::clone(log), leader_epoch: 0 })
@@ -169,9 +182,12 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
         .expect("an election");
     coordinator.load_next();
     let shard = coordinator.shard("", Some(b"x")).expect("it is served");
+
     let partitions: PartitionSet = (0..SHARED).map(|number| ("orders", number)).collect();
     let ids: Vec<String> = (0..CLIENTS).map(|id| format!("billing-{id:028}")).collect();
     let left = Arc::new(AtomicUsize::new(0));
+
+    // Sends a request for every id, and waits for all answers and for `records` durable records per id.
     let all = |records: i64, ask: &mut dyn FnMut(&[u8], usize, Reply)| {
         let end = state.log_end_offset().0 + records * CLIENTS as i64;
         left.store(CLIENTS, Ordering::Release);
@@ -189,6 +205,7 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
         }
         started.elapsed()
     };
+
     let (mut commits, mut synced) = (Duration::ZERO, 0);
     thread::scope(|scope| {
         scope.spawn(|| coordinator.serve());
@@ -205,7 +222,8 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
             commits += all(2, &mut |id, number, reply| {
                 shard.end_transaction(id, producers[number], true, V2, NOW_MS, reply);
             });
-            // The last records are in the log, and about to be acknowledged.
+
+            // The CompleteCommit records are in the log, but the next round needs them acknowledged too.
             while ids.iter().any(|id| {
                 let known = shard.describe(id.as_bytes()).expect("the leader").expect("it was made");
                 known.pending_state().is_some()
@@ -216,6 +234,7 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
         }
         coordinator.shut_down();
     });
+
     let count = f64::from(rounds) * CLIENTS as f64;
     [commits.as_secs_f64() / count, synced as f64 * 1000.0 / count]
 }
@@ -225,24 +244,27 @@ fn windows(dir: &Path, ids: u64) -> [f64; 2] {
     let replay = redrive::replay(dir).expect("a log directory");
     let loaded = replay.run().expect("a load");
     let limit = loaded.elapsed;
-    // Some have a tombstone.
+    // The generator deletes a few ids with tombstones.
     assert!(loaded.maps().map(|map| map.len() as u64).sum::<u64>() >= ids * 9 / 10);
     drop(loaded);
+
     let root = root(dir);
     let services = Services::new(Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), no_leader)), counter());
     let coordinator = TransactionCoordinator::new(TransactionCoordinatorConfig::default(), services);
     for log in root.logs() {
         let mut election = Election::new(log, 0, PARTITIONS).expect("a log directory");
-        // Partitions side by side instead.
+        // Each partition loads on one thread, and the threads below load several partitions at once.
         election.replay = election.replay.threads(NonZero::<usize>::MIN);
         coordinator.become_leader(election).expect("an election");
     }
+
     let threads = thread::available_parallelism().map_or(1, NonZero::get);
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| while coordinator.load_next().is_some() {});
         }
     });
+
     assert_eq!(coordinator.states().served().len(), PARTITIONS.get() as usize);
     // The marker re-drive that follows the loads is not measured.
     let own = coordinator.states().windows().elected.max().expect("loads");
@@ -260,11 +282,13 @@ fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 3] {
     let [own, other] = [0, 1].map(|number| shard(&logs[number], dirs[number]));
     own.init_producer_id(b"probe", &request(), NOW_MS, accepted());
     append(&own);
+
     let expire = |shard: &Shard| {
         let later = NOW_MS + i64::from(CoordinatorConfig::default().transactional_id_expiration_ms);
         let count = shard.remove_expired(later).expect("tombstones");
         assert!(count as u64 >= ids * 9 / 10, "{count} of {ids} were removed");
     };
+
     let (beside, seconds) = timed(|| longest_pause(&own, &other, expire));
     let idle = longest_pause(&own, &own, |_| thread::sleep(Duration::from_secs_f64(seconds)));
     [longest_pause(&own, &own, expire), beside, idle].map(|pause| pause.as_secs_f64())
@@ -285,10 +309,11 @@ fn longest_pause(asked: &Shard, removed: &Shard, work: impl FnOnce(&Shard) + Sen
             work(removed);
             is_over.store(true, Ordering::Release);
         });
+
         let mut longest = Duration::ZERO;
-        // At least one request, because short work can be over before this thread runs.
+        // The loop makes at least one request, because short work can be over before this thread runs.
         loop {
-            // Else it would use up its time on the processor with the partition locked, and wait for itself.
+            // Without a pause, this thread could be preempted while it holds the partition's lock, and that wait would count.
             thread::sleep(Duration::from_micros(50));
             let started = Instant::now();
             let _ = asked.describe(b"probe").expect("the leader");

@@ -33,6 +33,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 
 const VALUE: [u8; 100] = [7; 100];
 
+/// The settings of one comparison.
 #[derive(Clone, Copy)]
 struct Load {
     durability: Durability,
@@ -69,6 +70,7 @@ fn measure<C: FnMut() -> Outcome + Send>(
 ) -> Outcome<f64> {
     let clients =
         (0..load.producers).map(|number| client(format!("p-{number}"))).collect::<Outcome<Vec<_>>>()?;
+
     let started = Instant::now();
     let repeat = |mut client: C| -> Outcome<u32> {
         let mut count = 0;
@@ -85,11 +87,14 @@ fn measure<C: FnMut() -> Outcome + Send>(
             .map(|thread| thread.join().map_err(|_| "a client panicked")?)
             .sum::<Outcome<u32>>()
     })?;
+
+    // The time includes the last markers, for which a hand-wired producer does not wait.
     while log.last_stable_offset() < log.log_end_offset() && started.elapsed() < Duration::from_secs(60) {
         log.update_high_watermark(log.log_end_offset())?;
         thread::yield_now();
     }
     let rate = f64::from(count) / started.elapsed().as_secs_f64();
+
     let (mut records, mut found) = (log.records(Offset(0), Isolation::ReadCommitted), 0);
     while records.next()?.is_some() {
         found += 1;
@@ -110,6 +115,7 @@ fn through_store(dir: &Path, load: Load) -> Outcome<f64> {
     })
 }
 
+/// Builds the logs, the syncer and the coordinator from the low-level API, and returns their rate of transactions.
 fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
     let (storage, threads, now_ms) =
         (Arc::new(FileSystem), NonZero::try_from(8_usize)?, SystemClock.now_ms());
@@ -122,11 +128,13 @@ fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
         log.set_write_coalescing(true);
         Ok(log)
     };
+
     let logs = [create("orders", 0)?, create("orders", 1)?];
     let led = logs.clone().map(|log| LedLog { log, leader_epoch: 0 });
     let markers = LocalMarkers::new(0, Arc::new(SystemClock), move |name: &TopicPartition| {
         Ok(led[name.partition as usize].clone())
     });
+
     let ids = ProducerIdFile::open(storage, &dir.join("producer-ids"), ProducerId(0))?;
     let config = TransactionCoordinatorConfig { partition_count: NonZero::<u32>::MIN, ..Default::default() };
     let coordinator = TransactionCoordinator::new(config, Services::new(Arc::new(markers), Arc::new(ids)));
@@ -136,6 +144,7 @@ fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
         config.partition_count,
     )?)?;
     coordinator.load_next();
+
     thread::scope(|scope| {
         scope.spawn(|| coordinator.serve());
         let rate = measure(load, &logs[0], |id| client(&coordinator, &logs, id.into_bytes()));
@@ -144,6 +153,7 @@ fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
     })
 }
 
+/// Initializes a producer, and returns a function that runs one of its transactions.
 fn client(
     coordinator: &TransactionCoordinator,
     logs: &[Arc<Log>],
@@ -155,6 +165,7 @@ fn client(
         ask(|now_ms, reply| shard.init_producer_id(&id, &InitProducerIdRequest::new(60_000), now_ms, reply))?;
     Ok(move || {
         ask(|now_ms, reply| shard.add_partitions(&id, producer, &partitions, V2, now_ms, reply))?;
+
         let (timestamp, mut appends) = (SystemClock.now_ms(), Vec::new());
         for log in logs {
             let mut batch = BatchBuilder::new(Offset(0));
@@ -162,12 +173,14 @@ fn client(
             batch.push(&NewRecord { timestamp, key: Some(&id), value: Some(&VALUE), headers: &[] })?;
             appends.extend(log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, timestamp))?);
         }
+
         appends.iter().try_for_each(|appended| appended.ticket.wait())?;
         producer = ask(|now_ms, reply| shard.end_transaction(&id, producer, true, V2, now_ms, reply))?;
         Ok(())
     })
 }
 
+/// Sends a request, and repeats it while the previous transaction is still completing.
 fn ask(send: impl Fn(i64, Reply)) -> Answer {
     let mut backoff = Duration::from_micros(50);
     loop {

@@ -88,7 +88,7 @@ pub(super) fn write_and_read(engine: &dyn Engine, layout: Layout, value: &str) -
     records.iter().try_for_each(|record| expect_record(engine, record))
 }
 
-/// Picks a key's topic or keyspace. Consecutive keys get consecutive ones.
+/// Picks a key's topic or keyspace. Consecutive keys go to consecutive topics.
 fn pick<'a, T>(all: &'a [T], key: &Key) -> &'a T {
     &all[u128::from_be_bytes(*key) as usize % all.len()]
 }

@@ -35,7 +35,7 @@ const OUTAGE: &str = "kill to first commit";
 const SMALL: &str = "redrive with 1,000 ids";
 /// The node id of Kafka's controller, which follows those of the three brokers.
 const CONTROLLER: i32 = 4;
-/// The most invalid samples of Kafka that are taken again. A broker that misses its heartbeats during the setup spoils one.
+/// The most invalid samples of Kafka that are taken again. A sample is invalid if a broker misses its heartbeats during the setup.
 const KAFKA_REPEATS_MAX: usize = 2;
 
 /// The end of each phase, in seconds after the kill.
@@ -47,9 +47,11 @@ fn run(b: &mut Bench) -> Outcome {
     let timeout_ms = timeout_ms(b);
     b.record("ids", Unit::Count, ids as f64);
     b.record("timeout", Unit::Seconds, f64::from(timeout_ms) / 1e3);
+
     let flags = [format!("--election-timeout-ms={timeout_ms}")];
     let mut clusters =
         [("redrive", Nodes::start(b, &large, &flags)?), (SMALL, Nodes::start(b, &small, &flags)?)];
+
     // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
     for round in 0..b.rounds().end * b.size(1, 1, 4) {
         for (name, nodes) in &mut clusters {
@@ -58,6 +60,7 @@ fn run(b: &mut Bench) -> Outcome {
         }
     }
     drop(clusters);
+
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
         let mut missing = b.kafka_rounds();
@@ -76,12 +79,14 @@ fn run(b: &mut Bench) -> Outcome {
              session timeout equals redrive's election timeout, and spans four heartbeats. Each kill has a new cluster, and moves a third of the ids.",
         );
     }
+
     b.note(format!(
         "Each node holds {ids} ids with finished transactions, in {} partitions. redrive syncs on a majority, has a \
          {timeout_ms} ms election timeout, and moves all ids. Each kill waits for the nodes to be idle and for their \
          standbys to be warm. Clients retry every 5 ms.",
         state_partitions(b)
     ));
+
     let window = |name| format!("{name}, {WINDOW}");
     b.speedup(format!("redrive, {OUTAGE}"), format!("Kafka, {OUTAGE}"));
     b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
@@ -100,6 +105,7 @@ fn state_partitions(b: &Bench) -> usize {
     b.size(6, 50, 50)
 }
 
+/// Generates a transaction log in which every id's last transaction is complete.
 fn generate(b: &Bench, dir: &Path, ids: u64) -> Outcome<PathBuf> {
     let path = dir.join(ids.to_string());
     let arguments = format!(
@@ -110,6 +116,7 @@ fn generate(b: &Bench, dir: &Path, ids: u64) -> Outcome<PathBuf> {
     Ok(path)
 }
 
+/// Records the phases of one failover. The small cluster is only a baseline for the window.
 fn record(b: &mut Bench, name: &str, timeline: Timeline, invalid: Option<&str>) {
     let mut record = |case: &str, seconds: f64| {
         b.invalid = invalid.map(str::to_owned);
@@ -140,12 +147,14 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(Timeline, Op
     settings.push(format!("transaction.state.log.num.partitions={}", state_partitions(b)));
     settings.push(format!("broker.session.timeout.ms={}", timeout_ms(b)));
     settings.push(format!("broker.heartbeat.interval.ms={}", timeout_ms(b) / 4));
+
     let mut cluster = Cluster::start(kafka, dir.path(), 3, Controllers::Dedicated, |_| settings.clone())?;
     cluster.create_transaction_log(Some(data))?;
     let logs = [1, 2, 3, 4].map(|node| cluster.broker(node).log_file());
     until_logged(&logs, "Completed loading transaction metadata", state_partitions(b))?;
     until_idle(&[1, 2, 3, 4].map(|node| cluster.broker(node).pid()), 100);
     let addresses = cluster.bootstrap().split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
+
     let trial = Trial::prepare(b, &addresses, 0)?;
     let victim = trial.victim as i32 + 1;
     // A broker that has lost its session has also lost its partitions, so the kill might not move a third of the ids.
@@ -153,6 +162,7 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(Timeline, Op
     let is_balanced = (3 * moved).abs_diff(state_partitions(b)) < 3;
     let fencings = cluster.broker(CONTROLLER).log()?.matches(FENCING).count();
     let kill = || Ok(cluster.broker(victim).signal(nix::sys::signal::SIGKILL)?);
+
     let timeline = trial.run(&logs, ["Fencing broker", KAFKA_ELECTED], kill)?;
     let is_only_fencing = cluster.broker(CONTROLLER).log()?.matches(FENCING).count() == fencings + 1;
     let is_valid = is_balanced && is_only_fencing;
@@ -173,6 +183,7 @@ impl Trial {
         for address in addresses {
             Client::new(&[*address]).create_topic(&topic, PARTITIONS.len() as i32, 3, &[])?;
         }
+
         let (coordinator, mut writers) = (client.find_coordinator("billing-0")?, Vec::new());
         for id in (0..1000).map(|number| format!("billing-{number}")) {
             if writers.len() < PRODUCERS && client.find_coordinator(&id)? == coordinator {
@@ -182,10 +193,13 @@ impl Trial {
             }
         }
         b.same_answer("producers", writers.len(), PRODUCERS)?;
+
+        // The first round has a longer warm-up. Every fourth transaction aborts.
         for number in 0..if round == 0 { b.size(2, 20, 20) } else { 2 } {
             writers.iter_mut().try_for_each(|writer| writer.transaction(number % 4 != 0))?;
         }
         writers.iter_mut().try_for_each(|writer| writer.send(true))?;
+
         // Leadership can move during the warm-up on a busy machine.
         let coordinator = client.find_coordinator(&writers[0].id)?;
         let victim =
@@ -207,6 +221,7 @@ impl Trial {
                 .iter_mut()
                 .map(|writer| scope.spawn(|| writer.fail_over(&answered, &killed)))
                 .collect();
+
             first_answer.recv()?;
             let result = kill();
             killed.get_or_init(now);
@@ -216,6 +231,7 @@ impl Trial {
                 .map(|thread| thread.join().map_err(|_| "a producer panicked")?)
                 .collect::<Outcome<Vec<_>>>()
         })?;
+
         self.check()?;
         times.sort_by(|a, b| a[2].total_cmp(&b[2]));
         let [loaded, redriven, committed] = times[times.len() / 2];
@@ -223,6 +239,7 @@ impl Trial {
         Ok([detected?, elected?, loaded, redriven, committed])
     }
 
+    /// Checks that each partition has exactly the committed values.
     fn check(&mut self) -> Outcome {
         let mut expected: Vec<_> = self.writers.iter().flat_map(|writer| writer.committed.clone()).collect();
         expected.sort();
@@ -237,6 +254,7 @@ impl Trial {
     }
 }
 
+/// A producer, and the values that it has committed or is about to commit.
 struct Writer {
     id: String,
     topic: String,
@@ -259,15 +277,18 @@ impl Writer {
 
     /// Commits the open transaction, and returns the end of the last three phases.
     fn fail_over(&mut self, answered: &mpsc::Sender<()>, killed: &OnceLock<f64>) -> Outcome<[f64; 3]> {
+        // The first attempt must not retry, because the kill waits for its answer.
         self.producer.client.retry_timeout = Duration::ZERO;
         let attempt = self.producer.end(true);
         self.producer.client.retry_timeout = WAIT_LIMIT;
         answered.send(())?;
+
         let killed = *killed.wait();
         // The signal is asynchronous, and the victim must not answer the next request.
         thread::sleep(Duration::from_millis(100));
         self.producer.client.transaction_state(&self.id)?;
         let loaded = now();
+
         attempt.or_else(|_| self.producer.end(true))?;
         while self.producer.client.transaction_state(&self.id)? != "CompleteCommit" {
             if now() - loaded > WAIT_LIMIT.as_secs_f64() {
@@ -275,6 +296,7 @@ impl Writer {
             }
             thread::sleep(Duration::from_millis(1));
         }
+
         let redriven = now();
         self.transaction(true)?;
         Ok([loaded, redriven, now()].map(|time| time - killed))

@@ -56,10 +56,11 @@ pub(crate) const WORKS: [&str; 3] = ["transactions", "commits", "requests"];
 fn run(b: &mut Bench) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
     let times = b.size([1, 1], [10, 1], [15, 2]).map(Duration::from_secs);
-    // The other two include work that the engine does not do here.
+    // The driver's other workloads include work that the engine does not do here.
     measure(b, &kafka, &["requests"], b.size(1000, 200_000, 200_000), times)
 }
 
+/// Warms the broker up, and then measures each of `works` on the broker and `markers` markers on the engine in each round.
 pub(crate) fn measure(
     b: &mut Bench,
     kafka: &Kafka,
@@ -70,6 +71,7 @@ pub(crate) fn measure(
     let dir = b.temp_dir()?;
     let mut driven = Driven::start(kafka, dir.path())?;
     works.iter().try_for_each(|work| driven.seconds(work, warm_up).map(drop))?;
+
     for work in b.rounds().flat_map(|_| works) {
         let (other, own) = (driven.seconds(work, time)?, own(b.temp_dir()?.path(), markers));
         for (index, clock) in ["wall time", "CPU time"].iter().enumerate() {
@@ -102,12 +104,14 @@ fn own(dir: &Path, count: usize) -> [f64; 2] {
         let log = logs.get(partition).map(Arc::clone);
         log.map(|log| LedLog { log, leader_epoch: 0 }).ok_or(MarkerError::UnknownTopicOrPartition)
     };
-    // Markers of producer 0 would say that it aborted.
+
+    // The producers start at 1, because `marker` gives producer 0 an ABORT.
     let producers = 1..PRODUCERS + 1;
     let rounds = count.div_ceil(PRODUCERS * PARTITIONS);
     let mut taken = [Duration::ZERO; 2];
     for _ in 0..rounds {
         logs.values().for_each(|log| open_transactions(log, producers.clone()));
+
         let (used, started) = (processor_time(), Instant::now());
         let ended = |producer| EndedTransaction {
             marker: marker(producer),
@@ -119,14 +123,17 @@ fn own(dir: &Path, count: usize) -> [f64; 2] {
         for log in logs.values() {
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
         }
+
         taken[0] += started.elapsed();
         taken[1] += processor_time() - used;
         assert!(results.iter().flat_map(|result| &result.partitions).all(Result::is_ok));
     }
+
     for log in logs.values() {
         let entries = (2 * rounds * PRODUCERS) as i64;
         assert_eq!([log.log_end_offset().0, log.last_stable_offset().0], [entries; 2]);
     }
+
     taken.map(|taken| taken.as_secs_f64() / (rounds * PRODUCERS * PARTITIONS) as f64)
 }
 
@@ -162,17 +169,19 @@ impl Driven {
         let asked =
             writeln!(self.driver.0.stdin.as_ref().expect("it is piped"), "{work} {}", time.as_millis());
         let heard = asked.and_then(|()| self.answers.read_line(&mut answer));
+
         let (markers, nanos) = parse(&answer).ok_or_else(|| {
             let log_file = fs::read(&self.log_file).unwrap_or_default();
             let log_file = String::from_utf8_lossy(&log_file);
             format!("unexpected driver reply {answer:?} to {work} ({heard:?}); its output:\n{log_file}")
         })?;
+
         let used = self.broker.cpu_time()? - used;
         Ok([nanos, used.as_nanos() as f64].map(|nanos| nanos / 1e9 / markers))
     }
 }
 
-/// The number of markers and their nanoseconds, of an answer.
+/// Parses the driver's reply: the number of markers, and the nanoseconds that they took.
 fn parse(answer: &str) -> Option<(f64, f64)> {
     let (markers, nanos) = answer.trim_end().split_once(' ')?;
     let (markers, nanos): (u64, u64) = (markers.parse().ok()?, nanos.parse().ok()?);

@@ -73,12 +73,14 @@ fn replay(b: &mut Bench, peer: &Path) -> Outcome {
     // krabka-log writes to the directories that it opens.
     let copy = b.temp_dir()?;
     data.copy_to(&copy)?;
+
     let loaded = redrive::replay(&data.root)?.run()?;
     let partitions: Vec<_> =
         loaded.partitions.iter().map(|one| copy.path().join(one.topic_partition.to_string())).collect();
     let offsets: Outcome<i64> =
         loaded.maps().flat_map(|map| map.iter()).map(|entry| Ok(entry?.offset().0)).sum();
     let expected = (data.ids, offsets?);
+
     for _ in b.rounds() {
         let own = b.replay(&data, ONE_THREAD, Cache::Warm)?.seconds;
         b.cache(&copy, Cache::Warm)?;
@@ -90,30 +92,36 @@ fn replay(b: &mut Bench, peer: &Path) -> Outcome {
     Ok(())
 }
 
+/// Records one round of appending, scanning and randomly reading `count` copies of a batch.
 fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Outcome {
     let dir = b.temp_dir()?;
     let (log_dir, batch_file) = (dir.path().join("log-0"), dir.path().join("batch"));
     fs::write(&batch_file, &batch)?;
+
     let take_checksum = || -> Outcome<u32> {
         let mut crc = crc32c::Crc32cWriter::new(io::sink());
         io::copy(&mut fs::File::open(log_dir.join("00000000000000000000.log"))?, &mut crc)?;
         fs::remove_dir_all(&log_dir)?;
         Ok(crc.crc32c())
     };
+
     // A virtual machine returns free pages to its host every few seconds, which doubles the next run's append time.
     let mut best = [[f64::MAX; 2]; 3];
     for _ in 0..3 {
         let log = logs::open(dir.path(), "log-0", true);
         let (own, digest) = workload::run(&mut Redrive(log, batch.clone()), batch.len() as u32, count);
         let expected = (digest, take_checksum()?);
+
         let output =
             stdout_of(Command::new(peer).arg("log").args([&log_dir, &batch_file]).arg(count.to_string()))?;
         let (other, digest): ([f64; 3], u64) = serde_json::from_slice(&output)?;
         b.same_answer("the bytes read and written", expected, (digest, take_checksum()?))?;
+
         for ((best, own), other) in best.iter_mut().zip(own).zip(other) {
             *best = [best[0].min(own), best[1].min(other)];
         }
     }
+
     for (phase, best) in ["append", "scan", "random read"].iter().zip(best) {
         record(b, &format!("{phase}, per {size} batch"), best.map(|seconds| seconds / count as f64));
     }

@@ -27,6 +27,7 @@ fn run(b: &mut Bench) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
     let data = b.dataset(Writer::UpdateHeavy, b.size(2_000, 100_000, 200_000), PARTITIONS)?;
     let dir = b.temp_dir()?;
+
     let settings =
         |_| QUIET.iter().chain(&["group.initial.rebalance.delay.ms=0"]).map(ToString::to_string).collect();
     let mut cluster = Cluster::start(&kafka, dir.path(), 1, Controllers::First, settings)?;
@@ -36,12 +37,15 @@ fn run(b: &mut Bench) -> Outcome {
     };
     cluster.broker(1).wait_for("the load", LOAD_LIMIT, is_loaded)?;
     let bootstrap = cluster.bootstrap();
-    // The log grows while the broker completes prepared transactions. These copies also warm up its fetch path.
+
+    // The log grows while the broker completes prepared transactions, so it is mirrored until two copies have as many records.
+    // Those copies also warm up the broker's fetch path.
     let mut previous = None;
     let records = wait_for("a quiet log", LOAD_LIMIT, || {
         let (records, _) = mirror(b, &bootstrap, data.ids).map_err(std::io::Error::other)?;
         Ok(previous.replace(records).filter(|previous| *previous == records))
     })?;
+
     for _ in b.rounds_up_to(3) {
         let (mirrored, seconds) = mirror(b, &bootstrap, data.ids)?;
         b.record(MIRROR, Unit::Seconds, seconds);
@@ -51,6 +55,7 @@ fn run(b: &mut Bench) -> Outcome {
         b.record(FETCH, Unit::Seconds, fetch_seconds);
         b.record(COMMAND, Unit::Seconds, seconds);
     }
+
     b.note(&data);
     b.speedup(MIRROR, FETCH).required(1.0);
     b.speedup(MIRROR, COMMAND);
@@ -64,6 +69,7 @@ fn mirror(b: &Bench, bootstrap: &str, ids: u64) -> Outcome<(u64, f64)> {
         output(b.redrive().args(["mirror", "--bootstrap-server", bootstrap, "--out"]).arg(out.path()))
     });
     result?;
+
     let replay = b.redrive().args(["replay", "--format", "json"]).arg(out.path()).output()?;
     let replay: Value = serde_json::from_slice(&replay.stdout)?;
     b.same_answer("ids", replay["ids"].as_u64(), Some(ids))?;
@@ -76,6 +82,8 @@ fn consume(kafka: &Kafka, bootstrap: &str, records: u64) -> Outcome<(u64, f64)> 
         "--bootstrap-server {bootstrap} --topic __transaction_state --messages {records} --timeout 60000"
     );
     let text = kafka.tool("ConsumerPerformance", &args.split(' ').collect::<Vec<_>>())?;
+
+    // The tool prints a line of column names, and then a line of values.
     let column = |name: &str| {
         let mut rows = text.lines().filter(|line| line.matches(',').count() > 5).map(|line| line.split(", "));
         let (_, value) = rows.next()?.zip(rows.next()?).find(|(header, _)| *header == name)?;

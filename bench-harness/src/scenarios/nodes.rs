@@ -34,6 +34,7 @@ impl Nodes {
             [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let logs = ["0.out", "1.out", "2.out"].map(|name| dir.path().join(name));
         let mut nodes = Self { processes: Vec::new(), addresses, logs, dir, flags: flags.to_vec() };
+
         for node in 0..3 {
             output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
             nodes.processes.push(nodes.spawn(b, node)?);
@@ -59,8 +60,8 @@ impl Nodes {
         self.settle(b, 10)
     }
 
-    /// A node that has started still catches up and writes checkpoints, on the processors and disk that all nodes share.
-    /// Waits up to `steps` times for that to end, so that it does not run during the next kill.
+    /// Waits until the standbys are warm, and then for up to `steps` quarters of a second until the nodes are idle. A new node still
+    /// catches up and writes checkpoints, on the processors and the disk that all nodes share, and that must not run during the next kill.
     fn settle(&self, b: &Bench, steps: u32) -> Outcome {
         until_logged(&self.logs, WARM, 3)?;
         until_idle(
@@ -99,6 +100,7 @@ pub(super) fn first_logged(logs: &[PathBuf], event: &str, since: f64, limit: f64
     Ok(first.ok_or(format!("no node logged {event:?}"))?)
 }
 
+/// Returns the Unix time in seconds.
 pub(super) fn now() -> f64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
 }
@@ -127,6 +129,7 @@ pub(super) fn until_idle(pids: &[u32], steps: u32) {
     }
 }
 
+/// Waits until the logs together have `message` at least `count` times. Fails at once if a node logs an error.
 pub(super) fn until_logged(logs: &[PathBuf], message: &str, count: usize) -> Outcome {
     Ok(wait_for(&format!("{message:?}"), WAIT_LIMIT, || {
         let text = read_logs(logs)?;

@@ -36,16 +36,19 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
     let dir = b.temp_dir()?;
     let loaded = redrive::replay(logs)?.run_offsets()?;
     let partitions = loaded.partitions.len();
+
     let count = format!("offsets.topic.num.partitions={partitions}");
     let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
     let settings = |_| settings.iter().map(ToString::to_string).collect();
     let mut cluster = Cluster::start(kafka, dir.path(), 1, Controllers::First, settings)?;
     cluster.create_offsets_log(Some(logs))?;
+
     let seconds = cluster.broker(1).wait_for("the load", LOAD_LIMIT, |log| {
         let loads: Vec<_> = log.lines().filter_map(load_seconds).take(partitions).collect();
         (loads.len() == partitions).then(|| loads.iter().sum())
     })?;
 
+    // The broker's offsets must equal redrive's for a sample of the groups.
     let groups = Vec::from_iter(loaded.maps().flat_map(|map| map.groups()).take(GROUPS_CHECKED));
     let ask = |id: &String| {
         OffsetFetchRequestGroup::default().with_group_id(GroupId(id.clone().into())).with_topics(None)
@@ -56,6 +59,7 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
         Ok(Some(cluster.call(&request)?.groups)
             .filter(|groups| groups.iter().all(|group| group.error_code == 0)))
     })?;
+
     b.same_answer("the number of groups", answers.len(), groups.len())?;
     for (answer, group) in answers.iter().zip(&groups) {
         let mut fetched = Vec::from_iter(answer.topics.iter().flat_map(|topic| {

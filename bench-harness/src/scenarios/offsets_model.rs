@@ -77,6 +77,7 @@ fn run(b: &mut Bench) -> Outcome {
     let old = new.as_ref().and_then(|_| {
         broker::fetch(OLD_VERSION, &b.options.cache).map_err(|reason| b.skip("Kafka 3.9", reason)).ok()
     });
+
     for (generation, kafka) in [("4", new), ("3", old)] {
         let kafka = kafka.map(|kafka| kafka.with_jvm(Jvm::Production { heap_mib: HEAP_MIB }));
         for shape in FOR_VALIDATION {
@@ -92,6 +93,7 @@ fn run(b: &mut Bench) -> Outcome {
             refit(b, generation, &kafka)?;
         }
     }
+
     b.note(format!("Each shape is the only log of a newly started broker with a heap of {HEAP_MIB} MiB."));
     Ok(())
 }
@@ -127,6 +129,7 @@ fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
         let (estimate, times) = measure(b, shape, generation, Some(kafka), 1)?;
         let &[seconds] = &times[..] else { continue };
         b.record(format!("fitting: {}, {generation}.x", shape.0), Unit::Seconds, seconds);
+
         // The last term is the JVM's warm-up.
         let mut terms = [0.0; TERMS.len() + 1];
         terms[TERMS.len()] = 1.0;
@@ -145,6 +148,7 @@ fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
         }
         samples.push((terms, seconds));
     }
+
     let [nanos @ .., warm_up] = fit(&samples);
     let terms: Vec<_> = TERMS.iter().zip(nanos).map(|(name, nanos)| format!("`{name}` {nanos:.1}")).collect();
     b.note(format!(

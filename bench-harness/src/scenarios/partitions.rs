@@ -30,17 +30,20 @@ fn run(b: &mut Bench) -> Outcome {
     let (dir, count) = (b.temp_dir()?, b.size(20, 2_000, 20_000));
     b.note(format!("There are {count} partitions."));
     create(dir.path(), count)?;
+
     let storage = Arc::new(FileCache::new(Arc::new(FileSystem), FileCache::default_limit()));
     let options = OpenOptions { threads: RECOVERY_THREADS, ..logs::options() };
     let (opened, seconds) = timed(|| LogManager::open(storage, dir.path(), &options));
     let logs = opened?.0.logs();
     b.same_answer("segments", logs.iter().map(|log| log.segments_count()).sum(), count * SEGMENTS)?;
     b.record("open", Unit::Seconds, seconds / count as f64);
+
     for (case, work) in [("durable append", append as fn(&Log) -> Outcome), ("read of each segment", read)] {
         let (result, seconds) = timed(|| logs.iter().try_for_each(|log| work(log)));
         result?;
         b.record(case, Unit::Seconds, seconds / count as f64);
     }
+
     b.record("descriptors", Unit::Count, fs::read_dir("/proc/self/fd")?.count() as f64);
     b.record("mappings", Unit::Count, fs::read_to_string("/proc/self/maps")?.lines().count() as f64);
     Ok(())
@@ -55,6 +58,7 @@ fn create(dir: &Path, count: usize) -> Outcome {
         append(&log)?;
     }
     log.close()?;
+
     let files = fs::read_dir(log.directory())?.collect::<Result<Vec<_>, _>>()?;
     for copy in (1..count).map(|number| dir.join(format!("many-{number}"))) {
         fs::create_dir(&copy)?;

@@ -25,13 +25,16 @@ fn run(b: &mut Bench) -> Outcome {
     let case = |mib, resumes| {
         format!("{mib} MiB, {}", if resumes { "from the checkpoint" } else { "whole segment" })
     };
+
     for mib in sizes {
         let dir = b.temp_dir()?;
         let mut root = logs::root(dir.path());
         let partition = TopicPartition::new("crashed", 0);
         logs::fill(&*root.create(&partition, None, LogConfig::default(), NOW_MS)?, mib << 20)?;
+
         for _ in b.rounds() {
             for resumes in [true, false] {
+                // Dropping the log without closing it leaves a crashed directory, with 256 KiB after its last checkpoint.
                 let log = root.logs().remove(0);
                 log.update_high_watermark(log.log_end_offset())?;
                 log.checkpoint_recovery(0)?;
@@ -39,6 +42,7 @@ fn run(b: &mut Bench) -> Outcome {
                 logs::fill(&log, 256 << 10)?;
                 let end = log.log_end_offset();
                 drop((log, root));
+
                 let (restarted, seconds) = timed(|| restart(dir.path(), resumes));
                 root = restarted?;
                 b.same_answer("log end offset", root.logs()[0].durable_offset(), end.next())?;
@@ -46,6 +50,7 @@ fn run(b: &mut Bench) -> Outcome {
             }
         }
     }
+
     b.speedup(case(sizes[1], true), case(sizes[1], false));
     b.cost(case(sizes[1], true), case(sizes[0], true));
     Ok(())

@@ -62,6 +62,7 @@ fn run(b: &mut Bench) -> Outcome {
         stdout_of(&mut b.child(&["write", subject.case, &dir.path().to_string_lossy(), &argument]))?;
         crashed.push((subject.case, dir));
     }
+
     for _ in b.rounds() {
         for (case, dir) in &crashed {
             let copy = b.temp_dir()?;
@@ -73,6 +74,7 @@ fn run(b: &mut Bench) -> Outcome {
             b.record(case, Unit::Seconds, found.seconds);
         }
     }
+
     b.note(format!(
         "Each log has {} records with distinct keys. redrive checks the CRCs after its last recovery checkpoint. By \
          key, it also loads a table without a table checkpoint, which checks all of them.",
@@ -86,13 +88,14 @@ fn run(b: &mut Bench) -> Outcome {
     } else {
         b.skip("raft-engine", "build with --features peers");
     }
+
     for case in ["by offset", "by key"] {
         b.speedup(case, format!("raft-engine, {case}"));
     }
     Ok(())
 }
 
-/// The syncs keep the writeback of the copy out of a recovery that syncs these files.
+/// Copies a directory and syncs every file. Otherwise a recovery that syncs these files would also pay for writing the copy.
 fn copy_durably(from: &Path, to: &Path) -> Outcome {
     data::copy(&data::files_below(from)?, from, to)?;
     for file in data::files_below(to)? {

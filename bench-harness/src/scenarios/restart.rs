@@ -27,9 +27,11 @@ fn run(b: &mut Bench) -> Outcome {
         let dir = b.temp_dir()?;
         let path = dir.path().join("logs");
         b.dataset(Writer::Distinct, ids, partitions)?.copy_to(&path)?;
+
         // Closing writes the first checkpoints.
         Store::open(&path)?.close()?;
         let path = path.to_str().ok_or("the data directory's path is not UTF-8")?;
+
         let mut committed = live_and_die(b, path, "true", 0)?.1;
         for (suffix, checkpoints) in [("", "true"), (", no checkpoints", "false")] {
             for _ in b.rounds_up_to(3) {
@@ -40,6 +42,7 @@ fn run(b: &mut Bench) -> Outcome {
             }
         }
     }
+
     b.speedup("large log", "large log, no checkpoints");
     b.cost("large log", "small log");
     b.note(format!(
@@ -50,7 +53,7 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Returns a child's time to its first commit, and the number of commits acknowledged so far.
+/// Runs [`child`] and kills it once it has replied. Returns its time to the first commit, and the number of commits acknowledged so far.
 fn live_and_die(b: &Bench, path: &str, checkpoints: &str, committed: usize) -> Outcome<(f64, usize)> {
     let mut child = b.child(&[path, checkpoints, &committed.to_string()]).stdout(Stdio::piped()).spawn()?;
     let line = child.stdout.take().and_then(|pipe| BufReader::new(pipe).lines().next());
@@ -59,21 +62,26 @@ fn live_and_die(b: &Bench, path: &str, checkpoints: &str, committed: usize) -> O
     Ok(serde_json::from_str(&line.ok_or("the store failed to restart")??)?)
 }
 
+/// Opens the store and commits once. Then checks that no earlier commit was lost, and replies while other threads keep committing.
 fn child(arguments: &[String]) -> Outcome {
     let [path, checkpoints, committed] = arguments else { return Err("expected three arguments".into()) };
     let started = Instant::now();
     let store = Store::options().set("redrive.checkpoint.enable", checkpoints).open(path)?;
     let topic = store.topic("restarts", TopicConfig::partitions(1))?;
+
     let commit = |id: usize| -> Outcome {
         let mut txn = store.producer(&format!("restart-{id}"))?.begin()?;
         txn.send(&topic, 0, "key", [7; 100])?;
         Ok(txn.commit()?)
     };
+
     commit(0)?;
     let (seconds, found) = (started.elapsed().as_secs_f64(), topic.read_committed(0, ..)?.count());
     if found <= committed.parse()? {
         return Err("acknowledged commits were lost".into());
     }
+
+    // These producers are still committing when the parent kills the process.
     std::thread::scope(|scope| {
         for id in 1..PRODUCERS {
             scope.spawn(move || while commit(id).is_ok() {});

@@ -83,6 +83,7 @@ fn run(b: &mut Bench) -> Outcome {
             _ => b.speedup(shape, Shape::Plain).required(0.7).goal(0.9),
         };
     }
+
     let (run, options) =
         (b.options.clone(), ShapesOptions { shapes: Vec::new(), ids, threads: ONE_THREAD, keep: false });
     measure(b, &run.scratch, &options, &run.program, CpuPath::Auto)
@@ -98,6 +99,7 @@ pub(crate) fn measure(
 ) -> Outcome {
     let ShapesOptions { ref shapes, ids, threads, keep } = *options;
     let scratch = tempfile::Builder::new().prefix("shapes-").disable_cleanup(keep).tempdir_in(dir)?;
+
     let mut logs = Vec::new();
     for &shape in Shape::value_variants() {
         if shape == Shape::Plain || shapes.is_empty() || shapes.contains(&shape) {
@@ -106,6 +108,7 @@ pub(crate) fn measure(
             logs.push((shape, write(shape, ids.get().into(), &root)?, Job { root, work, answer: false }));
         }
     }
+
     for round in b.rounds() {
         for (shape, written, job) in logs.iter().cycle().skip(round as usize).take(logs.len()) {
             b.cache(&job.root, Cache::Warm)?;
@@ -127,10 +130,12 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
         Shape::HalfExpired => spec.ends.tombstones = 0.5,
         Shape::Plain | Shape::LongIds | Shape::SingleAppends | Shape::LastEpoch => {}
     }
+
     let source = path.with_extension("source");
     let summary = generate(&spec, &source, &mut ())?;
     let segments = data::segments(&source)?;
 
+    // The generated log is appended to a new one, which gives its files the shape's batches and size of writes.
     let (root, config) =
         (logs::root(path), || LogConfig { segment_bytes: 100 << 20, ..LogConfig::default() });
     for number in summary.partitions.iter().map(|written| written.partition) {
@@ -151,6 +156,7 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
         }
         log.update_high_watermark(log.log_end_offset())?;
     }
+
     fs::remove_dir_all(source)?;
     root.close(-1)?;
     let total = summary.total();
@@ -163,11 +169,13 @@ fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &
         out.extend_from_slice(frame.bytes());
         return Ok(());
     }
+
     let mut builder = BatchBuilder::new(frame.base_offset());
     builder.leader_epoch(frame.partition_leader_epoch());
     for record in frame.without_crc_check().records(&mut Decompressor::new(), &Limits::default())? {
         let record = record?;
         let (mut key, mut value) = (record.key.unwrap_or_default().to_vec(), record.value.map(Vec::from));
+
         match (shape, &mut value) {
             (Shape::LongIds, _) => key = lengthen(&key, partitions)?,
             (Shape::WideTransactions, Some(value)) => *value = widen(value, 1, 200)?,
@@ -175,6 +183,7 @@ fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &
             (Shape::LastEpoch, Some(value)) => *value = with_last_epoch(value)?,
             _ => {}
         }
+
         builder.push(&NewRecord {
             timestamp: record.timestamp,
             key: Some(&key),
@@ -220,6 +229,7 @@ fn widen(value: &[u8], topics: usize, partitions: i32) -> Outcome<Vec<u8>> {
         };
         *list = (0..topics).map(topic).collect();
     }
+
     let mut value = Vec::new();
     metadata.encode(fields.version, &mut value)?;
     Ok(value)

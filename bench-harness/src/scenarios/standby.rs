@@ -51,6 +51,7 @@ impl CoordinatorObserver for ServedAt {
     }
 }
 
+/// Returns a coordinator that follows the logs as a standby, and has caught up with them.
 fn follower(
     logs: &[Arc<Log>],
     config: &StandbyConfig,
@@ -73,6 +74,7 @@ fn append(log: &Log, ids: Range<u64>) -> Outcome<Duration> {
     let (value, epoch) = (completed_value(), log.leader_epochs().latest_epoch().unwrap_or(0));
     let mut keys = vec![Vec::new(); ids.clone().count()];
     ids.zip(&mut keys).try_for_each(|(number, key)| encode_key(id(number).as_bytes(), key))?;
+
     let started = Instant::now();
     for keys in keys.chunks(1000) {
         let records =
@@ -92,6 +94,8 @@ fn takeover(b: &mut Bench) -> Outcome {
     for round in b.rounds().map(u64::from) {
         let full = b.replay(&data, b.threads(), Cache::Warm)?;
         b.record("full replay", Unit::Seconds, full.seconds);
+
+        // The standby then falls behind by a known number of records.
         let served = Arc::new(ServedAt(last, OnceLock::new()));
         let coordinator = follower(&logs, &StandbyConfig::default(), Arc::clone(&served) as _)?;
         logs.iter().try_for_each(|log| append(log, round * each..(round + 1) * each).map(drop))?;
@@ -110,6 +114,7 @@ fn takeover(b: &mut Bench) -> Outcome {
         let window = *served.1.get().ok_or("the last partition was refused")? - started;
         b.record("takeover", Unit::Seconds, window.as_secs_f64());
         b.record("takeover, with all markers queued", Unit::Seconds, queued.as_secs_f64());
+
         let (mut pending, mut current) = (0, 0);
         for shard in coordinator.states().served().values() {
             pending += shard.take_decided(usize::MAX).len() as u64;
@@ -131,11 +136,13 @@ fn takeover(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
+/// Compares the latency of appends during the writing of a checkpoint with that of as many appends afterwards.
 fn append_latency(b: &mut Bench) -> Outcome {
     let (dir, ids) = (b.temp_dir()?, b.size(1000, 200_000, 400_000));
     let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, true))];
     let [log] = &logs;
     append(log, 0..ids)?;
+
     for (name, is_synced) in [("append", false), ("synced append", true)] {
         let sample = || -> Outcome<Duration> {
             let since = Instant::now();
@@ -146,11 +153,13 @@ fn append_latency(b: &mut Bench) -> Outcome {
             }
             Ok(appended + started.elapsed())
         };
+
         for _ in b.rounds() {
             let (checkpoint_dir, mut config) = (b.temp_dir()?, StandbyConfig::default());
             (config.checkpoints, config.checkpoint_bytes_min) =
                 (Checkpoints::In(checkpoint_dir.path().into()), 0);
             let coordinator = follower(&logs, &config, Arc::new(()))?;
+
             log.sync()?;
             let during = thread::scope(|scope| -> Outcome<_> {
                 let (writer, mut times) = (scope.spawn(|| coordinator.maintain_standby()), vec![sample()?]);
@@ -159,12 +168,14 @@ fn append_latency(b: &mut Bench) -> Outcome {
                 }
                 Ok(times)
             })?;
+
             coordinator.standby_status()[&0].checkpoint_offset.ok_or("no checkpoint was written")?;
             b.latencies(name, during.iter().map(|_| sample()).collect::<Outcome<Vec<_>>>()?);
             b.latencies(format!("{name} during a checkpoint"), during);
         }
         b.cost(format!("{name} during a checkpoint, p99"), format!("{name}, p99")).required(1.3).goal(1.05);
     }
+
     b.note(format!(
         "Appends: single records to the checkpointed partition, which has {} ids.",
         count(ids as f64)
@@ -172,23 +183,27 @@ fn append_latency(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Counts the checkpoints of a log's life, including the one at shutdown. The throttle does not affect their size.
+/// Compares the bytes of all checkpoints, including the one at shutdown, with those appended to the log. The throttle is off,
+/// because it does not affect their size.
 fn bytes_written(b: &mut Bench) -> Outcome {
     let (steps, step) = (b.size(10, 200, 200), b.size(100, 4000, 10_000));
     let mut config = StandbyConfig::default();
     config.io_max_bytes_per_second = f64::INFINITY;
     config.checkpoint_bytes_min = config.checkpoint_bytes_min.min(400 * step);
+
     for (name, ids) in [("new ids", steps * step), ("updates", steps * step / 10)] {
         let dir = b.temp_dir()?;
         let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, true))];
         let ([log], coordinator) = (&logs, follower(&logs, &config, Arc::new(()))?);
         log.set_config(LogConfig { segment_bytes: 16 << 20, ..log.config() })?;
         let (mut cleaner, mut cleaned_to, mut appended) = (Cleaner::new(&CleanerConfig::default())?, None, 0);
+
         for first in (0..steps).map(|number| number * step % ids) {
             let before = log.size();
             append(log, first..first + step)?;
             appended += log.size() - before;
             coordinator.maintain_standby();
+
             let found = LogToClean::new(&log.view(), &log.config(), cleaned_to, NOW_MS)?;
             if found.is_eligible {
                 let report =
@@ -196,6 +211,7 @@ fn bytes_written(b: &mut Bench) -> Outcome {
                 cleaned_to = Some(report.end_offset);
             }
         }
+
         coordinator.write_checkpoints()?;
         let cases = ["checkpoint bytes", "log bytes"].map(|what| format!("{name}, {what}"));
         b.record(&cases[0], Unit::Bytes, coordinator.standby_status()[&0].checkpoint_bytes_written as f64);

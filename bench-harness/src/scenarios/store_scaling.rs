@@ -45,6 +45,7 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
+/// Runs `work`, and adds its CPU time to `steps`.
 fn step<T>(steps: &mut Steps, name: &'static str, work: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
     let before = processor_time();
     let result = work()?;
@@ -63,11 +64,13 @@ fn partitions(dir: &Path, count: usize) -> Outcome<Steps> {
 fn life_cycle(dir: &Path, topics: usize, partitions: i32) -> Outcome<Steps> {
     let (mut steps, store) = (Steps::new(), Store::open(dir)?);
     let (names, producer) = (Vec::from_iter((0..topics).map(|n| format!("topic-{n}"))), store.producer("p")?);
+
     let topics: Vec<_> = step(&mut steps, "create", || {
         names.iter().map(|name| Ok(store.topic(name, TopicConfig::partitions(partitions))?)).collect()
     })?;
     step(&mut steps, "commit to", || commit(&producer, &topics))?;
     step(&mut steps, "read", || topics.iter().try_for_each(|topic| read(topic, 1)))?;
+
     drop((producer, topics));
     let store = reopen(&mut steps, dir, store)?;
     step(&mut steps, "delete", || Ok(names.iter().try_for_each(|name| store.delete_topic(name))?))?;
@@ -76,13 +79,15 @@ fn life_cycle(dir: &Path, topics: usize, partitions: i32) -> Outcome<Steps> {
 
 fn segments(dir: &Path, count: usize) -> Outcome<Steps> {
     let (mut steps, store) = (Steps::new(), Store::open(dir)?);
-    // One batch and its marker fit.
+    // A segment holds one batch and its marker.
     let topic = [store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 300))?];
     let producer = store.producer("p")?;
+
     step(&mut steps, "write", || (0..count).try_for_each(|_| commit(&producer, &topic)))?;
     if topic[0].partition(0)?.log().segments_count() < count {
         return Err("the commits share segments".into());
     }
+
     step(&mut steps, "read", || read(&topic[0], count))?;
     drop((producer, topic));
     reopen(&mut steps, dir, store)?;
@@ -92,9 +97,11 @@ fn segments(dir: &Path, count: usize) -> Outcome<Steps> {
 fn ids(dir: &Path, count: usize) -> Outcome<Steps> {
     let (mut steps, store) = (Steps::new(), Store::open(dir)?);
     let topic = [store.topic("orders", TopicConfig::partitions(1))?];
+
     step(&mut steps, "commit with", || {
         (0..count).try_for_each(|id| commit(&store.producer(&format!("p-{id}"))?, &topic))
     })?;
+
     read(&topic[0], count)?;
     drop(topic);
     reopen(&mut steps, dir, store)?;

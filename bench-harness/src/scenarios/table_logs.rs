@@ -37,6 +37,7 @@ pub(super) fn value(number: u64) -> Value {
     let status = ["shipped", "pending", "payable"][random as usize % 3];
     let cents = random % 999_983;
     let time = NOW_MS as u64 + number / COMMIT_RECORDS;
+
     let mut value = [b' '; _];
     write!(
         &mut value[..],
@@ -59,7 +60,7 @@ fn topic_config() -> TopicConfig {
     TopicConfig::partitions(1).compacted()
 }
 
-/// Commits the records with some numbers. Those below `keys` have a new key each, and the others update random keys.
+/// Commits one record for each of `numbers`. A number below `keys` gets a new key, and any other updates a random key.
 pub(super) fn commit(producer: &Producer, topic: &Topic, numbers: Range<u64>, keys: u64) -> Outcome {
     let mut txn = producer.begin()?;
     for number in numbers {

@@ -29,15 +29,19 @@ fn run(b: &mut Bench) -> Outcome {
     let options = Store::options().clock(clock.clone()).durability(Durability::PageCache);
     let store = options.set("log.cleaner.backoff.ms", 100).open(&dir)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("retention.ms", DAY_MS))?;
+
     let mut samples = Vec::new();
     for turnover in 0..10 {
         create_ids(&store, &orders, turnover * ids, ids)?;
         b.same_answer("live ids", count_ids(&store, ids), ids)?;
         samples.push(anonymous_bytes()?);
+
+        // An idle id expires after seven days.
         clock.advance(8 * DAY_MS);
         store.broker().coordinator().run_maintenance();
         b.same_answer("ids after expiration", count_ids(&store, 0), 0)?;
     }
+
     for (case, turnovers) in [
         ("turnover 1", 0..1),
         ("turnovers 2 to 4", 1..4),
@@ -51,6 +55,7 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(store.close()?)
 }
 
+/// Commits one transaction with each of `count` new ids.
 fn create_ids(store: &Store, orders: &Topic, first: usize, count: usize) -> Outcome {
     let commit = |id| -> Result<(), StoreError> {
         let mut txn = store.producer(&format!("session-{id}"))?.begin()?;

@@ -216,10 +216,12 @@ fn report(
     if let Some(out) = out {
         fs::create_dir_all(out).map_err(BenchError::io("create", out))?;
     }
+
     let cpu = resolve_cpu(cpu).map_err(|error| BenchError::Load(error.to_string()))?;
     let result = run()?;
     let text = format!("{}CPU path: {cpu}\n", text(&result));
     print!("{text}");
+
     if let Some(out) = out {
         let json = serde_json::to_string_pretty(&OnCpu::new(cpu, result)).unwrap_or_default();
         for (ending, text) in [("json", json), ("txt", text)] {

@@ -59,11 +59,13 @@ pub(crate) struct RunArguments {
 
 pub(crate) fn run(arguments: RunArguments) -> Outcome<ExitCode> {
     let mut scenario = Scenario::find(&arguments.scenario)?;
+
     fn set<T>(field: &mut T, given: Option<T>) {
         if let Some(given) = given {
             *field = given;
         }
     }
+
     let measure = &mut scenario.measure;
     set(&mut measure.repeats, arguments.repeats);
     set(&mut measure.against, arguments.against);
@@ -81,10 +83,12 @@ pub(crate) fn run(arguments: RunArguments) -> Outcome<ExitCode> {
     if let Some(out) = &arguments.out {
         fs::create_dir_all(out).map_err(BenchError::io("create", out))?;
     }
+
     let program = program()?;
     let data = arguments.data.unwrap_or_else(|| bench_data(&program));
     let settings = Settings { data, broker_starts: arguments.broker_starts, program };
     let result = run_supervised(&scenario, &settings, arguments.cpu)?;
+
     let table = format!("{}CPU path: {}\n", table::table(&result), arguments.cpu);
     print!("{table}");
     if let Some(out) = &arguments.out {
@@ -98,6 +102,7 @@ pub(crate) fn run(arguments: RunArguments) -> Outcome<ExitCode> {
             fs::write(&path, text).map_err(BenchError::io("write", &path))?;
         }
     }
+
     // A wrong answer invalidates the measurements.
     Ok(if result.is_right() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -52,7 +52,7 @@ impl Task {
 /// A `redrive` CLI.
 #[derive(Clone, Copy)]
 pub(super) enum Program<'a> {
-    /// The one inside `bench`.
+    /// The CLI that is compiled into `bench`.
     BuiltIn,
     Executable(&'a Path),
 }
@@ -86,10 +86,12 @@ impl Program<'_> {
             Self::Executable(path) => binaries::command(path),
         };
         command.args(task.arguments(log.workload)).args(flags).arg(log.path());
+
         let _lock = task.is_broker_running().then(|| log.lock()).transpose()?;
         let (output, seconds) = timed(|| command.output());
         let Output { status, stdout, stderr } =
             output.map_err(BenchError::io("start", Path::new(command.get_program())))?;
+
         let stdout = String::from_utf8_lossy(&stdout).into_owned();
         // A profile's verdict may be bad although the log is intact.
         let is_bad_verdict = task == Task::Profile && status.code() == Some(1);

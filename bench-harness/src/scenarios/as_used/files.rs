@@ -110,6 +110,7 @@ impl LogFiles {
         command.args(["--partitions", b.size("2", "50", "50")]);
         command.args(["--seed=5", "--format=json", "--out"]).arg(dir.path());
         let totals = serde_json::from_slice(&stdout_of(&mut command)?)?;
+
         let segments = logs::files(dir.path(), "log")?;
         let mut log = Self { workload, totals, segments, writes: Writes::Small, dir };
         log.rewrite(Writes::Small)?;

@@ -1,6 +1,6 @@
 //! Non-negative least squares.
 
-/// The share of a Gauss-Newton step that is taken. A whole one can overshoot.
+/// The share of a Gauss-Newton step that is taken, because a whole step can overshoot.
 const STEP: f64 = 0.5;
 
 /// Fits coefficients to `(terms, time)` samples, by coordinate descent.
@@ -8,12 +8,15 @@ const STEP: f64 = 0.5;
 /// It minimises the squared logarithm of estimate over time. The relative error would favour low estimates: it counts
 /// half the time as 50 % off, but twice the time as 100 %.
 pub(in crate::scenarios) fn fit<const N: usize>(samples: &[([f64; N], f64)]) -> [f64; N] {
+    // With each term divided by its sample's time, a row's weighted sum is the estimate over the time.
     let rows: Vec<_> = samples.iter().map(|(terms, time)| terms.map(|term| term / time)).collect();
+
     // At first each term explains an equal share of the sample in which it is largest.
     let mut coefficients: [f64; N] = std::array::from_fn(|i| {
         let largest = rows.iter().map(|row| row[i]).fold(0.0, f64::max);
         if largest > 0.0 { 1.0 / largest / N as f64 } else { 0.0 }
     });
+
     for i in (0..N).cycle().take(10_000 * N) {
         let mut slope = 0.0;
         let mut weight = 0.0;
@@ -22,6 +25,7 @@ pub(in crate::scenarios) fn fit<const N: usize>(samples: &[([f64; N], f64)]) -> 
             slope -= row[i] / ratio * ratio.ln();
             weight += (row[i] / ratio).powi(2);
         }
+
         if weight > 0.0 {
             coefficients[i] = (coefficients[i] + STEP * slope / weight).max(0.0);
         }

@@ -45,6 +45,7 @@ fn run(b: &mut Bench) -> Outcome {
     for ((name, _), estimate) in shapes.iter().zip(&estimates) {
         b.record(format!("{name}, estimate"), Unit::Seconds, estimate.seconds);
     }
+
     let Some(kafka) = b.kafka() else { return Ok(()) };
     let mut times = vec![Vec::new(); shapes.len()];
     for _ in 0..b.kafka_rounds() {
@@ -56,6 +57,7 @@ fn run(b: &mut Bench) -> Outcome {
         compare(b, name, estimate.seconds, times);
     }
     b.note(format!("Each shape is one partition of a newly started broker with a heap of {HEAP_MIB} MiB."));
+
     if !is_full {
         return Ok(());
     }
@@ -73,6 +75,7 @@ fn run(b: &mut Bench) -> Outcome {
     refit(b, &kafka)
 }
 
+/// Records Kafka's times, and declares the longer of them and the estimate as a cost, so that the targets bound the error on both sides.
 pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
     let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
     for seconds in &times {
@@ -99,6 +102,7 @@ fn refit(b: &mut Bench, kafka: &Kafka) -> Outcome {
             samples.push((terms, load.seconds));
         }
     }
+
     let [nanos @ .., warm_up] = fit(&samples);
     let terms: Vec<_> = TERMS.iter().zip(nanos).map(|(name, nanos)| format!("`{name}` {nanos:.1}")).collect();
     b.note(format!("A fit to this run gives {warm_up:.2} s of warm-up, and in ns: {}.", terms.join(", ")));
@@ -130,6 +134,7 @@ fn observe(b: &Bench, kafka: &Kafka, logs: &Path, heap_mib: u64, expected: &[Loa
     settings.push(format!("transaction.state.log.num.partitions={}", expected.len()));
     let mut cluster = Cluster::start(&kafka, dir.path(), 1, Controllers::First, |_| settings.clone())?;
     cluster.create_transaction_log(Some(logs))?;
+
     let broker = cluster.broker(1);
     broker.wait_for("the load", Duration::from_secs(300), |log| {
         if log.contains("OutOfMemoryError") {
@@ -138,6 +143,7 @@ fn observe(b: &Bench, kafka: &Kafka, logs: &Path, heap_mib: u64, expected: &[Loa
         (log.matches("Completed loading transaction metadata").count() >= expected.len()).then_some(Ok(()))
     })??;
     broker.kill();
+
     let loads =
         profile(b, ["--broker-log".as_ref(), broker.log_file().as_ref()], "/observedWindows/0/partitions")?;
     b.same_answer("partitions", loads.len(), expected.len())?;

@@ -59,10 +59,12 @@ impl Shape {
             }
             Self::Generated(writer, ids, versions) => (writer, ids.div_ceil(shrink), versions),
         };
+
         let (volume, partitions) = (Volume::Ids(ids), 1.try_into()?);
         let mut spec = Spec { volume, partitions, value_versions, ..Spec::new(writer, 1, now_ms()) };
-        // The broker would complete these in the partition that their ids hash to, which is a different one.
+        // The broker would complete a prepared transaction in the partition that its id hashes to, and not in this one.
         (spec.ends.prepare_commit, spec.ends.prepare_abort) = (0.0, 0.0);
+
         let root = directory.with_file_name("generated");
         generate(&spec, &root, &mut ())?;
         fs::rename(root.join("__transaction_state-0"), directory)?;
@@ -108,6 +110,7 @@ impl Uniform {
             client_transaction_version: 2,
             unknown_tagged_fields: Vec::new(),
         };
+
         let mut value = Vec::new();
         metadata.encode(ValueVersion::V1, &mut value)?;
         Ok(value)
@@ -118,16 +121,19 @@ impl Uniform {
         let now = now_ms();
         let (ongoing, last) =
             (self.value(Ongoing, now)?, self.end.map(|end| self.value(end, now)).transpose()?);
+
         fs::create_dir(directory)?;
         let mut segment =
             SegmentWriter::create(Arc::new(FileSystem), directory, Offset(0), SegmentConfig::default(), now)?;
         let mut batches = CoordinatorBatches::new(Offset(0), 0);
+
         for first in (0..self.ids).step_by(1000) {
             let key = |id: u64| {
                 let (hex, mut key) = (format!("{:x}", id.wrapping_mul(0x9e37_79b9_7f4a_7c15)), Vec::new());
                 encode_key(("-".repeat(self.id_bytes - hex.len()) + &hex).as_bytes(), &mut key).map(|()| key)
             };
             let keys = (first..self.ids.min(first + 1000)).map(key).collect::<Result<Vec<_>, _>>()?;
+
             for record in 1..=self.records {
                 let value = if record < self.records { Some(&ongoing[..]) } else { last.as_deref() };
                 let mut facts = Vec::new();

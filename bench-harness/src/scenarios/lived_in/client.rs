@@ -60,7 +60,7 @@ impl Application {
         Ok(self.client().find_coordinator(&self.history.id(0))?)
     }
 
-    /// Reads the position, and commits a record with the oldest id. Returns the Unix time at the end of each.
+    /// Reads the position, and commits a record with the oldest id. Returns the Unix times at which the read and the commit ended.
     pub(super) fn resume(&self) -> Outcome<[f64; 2]> {
         self.read_position()?;
         let fetched = now();
@@ -100,7 +100,7 @@ impl Application {
         }
     }
 
-    /// Asks one node, for as long as it is loading.
+    /// Asks one node for the position, and asks again for as long as that node is loading.
     fn fetch(&self, node: SocketAddr) -> Outcome<i64> {
         let topic = OffsetFetchRequestTopic::default()
             .with_name(TopicName(self.history.topic_name().into()))
@@ -109,6 +109,7 @@ impl Application {
             .with_group_id(GroupId(self.history.reader(0).into()))
             .with_topics(Some(vec![topic]))
             .with_require_stable(true);
+
         let mut connection = Connection::connect(node, WAIT_LIMIT)?;
         let started = Instant::now();
         loop {

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::suite::{Outcome, timed};
 
-/// It divides the numbers of readers and of reused ids. So each has one writer, and a reader's position only rises.
+/// The number of writing threads. It divides the number of readers and that of reused ids, so that each reader and id has one writer,
+/// and a reader's position only rises.
 pub(super) const WRITERS: usize = 8;
 pub(super) const VALUE: [u8; 100] = [7; 100];
 
@@ -110,10 +111,11 @@ impl History {
 
     /// Creates and fills a store, and leaves it open.
     pub(super) fn fill(&self, dir: &Path, acknowledged: &Mutex<Acknowledged>) -> Outcome<Store> {
-        // The fill takes seconds instead of days, so it does not wait for syncs, and the cleaner looks more often.
+        // The fill takes seconds instead of days, so it does not wait for syncs, and the cleaner checks for work more often.
         let options = Store::options().durability(Durability::PageCache);
         let store = options.set("log.cleaner.backoff.ms", 1000).open(dir)?;
         store.topic(self.topic_name(), TopicConfig::partitions(self.partitions))?;
+
         thread::scope(|scope| {
             let store = &store;
             let start =
@@ -138,6 +140,7 @@ impl History {
         acknowledged: &Mutex<Acknowledged>,
     ) -> Outcome {
         let topic = self.topic(store)?;
+        // Only the Streams shape uses an id again, so only its producers are kept.
         let mut reused = HashMap::new();
         for number in numbers.filter(|number| number % WRITERS as u64 == writer as u64) {
             let (committed, seconds) = timed(|| match reused.entry(self.id(number)) {
@@ -152,6 +155,7 @@ impl History {
                 }
             });
             committed?;
+
             let mut acknowledged = acknowledged.lock().expect("no holder panics");
             acknowledged.records += self.records_per_transaction();
             acknowledged.last[writer] = Some(number);
@@ -177,6 +181,7 @@ impl History {
         let started = Instant::now();
         let store = Store::open(dir)?;
         let open_seconds = started.elapsed().as_secs_f64();
+
         let topic = self.topic(&store)?;
         let producer = store.producer(&self.id(0))?;
         let position = store.position(&self.reader(0), &topic, 0)?.ok_or("the store has lost a position")?;
@@ -197,6 +202,7 @@ impl History {
                 return Err(format!("{reader} committed position {number}, but has {position:?}").into());
             }
         }
+
         let mut records = 0;
         for partition in 0..self.partitions {
             for record in topic.read_committed(partition, ..)? {
@@ -204,6 +210,7 @@ impl History {
                 records += 1;
             }
         }
+
         let expected = acknowledged.records + 1;
         if records < expected {
             return Err(format!("{expected} records were committed, but the store has {records}").into());

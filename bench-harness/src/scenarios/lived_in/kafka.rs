@@ -47,6 +47,7 @@ impl Peer {
         let mut settings = Vec::from_iter(QUIET.iter().chain(&SETTINGS).map(ToString::to_string));
         settings.push(format!("broker.heartbeat.interval.ms={}", HEARTBEAT_INTERVAL.as_millis()));
         let cluster = Cluster::start(kafka, dir.path(), 1, Controllers::Dedicated, |_| settings.clone())?;
+
         let mut peer = Self { cluster, is_running: true, empty_heap_bytes: None, _dir: dir };
         peer.cluster.create_transaction_log(None)?;
         peer.cluster.create_offsets_log(None)?;
@@ -81,6 +82,7 @@ impl Peer {
         }
         self.shut_down()?;
         replace_logs(used.dir.path(), &self.broker().log_dir())?;
+
         for (conditions, rounds) in [
             (Conditions::CLEAN, few),
             (Conditions::KILLED, kills),
@@ -108,8 +110,8 @@ impl Peer {
         Ok(self.broker().log()?.matches(IGNORED_LOAD).count())
     }
 
-    /// Like [`Application::resume`], but returns `None` if Kafka answered before it had loaded, as it can after two quick
-    /// elections. An old position is an error unless the log gets more ignored loads than `ignored_before`.
+    /// Like [`Application::resume`], but returns `None` if Kafka answered before it had loaded, as it can after two quick elections.
+    /// Kafka then logs that it ignored the load. An old position is an error unless the log shows more than `ignored_before` such loads.
     fn resume(&mut self, application: &Application, mut ignored_before: usize) -> Outcome<Option<[f64; 2]>> {
         let mut is_first_answer = true;
         loop {
@@ -117,6 +119,8 @@ impl Peer {
                 Ok(times) => return Ok(is_first_answer.then_some(times)),
                 Err(error) => error,
             };
+
+            // Only a position that is too old can come from an early answer.
             if error.downcast_ref::<WrongPosition>().is_none_or(|wrong| wrong.found > wrong.expected) {
                 return Err(error);
             }
@@ -169,10 +173,12 @@ impl Peer {
             } else {
                 self.shut_down()?;
             }
+
             let launch = Launch::begin(b, &self.broker().log_dir(), conditions)?;
             self.broker().restart()?;
             self.is_running = true;
-            // Each start has a new log.
+
+            // Each start of the broker has a new log file, so no ignored load precedes this one.
             let Some([_, committed]) = self.resume(application, 0)? else { continue };
             if self.broker().log()?.matches(KAFKA_ELECTED).count() == 1 {
                 launch.record(b, contents, KAFKA, self.broker().pid(), committed);
@@ -191,6 +197,7 @@ impl Peer {
             b.record(&baseline, Unit::Bytes, (bytes - empty) / items);
             b.speedup(format!("{}, heap per {item}", used.history), baseline);
         }
+
         // The collection may have outlasted the broker's session, and so have caused another load.
         thread::sleep(HEARTBEAT_INTERVAL);
         self.resume(application, ignored_loads)?;

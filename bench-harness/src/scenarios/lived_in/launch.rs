@@ -66,11 +66,13 @@ impl Launch {
         let server = self.conditions.case(&contents, SERVER);
         let kafka = self.conditions.case(&contents, KAFKA);
         b.speedup(&server, &kafka);
+
         if self.conditions.cache == Cache::Warm {
             b.invalid = self.invalid;
             b.record(case, Unit::Seconds, seconds);
             return;
         }
+
         record_cold(b, &case, seconds, self.reads(pid), self.invalid);
         for what in ["read", "requests"] {
             b.speedup(format!("{server}, {what} {SPAN}"), format!("{kafka}, {what} {SPAN}"));

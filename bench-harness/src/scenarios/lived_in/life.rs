@@ -58,13 +58,13 @@ pub(super) struct Restart {
     pub(super) open_seconds: f64,
     /// The name and seconds of each phase of `Store::open`.
     pub(super) phases: Vec<(String, f64)>,
-    /// Until the first commit, if the kernel counts them.
+    /// The reads until the first commit, if the kernel counts them.
     pub(super) reads: Option<StorageReads>,
-    /// After the first commit, like `ids` and `position`.
+    /// This field, `ids` and `position` are taken after the first commit.
     pub(super) heap_bytes: f64,
     pub(super) ids: u64,
     pub(super) position: i64,
-    /// At the end of the process.
+    /// The commits that were acknowledged by the end of the process.
     pub(super) acknowledged: Acknowledged,
 }
 
@@ -111,6 +111,7 @@ impl Life {
         let before = StorageReads::now(&self.dir).ok();
         let restarted = self.history.restart(&self.dir)?;
         let reads = StorageReads::now(&self.dir).ok().zip(before).map(|(now, before)| now.since(before));
+
         let heap_bytes = anonymous_bytes()?;
         let store = restarted.store;
         let metrics = store.metrics();
@@ -124,6 +125,7 @@ impl Life {
             position: restarted.position,
             acknowledged: acknowledged.clone(),
         };
+
         self.history.check(&store, &mut restart.acknowledged)?;
         match ending {
             Ending::Close => {
@@ -153,6 +155,7 @@ impl Life {
             let acknowledged = Arc::clone(&acknowledged);
             thread::spawn(move || history.write(&store, writer, first..u64::MAX, &acknowledged))
         });
+
         wait()?;
         // Only an error ends a writer.
         for writer in writers.into_iter().filter(thread::JoinHandle::is_finished) {

@@ -44,9 +44,10 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
     let mut last = None;
     for ((ending, next_cache), number) in endings(b).into_iter().zip(1_u64..) {
         let invalid = prepare_cache(b, dir.path(), cache)?;
-        // A killed process may have begun any transaction of its own range.
+        // Each process numbers its transactions in a range of its own, because a killed process may have begun any in its range.
         let task = Task::Restart { acknowledged: Box::new(acknowledged), first: number << 32, ending };
         let restart: Restart = life(task).spawn(b)?;
+
         if cache == Cache::Warm && invalid.is_none() {
             slowest = slowest.max(restart.seconds);
         }
@@ -56,6 +57,7 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
                 record_cold(b, &format!("{history}, cold {kind}"), restart.seconds, restart.reads, invalid)
             }
         }
+
         cache = next_cache;
         kind = match ending {
             Ending::Close => CLEAN,
@@ -107,7 +109,7 @@ pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
         .required(2.0)
         .goal(1.0);
 
-    // These come last and are short, because their writers add ids.
+    // The kills come last and after little work, because their writers add ids to the store.
     let longest_ms = b.size(20, 1500, 1500);
     restart(b, Ending::Kill(Duration::from_millis(longest_ms)))?;
     let case = format!("{history} with a tenth of the ids, {KILLED}");
@@ -124,7 +126,7 @@ pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
 /// How each process ends, and the page cache that the next one finds. The forced compactions come late, so that the other
 /// restarts find the logs as the cleaner keeps them.
 fn endings(b: &Bench) -> Vec<(Ending, Cache)> {
-    // At the default size, this covers the interval of recovery checkpoints, and at the full size that of all others.
+    // At the default size, this time covers the interval of the recovery checkpoints. At the full size, it covers every checkpoint's interval.
     let longest_ms = b.size(20, 1500, 6000);
     let kill = |round| Ending::Kill(random_delay(round, longest_ms));
     let mut endings = Vec::new();
@@ -137,13 +139,13 @@ fn endings(b: &Bench) -> Vec<(Ending, Cache)> {
     endings
 }
 
-/// The same in every run.
+/// Returns a delay below `longest_ms` that varies with the round, and is the same in every run.
 pub(super) fn random_delay(round: u32, longest_ms: u64) -> Duration {
     Duration::from_millis(scramble(round.into()) % longest_ms)
 }
 
-/// Ends the writeback of earlier work, and caches or evicts the files below `dir`, and no others. Returns the reason if that
-/// has failed.
+/// Waits for the writeback of earlier work, and then caches or evicts only the files below `dir`. Returns the reason if the page
+/// cache did not reach that state.
 pub(super) fn prepare_cache(b: &Bench, dir: &Path, cache: Cache) -> Outcome<Option<String>> {
     finish_writeback(b)?;
     let mut files = data::files_below(dir)?;
@@ -154,7 +156,7 @@ pub(super) fn prepare_cache(b: &Bench, dir: &Path, cache: Cache) -> Outcome<Opti
     Ok(page_cache::bring_and_check(&files, cache)?.err())
 }
 
-/// Returns the name and number of the things that a shape has many of.
+/// Returns the name and the number of the items that dominate a store's size: ids for Flink, and offsets for Streams.
 pub(super) fn bulk(history: History, ids: u64) -> (&'static str, f64) {
     match history.shape {
         Shape::Flink => ("id", ids as f64),

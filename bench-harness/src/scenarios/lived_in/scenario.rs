@@ -36,6 +36,7 @@ fn run(b: &mut Bench) -> Outcome {
         History::STREAMS_RECORDS,
         streams.partitions
     ));
+
     let mut stores = Vec::new();
     for history in [flink, streams] {
         eprintln!("      {history}: fill and restarts");
@@ -59,6 +60,7 @@ fn run(b: &mut Bench) -> Outcome {
          no fsync. After a kill, its clock starts once the controller has fenced it. Its heap \
          is the live objects beyond those of an empty broker.",
     );
+
     let mut peer = Peer::start(b, &kafka)?;
     eprintln!("      {EMPTY}: Kafka");
     peer.measure_empty(b, flink)?;

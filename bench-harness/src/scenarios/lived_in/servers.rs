@@ -62,6 +62,7 @@ impl Server {
         } else {
             stop(b, &mut self.process)?;
         }
+
         let launch = Launch::begin(b, dir, conditions)?;
         *self = Self::start(b, dir, self.application.history, self.application.position)?;
         let [_, committed] = self.application.resume()?;
@@ -88,6 +89,7 @@ pub(super) fn restarts(b: &mut Bench, used: &Used) -> Outcome {
     // The first start adopts the directory, and is not timed.
     let mut server = Server::start(b, dir.path(), used.history, used.position)?;
     server.application.read_position()?;
+
     for conditions in [Conditions::CLEAN, Conditions::KILLED, Conditions::COLD_KILLED, Conditions::COLD_CLEAN]
     {
         for round in b.rounds() {
@@ -131,8 +133,10 @@ pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
         // The signal is asynchronous, and the victim must not answer.
         nodes.wait_for_exit(victim)?;
         stopped = Some(victim);
+
         let [fetched, committed] = application.resume()?.map(|time| time - killed);
         let elected = first_logged(&nodes.logs, ELECTED, killed, fetched)?;
+
         b.record(format!("{history}, {OUTAGE}"), Unit::Seconds, committed);
         b.record(format!("{history}, {FETCH}"), Unit::Seconds, fetched - elected);
         b.record(format!("{history}, {WINDOW}"), Unit::Seconds, committed - elected);
@@ -154,6 +158,7 @@ pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
         stop(b, &mut process)?;
         Ok(seconds)
     };
+
     // Only a server's first start has to adopt the directory.
     start_and_fetch(b)?;
 

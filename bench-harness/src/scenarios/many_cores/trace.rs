@@ -40,7 +40,7 @@ impl Visit for Span {
 pub(super) struct Trace(Arc<Mutex<Vec<Span>>>);
 
 thread_local! {
-    /// The entered spans, and the thread's CPU time when that last changed.
+    /// The spans that this thread has entered, and its CPU time when it last entered or left one.
     static ENTERED: RefCell<(Vec<usize>, f64)> = RefCell::default();
 }
 
@@ -51,6 +51,7 @@ pub(super) fn start() -> Outcome<Trace> {
     Ok(trace)
 }
 
+/// Returns a span's position in [`Trace`]. Span ids start at 1.
 fn number(id: &Id) -> usize {
     id.into_u64() as usize - 1
 }
@@ -60,7 +61,7 @@ impl Trace {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Charges the time so far to the innermost span, and changes the entered ones.
+    /// Charges the CPU time since the last switch to the innermost span, and then lets `change` enter or leave a span.
     fn switch(&self, change: impl FnOnce(&mut Vec<usize>)) {
         let now =
             ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or(0.0, |time| Duration::from(time).as_secs_f64());
@@ -79,11 +80,13 @@ impl Trace {
         if let Some(name) = expected.into_iter().find(|name| named(*name).next().is_none()) {
             return Err(format!("the trace of the load has no span {name:?}").into());
         }
+
         let steps = |span: &Span| {
             let mut steps = Vec::new();
             add_steps(&spans, span, &mut steps);
             steps
         };
+
         let partition = |open: &Span| {
             let own = |span: &&Span| span.numbers[0] == open.numbers[0];
             let chunks: BTreeMap<_, _> =
@@ -94,6 +97,7 @@ impl Trace {
                 finish: named("finish").filter(own).flat_map(steps).collect(),
             }
         };
+
         Ok(Load {
             serial: opening + named("prepare").map(|span| span.seconds).sum::<f64>(),
             listings: named("list").map(|span| span.seconds).collect(),
@@ -102,7 +106,7 @@ impl Trace {
     }
 }
 
-/// Waiting is left out, since the simulation decides who waits.
+/// Adds the steps of a span and its children. Time spent waiting is left out, because the simulation decides which core waits.
 fn add_steps(spans: &[Span], span: &Span, steps: &mut Vec<Step>) {
     let children = span.children.iter().map(|child| &spans[*child]);
     match span.name {
@@ -129,6 +133,7 @@ impl Subscriber for Trace {
             .parent()
             .map(number)
             .or_else(|| ENTERED.with_borrow(|(entered, _)| entered.last().copied()));
+
         let mut spans = self.spans();
         let own = spans.len();
         parent.inspect(|parent| spans[*parent].children.push(own));

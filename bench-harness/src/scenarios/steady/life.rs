@@ -47,9 +47,9 @@ pub(super) struct Measured {
     pub(super) resources: Resources,
     /// The bytes passed to write calls, if the kernel counts them.
     pub(super) written_bytes: Option<f64>,
-    /// The same for the bytes sent to storage.
+    /// The bytes that were sent to storage, if the kernel counts them.
     pub(super) storage_bytes: Option<f64>,
-    /// Only with evictions.
+    /// The reads from storage, which are measured only in a run with evictions.
     pub(super) reads: Option<StorageReads>,
 }
 
@@ -82,6 +82,7 @@ impl Life {
         b.in_child(&[&serde_json::to_string(self)?, &acknowledged.to_string()])
     }
 
+    /// Fills the table, measures it, checks every key and then kills the process.
     fn run(&self) -> Outcome {
         let model = Model::new(self.workload);
         let own_heap = anonymous_bytes()?;
@@ -112,6 +113,7 @@ impl Life {
         let storage_before = storage_written_bytes();
         let reads_before = self.eviction_period.map(|_| StorageReads::now(&self.dir)).transpose()?;
         let growth = |before: Option<f64>, after: Option<f64>| Some(after? - before?);
+
         let window = Window { start: Instant::now(), length: self.length };
         let period = self.commit_period;
         thread::scope(|scope| {
@@ -124,9 +126,11 @@ impl Life {
                     or_exit(|| Ok(window.ticks(period).try_for_each(|_| evict_in_use(&self.dir))?))
                 });
             }
+
             let resources = or_exit(|| Resources::measure(window.ticks(SAMPLE_PERIOD), &self.dir, own_heap));
             let commits = writer.join().map_err(|_| "the writer panicked")?;
             let (gets, get_cpu_max) = reader.join().map_err(|_| "the reader panicked")?;
+
             let reads = match reads_before {
                 Some(before) => Some(StorageReads::now(&self.dir)?.since(before)),
                 None => None,
@@ -170,12 +174,14 @@ impl Life {
         let longest_delay = (self.length / 10).min(Duration::from_secs(15));
         let random = RandomState::new().hash_one(0);
         thread::sleep(longest_delay.mul_f64(random as f64 / u64::MAX as f64));
-        // The guard keeps the number true until the process is gone.
+
+        // Holding the guard blocks further acknowledgements, so the printed number stays true until the kill.
         let acknowledged = model.acknowledged();
         println!("{acknowledged}");
         Ok(raise(Signal::SIGKILL)?)
     }
 
+    /// Opens the engine after the kill, checks every key, and prints the seconds until the first `get` returned.
     fn restart(&self, acknowledged: u64) -> Outcome {
         let model = Model::new(self.workload);
         (0..acknowledged).for_each(|_| model.acknowledge());

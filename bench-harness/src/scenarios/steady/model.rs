@@ -103,22 +103,26 @@ impl Model {
     ) -> Outcome {
         let oldest = self.version(number);
         let found = get(&key(number))?;
+
         let is_concurrent = |version: &u64| {
             *version > oldest
                 && *version <= *self.acknowledged() + 1
                 && self.workload.updated_by(*version).any(|updated| updated == number)
         };
+
         let concurrent = found.as_deref().and_then(version_of).filter(is_concurrent);
         self.check_value(number, concurrent.unwrap_or(oldest), found)
     }
 
     /// Checks every key after a kill. The commit that was in flight must be there completely or not at all.
     pub(super) fn check_recovered(self, get: impl Fn(&Key) -> Outcome<Option<Vec<u8>>>) -> Outcome {
+        // One key of the commit in flight shows whether the commit survived. The check of all keys then covers its other keys.
         let in_flight = *self.acknowledged() + 1;
         let probe = self.workload.updated_by(in_flight).next().expect("a commit has records");
         if get(&key(probe))?.as_deref().and_then(version_of) == Some(in_flight) {
             self.acknowledge();
         }
+
         (0..self.workload.keys)
             .try_for_each(|number| self.check_value(number, self.version(number), get(&key(number))?))
     }

@@ -31,11 +31,11 @@ pub(super) fn incremented(value: &[u8]) -> Vec<u8> {
     [&counter(value).wrapping_add(1).to_be_bytes(), &value[8..]].concat()
 }
 
-/// It detects conflicts and retries.
+/// A store that increments with `Producer::transact`, which detects conflicts and retries.
 pub(super) struct Redrive {
     table: Table,
     topic: Topic,
-    /// One for each thread, because only different ids share a sync.
+    /// A producer for each thread, because only the commits of different ids share a sync.
     producers: Vec<Producer>,
 }
 

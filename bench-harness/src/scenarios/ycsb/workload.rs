@@ -20,7 +20,7 @@ const REQUESTS_PER_KEY: usize = 10;
 pub(super) enum Workload {
     /// Replaces a value in half of the requests, and reads one in the others.
     A,
-    /// The same with 5% writes.
+    /// Replaces a value in 5% of the requests, and reads one in the others.
     B,
     /// Only reads.
     C,
@@ -58,10 +58,11 @@ impl Workload {
 #[derive(Clone, Copy)]
 struct Request {
     key: Key,
-    /// It is a write if this is below the workload's percentage.
+    /// The request is a write if this is below the workload's percentage of writes.
     percentile: u8,
 }
 
+/// The keys, and the sequence of requests that every workload repeats.
 pub(super) struct Data {
     keys: Vec<Key>,
     requests: Vec<Request>,
@@ -88,6 +89,7 @@ impl Data {
         let mut by_popularity = Vec::from_iter(0..key_count);
         by_popularity.sort_by_cached_key(|number| scramble("popularity", *number));
 
+        // Each key gets a number of requests in proportion to its Zipfian weight, and all requests are then shuffled.
         let weight = |rank: usize| ((rank + 1) as f64).powf(-SKEW);
         let request_count = key_count * REQUESTS_PER_KEY;
         let requests_per_weight = request_count as f64 / (0..key_count).map(weight).sum::<f64>();
@@ -161,6 +163,7 @@ impl Data {
                 Workload::HotCounter => subject.increment(thread, &self.keys[0])?,
                 _ => subject.write(thread, &[(*key, self.value(done.requests as usize))])?,
             }
+
             let started = std::mem::replace(&mut now, Instant::now());
             done.requests += 1;
             done.write_latencies.extend(is_write.then(|| now - started));
