@@ -57,7 +57,8 @@ pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2],
     let mut cluster = Cluster::start(kafka, dir, 1, Controllers::Dedicated, settings)?;
 
     // The broker adopts the copied partitions when it creates the topic.
-    let (copy, mut files) = (cluster.broker(BROKER).log_dir(), data::partition_files(root)?);
+    let copy = cluster.broker(BROKER).log_dir();
+    let mut files = data::partition_files(root)?;
     // The new cluster has its own topic id and leader epochs.
     files.retain(|file| !file.ends_with("partition.metadata") && !file.ends_with("leader-epoch-checkpoint"));
     data::copy(&files, root, &copy)?;
@@ -205,7 +206,8 @@ fn loads(log: &str) -> Vec<Load> {
         let (partition, rest) = rest.split_once(" in ")?;
         let (ms, rest) = rest.split_once(" milliseconds, of which ")?;
         let (scheduler_ms, _) = rest.split_once(" milliseconds was spent in the scheduler")?;
-        let (ids, ms) = (ids.parse().ok()?, ms.parse().ok()?);
+        let ids = ids.parse().ok()?;
+        let ms = ms.parse().ok()?;
         Some(Load { partition: partition.to_owned(), ids, ms, scheduler_ms: scheduler_ms.parse().ok()? })
     };
     log.lines().filter_map(parse).collect()

@@ -108,7 +108,8 @@ pub fn spec(data: &Data, now_ms: i64) -> Spec {
 pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError> {
     let now_ms = now_ms();
     let dir = cache.join(dir_name(data)?);
-    let (logs, made_path) = (dir.join("logs"), dir.join("made.json"));
+    let logs = dir.join("logs");
+    let made_path = dir.join("made.json");
 
     if let Ok(text) = fs::read(&made_path) {
         let made: Made = serde_json::from_slice(&text)

@@ -37,7 +37,8 @@ fn scratch_dir() -> tempfile::TempDir {
 /// Runs the smallest scenario into a directory of its own.
 fn run(dir: &Path, more: &[&str]) -> Output {
     let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
-    let (out, data) = (path("out"), path("data"));
+    let out = path("out");
+    let data = path("data");
     bench(&[&["run", "load/smoke", "--out", &out, "--data", &data], more].concat())
 }
 
@@ -58,7 +59,8 @@ fn a_hot_path_on_all_threads_reports_one_section() {
 fn a_run_measures_all_loaders_and_they_agree() {
     let dir = tempfile::tempdir().expect("a directory");
     let output = run(dir.path(), &["--cache", "warm,cold", "--io", "mmap,pread"]);
-    let (table, stderr) = (text(&output.stdout), text(&output.stderr));
+    let table = text(&output.stdout);
+    let stderr = text(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     assert!(table.contains("same answer: 1984 ids"), "{table}");
 
@@ -144,7 +146,9 @@ fn compare_exits_with_1_on_a_regression_only() {
         fs::write(&path, result.to_string()).expect("written");
         path.to_string_lossy().into_owned()
     };
-    let (before, same, slower) = (write("a", 0, 1.0), write("b", 4, 1.0), write("c", 4, 1.05));
+    let before = write("a", 0, 1.0);
+    let same = write("b", 4, 1.0);
+    let slower = write("c", 4, 1.05);
     let noise = bench(&["compare", &before, &same]);
     assert_eq!(noise.status.code(), Some(0), "{}", text(&noise.stdout));
     let worse = bench(&["compare", &before, &slower]);
@@ -533,7 +537,8 @@ fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
 #[test]
 fn a_smaller_or_empty_run_is_refused() {
     let dir = scratch_dir();
-    let (published, copy) = (in_harness("results/append.json"), dir.path().join("out/append.json"));
+    let published = in_harness("results/append.json");
+    let copy = dir.path().join("out/append.json");
     fs::create_dir(dir.path().join("out")).and_then(|()| fs::copy(&published, &copy)).expect("a copy");
     for (skip, reason) in
         [("--skip=markers", "would replace the full result"), ("--skip=append", "no scenario")]
@@ -598,7 +603,8 @@ fn a_given_log_directory_is_only_read() {
         Command::new("cp").args(["-r", &in_harness("../tests/fixtures/txn-state-50")]).arg(&logs).status();
     assert!(copied.expect("cp").success());
     let listing = || Command::new("ls").args(["-lRA", "--full-time"]).arg(&logs).output().expect("ls").stdout;
-    let (before, flag) = (listing(), format!("--log-dir={}", logs.display()));
+    let before = listing();
+    let flag = format!("--log-dir={}", logs.display());
     let (code, output) = smoke(dir.path(), &[&flag]);
     assert!(
         code == Some(0) && output.contains("5 k live ids") && !output.contains("Skipped HashMap"),
@@ -626,7 +632,8 @@ fn compare_reads_every_stored_format() {
     });
     assert_eq!([status(&fast, &slow), status(&slow, &fast)], [1, 0]);
 
-    let (rows, slow) = (in_harness("tests/fixtures/format-1-rows.json"), format!("{slow}.rows"));
+    let rows = in_harness("tests/fixtures/format-1-rows.json");
+    let slow = format!("{slow}.rows");
     let mut result: StoreResult = serde_json::from_value(json(Path::new(&rows))).expect("rows");
     result.rows[0].nanos.iter_mut().for_each(|nanos| *nanos *= 2.0);
     fs::write(&slow, serde_json::to_vec(&result).expect("JSON")).expect("written");
@@ -639,7 +646,8 @@ fn compare_reads_every_stored_format() {
 
 #[test]
 fn the_published_results_have_enough_rounds_to_show_a_regression() {
-    let (published, dir) = (in_harness("results"), tempfile::tempdir().expect("a directory"));
+    let published = in_harness("results");
+    let dir = tempfile::tempdir().expect("a directory");
     for name in ["replay.json", "updates.json"] {
         let mut results = Results::read(&Path::new(&published).join(name)).expect("a result");
         let factor = if name == "replay.json" { 3.0 } else { 1.0 };

@@ -249,7 +249,8 @@ pub mod broker_markers {
         times: &BrokerTimes,
     ) -> Result<Vec<Row>, BenchError> {
         use scenarios::kafka_markers::{self, WORKS};
-        let (kafka, times) = (crate::broker::fetch(version, cache)?, [times.warm_up, times.figure]);
+        let kafka = crate::broker::fetch(version, cache)?;
+        let times = [times.warm_up, times.figure];
         Ok(by_ratio(measure(dir, size.repeats, |b| {
             kafka_markers::measure(b, &kafka, &WORKS, size.markers, times)
         })?)

@@ -24,9 +24,11 @@ pub fn run(name: &str, out: &Path, scratch: &Path) -> Outcome<String> {
     let mut options = inferno::flamegraph::Options::default();
     options.title = format!("bench flamegraph {name}");
     options.subtitle = Some(format!("commit {}, {} build, {}", facts.short_commit(), facts.build, facts.cpu));
-    (options.deterministic, options.min_width) = (true, 0.15);
+    options.deterministic = true;
+    options.min_width = 0.15;
 
-    let (mut svg, path) = (Vec::new(), out.join(name).with_extension("svg"));
+    let mut svg = Vec::new();
+    let path = out.join(name).with_extension("svg");
     inferno::flamegraph::from_lines(&mut options, stacks.lines(), &mut svg)?;
     fs::write(&path, svg).map_err(BenchError::io("write", &path))?;
     Ok(format!("{}\n{}", path.display(), hottest(&stacks)))
@@ -47,7 +49,8 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
 
     // A hot path prints its measured sections. A scenario counts from start to end.
     let sections = if let Ok(path) = HotPath::from_str(name, false) {
-        let (input, mut perf) = (path.prepare(scratch, 4_000_000)?, perf("997"));
+        let input = path.prepare(scratch, 4_000_000)?;
+        let mut perf = perf("997");
         let repeats = match path {
             HotPath::CheckpointLoad | HotPath::MarkerAppend => 300,
             HotPath::Window => 20,
@@ -66,7 +69,8 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
     script.args(["script", "-F", "comm,tid,time,event,ip,sym,dso", "--no-inline", "-i"]).arg(&samples);
     let script = within(&String::from_utf8_lossy(&stdout_of(&mut script)?), &sections);
 
-    let (mut options, mut folded) = (inferno::collapse::perf::Options::default(), Vec::new());
+    let mut options = inferno::collapse::perf::Options::default();
+    let mut folded = Vec::new();
     options.annotate_kernel = true;
     Collapser::from(options).collapse(script.as_bytes(), &mut folded)?;
     Ok(String::from_utf8(folded)?.lines().filter_map(shorten).collect())

@@ -66,7 +66,8 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
     let (repeats, expected) = if mode == Mode::SelfTest { (REPEATS + 1, SLOWER) } else { (REPEATS, OK) };
     let mut has_passed = true;
     for &path in HotPath::value_variants().iter().filter(|path| path.is_counted()) {
-        let (name, counted) = (path.to_string(), count(path, repeats, scratch)?);
+        let name = path.to_string();
+        let counted = count(path, repeats, scratch)?;
         if mode == Mode::Update {
             baseline.instructions.insert(name.clone(), counted);
         }
@@ -97,7 +98,8 @@ fn verdict(change: f64) -> &'static str {
 
 /// Counts the instructions of all threads during the path's sections.
 fn count(path: HotPath, repeats: u32, scratch: &Path) -> Outcome<u64> {
-    let (input, dumps) = (path.prepare(scratch, RECORDS)?, tempfile::tempdir_in(scratch)?);
+    let input = path.prepare(scratch, RECORDS)?;
+    let dumps = tempfile::tempdir_in(scratch)?;
     let mut valgrind = Command::new("valgrind");
     valgrind.current_dir(&dumps).args([
         "--quiet",

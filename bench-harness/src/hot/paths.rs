@@ -73,8 +73,8 @@ impl HotPath {
         let generated = |writer, ids| -> Outcome {
             let mut spec = Spec::new(writer, 1, NOW_MS);
             // Partitions are as large as those of a log with 10 M ids in 50 partitions.
-            (spec.volume, spec.partitions) =
-                (Volume::Ids(ids), u32::try_from(ids.div_ceil(200_000))?.try_into()?);
+            spec.volume = Volume::Ids(ids);
+            spec.partitions = u32::try_from(ids.div_ceil(200_000))?.try_into()?;
             Ok(generate(&spec, dir.path(), &mut ()).map(drop)?)
         };
 
@@ -146,7 +146,8 @@ impl HotPath {
                 log.close()?;
             }
             Self::Compaction => {
-                let (files, copy) = (data::files_below(dir)?, tempfile::tempdir_in(dir)?);
+                let files = data::files_below(dir)?;
+                let copy = tempfile::tempdir_in(dir)?;
                 data::copy(&files, dir, copy.path())?;
                 let (log, mut cleaner) = compaction::open(copy.path(), LOG);
                 section(sections, || compaction::pass(&log, &mut cleaner, compaction::VERSIONS));

@@ -125,7 +125,8 @@ fn notes(result: &RunResult) -> Vec<String> {
     for row in &result.rows {
         let reasons = row.samples.iter().filter_map(|sample| sample.invalid.as_deref());
         if let Some(reason) = reasons.clone().next() {
-            let (bad, all) = (reasons.count(), row.samples.len());
+            let bad = reasons.count();
+            let all = row.samples.len();
             notes.push(format!("INVALID {}: {bad} of {all} repeats: {reason}", row.key));
         }
     }

@@ -70,7 +70,8 @@ pub(super) fn notes(results: &Results) -> Vec<String> {
     let mut notes = results.notes.clone();
     notes.retain(|note| !note.starts_with(KAFKA_VERSION_NOTE) && !note.starts_with(FITTING[1]));
     for Case { name, invalid, samples, .. } in &results.cases {
-        let (bad, all) = (invalid.len(), samples.len());
+        let bad = invalid.len();
+        let all = samples.len();
         notes.extend(
             invalid
                 .values()
@@ -126,7 +127,9 @@ pub fn noise<'a>(all: impl IntoIterator<Item = &'a Results>) -> Option<String> {
 
 /// Returns one line that counts the scenarios, then one for each failed scenario and skipped peer.
 pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
-    let (all, mut failures, mut caveats) = (Vec::from_iter(all), Vec::new(), BTreeSet::new());
+    let all = Vec::from_iter(all);
+    let mut failures = Vec::new();
+    let mut caveats = BTreeSet::new();
     for results in &all {
         failures.extend(results.error.iter().map(|error| format!("Failed: {}: {error}", results.scenario)));
         caveats.extend(results.skipped.iter().map(|(peer, reason)| format!("Skipped {peer}: {reason}.")));
@@ -135,7 +138,8 @@ pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
         }
     }
     let kafka = kafka_version(all.iter().copied()).map(|version| format!(", against Kafka {version}"));
-    let (count, kafka) = (all.len(), kafka.unwrap_or_default());
+    let count = all.len();
+    let kafka = kafka.unwrap_or_default();
     let headline = format!("{} of {count} scenarios completed{kafka}.", count - failures.len());
     [headline].into_iter().chain(failures).chain(caveats).collect()
 }

@@ -8,7 +8,9 @@ use crate::suite::{Results, Status};
 /// Formats each ratio that has a target for a terminal, and counts the required targets that are met.
 pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
     let header = ["scenario", "case", "against", "ratio", "required", "goal", "status"];
-    let (mut table, mut required, mut met) = (vec![header.map(String::from).to_vec()], 0, 0);
+    let mut table = vec![header.map(String::from).to_vec()];
+    let mut required = 0;
+    let mut met = 0;
     let mut has_default_size = false;
     for results in all {
         has_default_size |= results.size == "default";

@@ -45,7 +45,8 @@ fn pwrite(b: &Bench, bytes: &[u8], count: u64) -> Outcome<f64> {
 }
 
 fn follower(b: &mut Bench, bytes: u64) -> Outcome {
-    let (dir, mut batch) = (b.temp_dir()?, logs::batch(BATCH_BYTES)?);
+    let dir = b.temp_dir()?;
+    let mut batch = logs::batch(BATCH_BYTES)?;
     let count = bytes / batch.len() as u64;
     let plain = pwrite(b, &batch, count)?;
     let log = logs::open(dir.path(), "follower-0", true);
@@ -60,7 +61,8 @@ fn follower(b: &mut Bench, bytes: u64) -> Outcome {
 }
 
 fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
-    let (dir, mut batches) = (b.temp_dir()?, CoordinatorBatches::new(Offset(0), 0));
+    let dir = b.temp_dir()?;
+    let mut batches = CoordinatorBatches::new(Offset(0), 0);
     for _ in 0..count {
         batches.push(NOW_MS, RECORD.key, RECORD.value)?;
     }
@@ -78,7 +80,8 @@ fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
 }
 
 fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
-    let (dir, mut batch) = (b.temp_dir()?, logs::batch(BATCH_BYTES)?);
+    let dir = b.temp_dir()?;
+    let mut batch = logs::batch(BATCH_BYTES)?;
     // At most one segment.
     let count = (bytes.min(1 << 30) / batch.len() as u64) as i64;
     let log = logs::open(dir.path(), "recovered-0", true);

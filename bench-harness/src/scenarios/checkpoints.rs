@@ -205,7 +205,8 @@ fn append(
     let end = outcome.stats().ok_or("the partition was refused")?.log_end_offset;
     let mut batches = CoordinatorBatches::new(end, 0);
     for entry in entries {
-        let (entry, mut key) = (entry?, Vec::new());
+        let entry = entry?;
+        let mut key = Vec::new();
         encode_key(entry.stored_id(), &mut key)?;
         batches.push(0, &key, has_values.then(|| entry.value()))?;
     }

@@ -116,7 +116,8 @@ fn measure<S: Subject>(b: &Bench, load: Load) -> Outcome<f64> {
 fn commit_for(subject: &impl Subject, load: Load, phase: u128, time: Duration) -> Outcome<u64> {
     let started = Instant::now();
     let produce = |producer: usize| -> Outcome<u64> {
-        let (mut commits, mut keys) = (0, Vec::new());
+        let mut commits = 0;
+        let mut keys = Vec::new();
         while commits == 0 || started.elapsed() < time {
             let numbers = commits * load.records..(commits + 1) * load.records;
             keys.clear();

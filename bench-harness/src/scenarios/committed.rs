@@ -34,7 +34,8 @@ const APPEND_BYTES: usize = 1 << 20;
 
 /// `chase_bytes` is the size of the buffer for memory latency, and should exceed every CPU cache.
 pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
-    let (dir, chain) = (b.temp_dir()?, Chain::new(chase_bytes));
+    let dir = b.temp_dir()?;
+    let chain = Chain::new(chase_bytes);
     write(dir.path(), "large-0", 16 << 10, log_bytes);
     write(dir.path(), "small-0", 200, log_bytes);
 
@@ -77,11 +78,14 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
     let mut markers: Vec<Vec<u8>> =
         (0..2 * PRODUCERS).map(|number| batch(number / 2, None, number % 2 == 0)).collect();
 
-    let (mut next, mut steps, mut bytes) = (0_i64, 0_usize, Vec::with_capacity(2 * APPEND_BYTES));
+    let mut next = 0_i64;
+    let mut steps = 0_usize;
+    let mut bytes = Vec::with_capacity(2 * APPEND_BYTES);
     while log.size() < log_bytes {
         bytes.clear();
         while bytes.len() < APPEND_BYTES {
-            let (producer, turn) = (steps % PRODUCERS, steps / PRODUCERS);
+            let producer = steps % PRODUCERS;
+            let turn = steps / PRODUCERS;
             // Adding the producer's number staggers the ends of the transactions.
             let is_marker = (turn + producer) % (TRANSACTION_BATCHES + 1) == TRANSACTION_BATCHES;
             let is_committed = !steps.is_multiple_of(10);
@@ -92,7 +96,8 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
 
             batch[..8].copy_from_slice(&next.to_be_bytes());
             bytes.extend_from_slice(batch);
-            (next, steps) = (next + 1, steps + 1);
+            next = next + 1;
+            steps = steps + 1;
         }
         log.append_as_follower(&bytes, 0, NOW_MS).expect("an append");
     }
@@ -117,7 +122,8 @@ fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
 /// Follows the batch headers of the whole log. Returns the number of batches, and the seconds per batch.
 fn hop(log: &Log) -> (f64, f64) {
     let held = log.view();
-    let (mut batches, mut sum) = (0_u64, 0);
+    let mut batches = 0_u64;
+    let mut sum = 0;
     let started = Instant::now();
     for segment in held.segments() {
         let visited = segment.visit_from(segment.base_offset(), |found| {
@@ -136,7 +142,8 @@ fn hop(log: &Log) -> (f64, f64) {
 /// Returns seconds per record below the last stable offset, counting filtered records too.
 pub(crate) fn consume(log: &Log, isolation: Isolation) -> f64 {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let (mut records, end) = (log.records(Offset(0), isolation), log.last_stable_offset());
+    let mut records = log.records(Offset(0), isolation);
+    let end = log.last_stable_offset();
     let ((), seconds) = timed(|| {
         while let Some(record) = records.next().expect("a record")
             && record.offset < end
@@ -165,7 +172,9 @@ impl Chain {
 
     /// Follows the cycle, and returns the seconds per load from memory.
     fn chase(&self) -> f64 {
-        let (loads, mut at, started) = (self.0.len().min(2_000_000), 0_u32, Instant::now());
+        let loads = self.0.len().min(2_000_000);
+        let mut at = 0_u32;
+        let started = Instant::now();
         for _ in 0..loads {
             at = self.0[at as usize][0];
         }

@@ -107,7 +107,8 @@ fn against_copy<'b>(
 /// A log of single records as a coordinator writes them.
 pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
     let log = logs::open(dir, name, true);
-    let (mut key, value) = (Vec::new(), completed_value());
+    let mut key = Vec::new();
+    let value = completed_value();
     let record_bytes = (ID_BYTES + value.len() + 75) as u64;
     let ids = (bytes / record_bytes / versions as u64).max(1);
     let mut batches = CoordinatorBatches::new(Offset(0), 0);
@@ -133,7 +134,8 @@ pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
 
 /// Returns the seconds for a copy, without and with a sync.
 fn copy(log: &Path, dir: &Path) -> Outcome<[f64; 2]> {
-    let (mut files, started) = (Vec::new(), Instant::now());
+    let mut files = Vec::new();
+    let started = Instant::now();
     for source in logs::files(log, "log")? {
         let bytes = FileSystem.open(&source).and_then(|file| file.map())?;
         let path = dir.join("copy").with_extension(files.len().to_string());
@@ -211,7 +213,8 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
         write(dir, name, bytes, VERSIONS);
     }
     load();
-    let (alone, is_over) = ([load(), load(), load()], AtomicBool::new(false));
+    let alone = [load(), load(), load()];
+    let is_over = AtomicBool::new(false);
     let beside = std::thread::scope(|scope| {
         scope.spawn(|| {
             for name in dirty {

@@ -80,7 +80,8 @@ pub(crate) fn measure(b: &mut Bench, transactions: u32, ids: u64, idle_ids: u64)
 
         let idle = ["idle", "others"].map(|name| dir.path().join(name));
         let mut spec = Spec::new(Scenario::Distinct, 1, NOW_MS);
-        (spec.volume, spec.partitions) = (Volume::Ids(idle_ids), NonZero::<u32>::MIN);
+        spec.volume = Volume::Ids(idle_ids);
+        spec.partitions = NonZero::<u32>::MIN;
         idle.iter().try_for_each(|idle| generate(&spec, idle, &mut ()).map(drop))?;
         let names = [
             "longest pause while only another partition expires",
@@ -153,7 +154,8 @@ fn state_changes(dir: &Path, transactions: u32) -> f64 {
 
 /// Returns the seconds per commit, and the number of `fdatasync` calls per thousand commits.
 fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
-    let (root, syncer) = (root(dir), Syncer::start(const { NonZero::new(8).unwrap() }).expect("threads"));
+    let root = root(dir);
+    let syncer = Syncer::start(const { NonZero::new(8).unwrap() }).expect("threads");
     let open = |topic: &str, number| {
         let log = root.create(&TopicPartition::new(topic, number), None, LogConfig::default(), NOW_MS);
         let log = log.expect("a log");
@@ -206,7 +208,8 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
         started.elapsed()
     };
 
-    let (mut commits, mut synced) = (Duration::ZERO, 0);
+    let mut commits = Duration::ZERO;
+    let mut synced = 0;
     thread::scope(|scope| {
         scope.spawn(|| coordinator.serve());
         all(1, &mut |id, _, reply| shard.init_producer_id(id, &request(), NOW_MS, reply));

@@ -131,7 +131,8 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
 
 /// Repeats `work` for `time`, at least once, and returns each duration.
 fn repeat_for(time: Duration, mut work: impl FnMut() -> Outcome) -> Outcome<Vec<Duration>> {
-    let (mut times, end) = (Vec::new(), Instant::now() + time);
+    let mut times = Vec::new();
+    let end = Instant::now() + time;
     while times.is_empty() || Instant::now() < end {
         let started = Instant::now();
         work()?;

@@ -42,15 +42,16 @@ struct Load {
 }
 
 fn run(b: &mut Bench) -> Outcome {
-    let (group, time) =
-        (Durability::Group(GroupCommit::default()), Duration::from_millis(b.size(20, 400, 500)));
+    let group = Durability::Group(GroupCommit::default());
+    let time = Duration::from_millis(b.size(20, 400, 500));
     for (name, durability, producers) in [
         ("1 producer, durable", group, 1),
         ("64 producers, durable", group, 64),
         ("64 producers, page cache", Durability::PageCache, 64),
     ] {
         let load = Load { durability, producers, time };
-        let (store, parts) = (format!("Store, {name}"), format!("hand-wired, {name}"));
+        let store = format!("Store, {name}");
+        let parts = format!("hand-wired, {name}");
         for _ in b.rounds() {
             let rates = (through_store(b.temp_dir()?.path(), load)?, hand_wired(b.temp_dir()?.path(), load)?);
             b.record(&store, Unit::PerSecond, rates.0);
@@ -95,7 +96,8 @@ fn measure<C: FnMut() -> Outcome + Send>(
     }
     let rate = f64::from(count) / started.elapsed().as_secs_f64();
 
-    let (mut records, mut found) = (log.records(Offset(0), Isolation::ReadCommitted), 0);
+    let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+    let mut found = 0;
     while records.next()?.is_some() {
         found += 1;
     }
@@ -117,11 +119,13 @@ fn through_store(dir: &Path, load: Load) -> Outcome<f64> {
 
 /// Builds the logs, the syncer and the coordinator from the low-level API, and returns their rate of transactions.
 fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
-    let (storage, threads, now_ms) =
-        (Arc::new(FileSystem), NonZero::try_from(8_usize)?, SystemClock.now_ms());
+    let storage = Arc::new(FileSystem);
+    let threads = NonZero::try_from(8_usize)?;
+    let now_ms = SystemClock.now_ms();
     let options =
         OpenOptions { threads, config: &|_| LogConfig::default(), may_reset: false, now_ms, progress: None };
-    let ((root, _), syncer) = (LogManager::open(storage.clone(), dir, &options)?, Syncer::start(threads)?);
+    let (root, _) = LogManager::open(storage.clone(), dir, &options)?;
+    let syncer = Syncer::start(threads)?;
     let create = |topic: &str, partition| -> Outcome<Arc<Log>> {
         let log = root.create(&TopicPartition::new(topic, partition), None, LogConfig::default(), now_ms)?;
         log.set_durability(load.durability, Some(syncer.clone()))?;
@@ -166,7 +170,8 @@ fn client(
     Ok(move || {
         ask(|now_ms, reply| shard.add_partitions(&id, producer, &partitions, V2, now_ms, reply))?;
 
-        let (timestamp, mut appends) = (SystemClock.now_ms(), Vec::new());
+        let timestamp = SystemClock.now_ms();
+        let mut appends = Vec::new();
         for log in logs {
             let mut batch = BatchBuilder::new(Offset(0));
             batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();

@@ -42,8 +42,10 @@ const KAFKA_REPEATS_MAX: usize = 2;
 type Timeline = [f64; 5];
 
 fn run(b: &mut Bench) -> Outcome {
-    let (ids, dir) = (b.size(5_000, 1_000_000, 5_000_000), b.temp_dir()?);
-    let (small, large) = (generate(b, dir.path(), 1_000)?, generate(b, dir.path(), ids)?);
+    let ids = b.size(5_000, 1_000_000, 5_000_000);
+    let dir = b.temp_dir()?;
+    let small = generate(b, dir.path(), 1_000)?;
+    let large = generate(b, dir.path(), ids)?;
     let timeout_ms = timeout_ms(b);
     b.record("ids", Unit::Count, ids as f64);
     b.record("timeout", Unit::Seconds, f64::from(timeout_ms) / 1e3);
@@ -179,12 +181,14 @@ struct Trial {
 impl Trial {
     fn prepare(b: &Bench, addresses: &[SocketAddr], round: u32) -> Outcome<Self> {
         finish_writeback(b)?;
-        let (mut client, topic) = (Client::new(addresses), format!("orders-{round}"));
+        let mut client = Client::new(addresses);
+        let topic = format!("orders-{round}");
         for address in addresses {
             Client::new(&[*address]).create_topic(&topic, PARTITIONS.len() as i32, 3, &[])?;
         }
 
-        let (coordinator, mut writers) = (client.find_coordinator("billing-0")?, Vec::new());
+        let coordinator = client.find_coordinator("billing-0")?;
+        let mut writers = Vec::new();
         for id in (0..1000).map(|number| format!("billing-{number}")) {
             if writers.len() < PRODUCERS && client.find_coordinator(&id)? == coordinator {
                 let mut producer = Producer::init(Client::new(addresses), &id, Protocol::V2)?;
@@ -214,7 +218,8 @@ impl Trial {
         events: [&str; 2],
         kill: impl FnOnce() -> Outcome,
     ) -> Outcome<Timeline> {
-        let (killed, (answered, first_answer)) = (OnceLock::new(), mpsc::channel());
+        let killed = OnceLock::new();
+        let (answered, first_answer) = mpsc::channel();
         let mut times = thread::scope(|scope| {
             let threads: Vec<_> = self
                 .writers

@@ -73,7 +73,8 @@ pub(crate) fn measure(
     works.iter().try_for_each(|work| driven.seconds(work, warm_up).map(drop))?;
 
     for work in b.rounds().flat_map(|_| works) {
-        let (other, own) = (driven.seconds(work, time)?, own(b.temp_dir()?.path(), markers));
+        let other = driven.seconds(work, time)?;
+        let own = own(b.temp_dir()?.path(), markers);
         for (index, clock) in ["wall time", "CPU time"].iter().enumerate() {
             b.pair(
                 ["redrive", "Kafka"].map(|side| format!("{side}, {work}, {clock}")),
@@ -112,7 +113,8 @@ fn own(dir: &Path, count: usize) -> [f64; 2] {
     for _ in 0..rounds {
         logs.values().for_each(|log| open_transactions(log, producers.clone()));
 
-        let (used, started) = (processor_time(), Instant::now());
+        let used = processor_time();
+        let started = Instant::now();
         let ended = |producer| EndedTransaction {
             marker: marker(producer),
             transaction_version: 0,
@@ -184,7 +186,8 @@ impl Driven {
 /// Parses the driver's reply: the number of markers, and the nanoseconds that they took.
 fn parse(answer: &str) -> Option<(f64, f64)> {
     let (markers, nanos) = answer.trim_end().split_once(' ')?;
-    let (markers, nanos): (u64, u64) = (markers.parse().ok()?, nanos.parse().ok()?);
+    let markers: u64 = markers.parse().ok()?;
+    let nanos: u64 = nanos.parse().ok()?;
     (markers > 0).then_some((markers as f64, nanos as f64))
 }
 

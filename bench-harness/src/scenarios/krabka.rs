@@ -95,7 +95,8 @@ fn replay(b: &mut Bench, peer: &Path) -> Outcome {
 /// Records one round of appending, scanning and randomly reading `count` copies of a batch.
 fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Outcome {
     let dir = b.temp_dir()?;
-    let (log_dir, batch_file) = (dir.path().join("log-0"), dir.path().join("batch"));
+    let log_dir = dir.path().join("log-0");
+    let batch_file = dir.path().join("batch");
     fs::write(&batch_file, &batch)?;
 
     let take_checksum = || -> Outcome<u32> {

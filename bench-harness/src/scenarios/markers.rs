@@ -180,7 +180,8 @@ fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     let markers: Vec<_> = (0..group)
         .map(|producer| MarkerRequest { marker: marker(producer), transaction_version: 0 })
         .collect();
-    let (mut written, mut taken) = (0, 0.0);
+    let mut written = 0;
+    let mut taken = 0.0;
     while written < count {
         for log in &logs {
             if ends {
@@ -222,7 +223,9 @@ fn durable(dir: &Path, count: usize) -> f64 {
         partitions: partitions.clone(),
     };
     let transactions = (count / LOGS).max(2 * TRANSACTIONS);
-    let (mut outstanding, mut begun, mut done) = (VecDeque::new(), 0, 0);
+    let mut outstanding = VecDeque::new();
+    let mut begun = 0;
+    let mut done = 0;
     let started = Instant::now();
     while done < transactions {
         let batch: Vec<_> = (begun..transactions.min(done + TRANSACTIONS)).map(ended).collect();

@@ -27,7 +27,8 @@ const RECOVERY_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 fn run(b: &mut Bench) -> Outcome {
     setrlimit(Resource::RLIMIT_NOFILE, 1024, 1024)?;
-    let (dir, count) = (b.temp_dir()?, b.size(20, 2_000, 20_000));
+    let dir = b.temp_dir()?;
+    let count = b.size(20, 2_000, 20_000);
     b.note(format!("There are {count} partitions."));
     create(dir.path(), count)?;
 

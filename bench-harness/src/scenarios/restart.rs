@@ -22,7 +22,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const PRODUCERS: usize = 16;
 
 fn run(b: &mut Bench) -> Outcome {
-    let (ids, partitions) = (b.size(5_000, 2_000_000, 10_000_000), b.size(2, 50, 50));
+    let ids = b.size(5_000, 2_000_000, 10_000_000);
+    let partitions = b.size(2, 50, 50);
     for (size, ids) in [("small log", ids / 100), ("large log", ids)] {
         let dir = b.temp_dir()?;
         let path = dir.path().join("logs");
@@ -76,7 +77,8 @@ fn child(arguments: &[String]) -> Outcome {
     };
 
     commit(0)?;
-    let (seconds, found) = (started.elapsed().as_secs_f64(), topic.read_committed(0, ..)?.count());
+    let seconds = started.elapsed().as_secs_f64();
+    let found = topic.read_committed(0, ..)?.count();
     if found <= committed.parse()? {
         return Err("acknowledged commits were lost".into());
     }

@@ -16,7 +16,8 @@ const CACHED_IDS_MAX: u64 = 10_000_000;
 fn run(b: &mut Bench) -> Outcome {
     for ids in b.size(2..=3, 5..=7, 5..=8).map(|exponent| 10_u64.pow(exponent)) {
         let data = b.dataset(Writer::Distinct, ids, 50)?;
-        let (size, x) = (count(ids as f64), ids as f64);
+        let size = count(ids as f64);
+        let x = ids as f64;
         let (cold, warm) = if ids > CACHED_IDS_MAX { (1, 0) } else { (3, u32::MAX) };
         let mut memory = 0;
         for (cache, line, rounds) in [(Cache::Warm, "warm", warm), (Cache::Cold, "cold", cold)] {

@@ -103,8 +103,8 @@ pub(super) fn cpu_time(pid: u32, threads: &str) -> Duration {
 
 pub(super) fn start(b: &Bench, dir: &Path, flags: &[&str]) -> Outcome<(Process, SocketAddr)> {
     let mut command = b.child(&["--listen=127.0.0.1:0", "--log-level=warn", "--log-dir"]);
-    let (mut process, mut line) =
-        (Process(command.arg(dir).args(flags).stdout(Stdio::piped()).spawn()?), String::new());
+    let mut process = Process(command.arg(dir).args(flags).stdout(Stdio::piped()).spawn()?);
+    let mut line = String::new();
     BufReader::new(process.0.stdout.take().ok_or("no output")?).read_line(&mut line)?;
     Ok((process, line.trim_end().strip_prefix("listening on ").ok_or("the server did not start")?.parse()?))
 }
@@ -131,7 +131,8 @@ impl Load {
     /// Runs until the JIT compiler is almost idle or `limit` has passed, and returns the time taken. The full load makes
     /// methods hot, but starves the compiler on few processors. So it alternates with a light load, which keeps them queued.
     fn warm_up_jit(&mut self, pid: u32, limit: Duration, step: Duration) -> Outcome<Duration> {
-        let (started, mut idle_steps) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut idle_steps = 0;
         while started.elapsed() < limit && idle_steps < 3 {
             let before = cpu_time(pid, JIT_THREADS);
             self.run(PRODUCERS, step)?;
@@ -144,7 +145,8 @@ impl Load {
 
     /// Returns the latency of every transaction.
     fn run(&mut self, producers: usize, duration: Duration) -> Outcome<Vec<Duration>> {
-        let (deadline, mut latencies) = (Instant::now() + duration, Vec::new());
+        let deadline = Instant::now() + duration;
+        let mut latencies = Vec::new();
         thread::scope(|scope| -> Outcome {
             let assigned = self.producers.iter_mut().take(producers).zip((0..PARTITIONS).cycle());
             let threads: Vec<_> = assigned

@@ -84,8 +84,8 @@ fn run(b: &mut Bench) -> Outcome {
         };
     }
 
-    let (run, options) =
-        (b.options.clone(), ShapesOptions { shapes: Vec::new(), ids, threads: ONE_THREAD, keep: false });
+    let run = b.options.clone();
+    let options = ShapesOptions { shapes: Vec::new(), ids, threads: ONE_THREAD, keep: false };
     measure(b, &run.scratch, &options, &run.program, CpuPath::Auto)
 }
 
@@ -123,7 +123,8 @@ pub(crate) fn measure(
 /// Writes a log directory and returns its numbers of live ids and records.
 fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
     let mut spec = Spec::new(Scenario::UpdateHeavy, 1, NOW_MS);
-    (spec.volume, spec.partitions) = (Volume::Ids(ids), 4.try_into()?);
+    spec.volume = Volume::Ids(ids);
+    spec.partitions = 4.try_into()?;
     match shape {
         Shape::FiftyPartitions => spec.partitions = 50.try_into()?,
         Shape::WideTransactions | Shape::ManyTopics => spec.volume = Volume::Ids(ids.div_ceil(4)),
@@ -136,14 +137,15 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
     let segments = data::segments(&source)?;
 
     // The generated log is appended to a new one, which gives its files the shape's batches and size of writes.
-    let (root, config) =
-        (logs::root(path), || LogConfig { segment_bytes: 100 << 20, ..LogConfig::default() });
+    let root = logs::root(path);
+    let config = || LogConfig { segment_bytes: 100 << 20, ..LogConfig::default() };
     for number in summary.partitions.iter().map(|written| written.partition) {
         let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, number);
         let log = root.create(&partition, None, config(), NOW_MS)?;
         for segment in segments.iter().filter(|file| file.starts_with(source.join(partition.to_string()))) {
             let bytes = fs::read(segment)?;
-            let (mut rest, mut pending) = (&bytes[..], Vec::new());
+            let mut rest = &bytes[..];
+            let mut pending = Vec::new();
             while !rest.is_empty() {
                 let frame;
                 (frame, rest) = BatchFrame::parse(rest)?;
@@ -174,7 +176,8 @@ fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &
     builder.leader_epoch(frame.partition_leader_epoch());
     for record in frame.without_crc_check().records(&mut Decompressor::new(), &Limits::default())? {
         let record = record?;
-        let (mut key, mut value) = (record.key.unwrap_or_default().to_vec(), record.value.map(Vec::from));
+        let mut key = record.key.unwrap_or_default().to_vec();
+        let mut value = record.value.map(Vec::from);
 
         match (shape, &mut value) {
             (Shape::LongIds, _) => key = lengthen(&key, partitions)?,

@@ -71,7 +71,8 @@ fn id(number: u64) -> String {
 
 /// Appends and replicates a record for each id, and returns the time that took.
 fn append(log: &Log, ids: Range<u64>) -> Outcome<Duration> {
-    let (value, epoch) = (completed_value(), log.leader_epochs().latest_epoch().unwrap_or(0));
+    let value = completed_value();
+    let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
     let mut keys = vec![Vec::new(); ids.clone().count()];
     ids.zip(&mut keys).try_for_each(|(number, key)| encode_key(id(number).as_bytes(), key))?;
 
@@ -86,11 +87,13 @@ fn append(log: &Log, ids: Range<u64>) -> Outcome<Duration> {
 }
 
 fn takeover(b: &mut Bench) -> Outcome {
-    let (data, dir) = (b.standard_dataset()?, b.temp_dir()?);
+    let data = b.standard_dataset()?;
+    let dir = b.temp_dir()?;
     data.copy_to(dir.path())?;
     let root = logs::root(dir.path());
     let logs = root.logs();
-    let (last, each) = (logs.len() as i32 - 1, UNAPPLIED / logs.len() as u64);
+    let last = logs.len() as i32 - 1;
+    let each = UNAPPLIED / logs.len() as u64;
     for round in b.rounds().map(u64::from) {
         let full = b.replay(&data, b.threads(), Cache::Warm)?;
         b.record("full replay", Unit::Seconds, full.seconds);
@@ -115,7 +118,8 @@ fn takeover(b: &mut Bench) -> Outcome {
         b.record("takeover", Unit::Seconds, window.as_secs_f64());
         b.record("takeover, with all markers queued", Unit::Seconds, queued.as_secs_f64());
 
-        let (mut pending, mut current) = (0, 0);
+        let mut pending = 0;
+        let mut current = 0;
         for shard in coordinator.states().served().values() {
             pending += shard.take_decided(usize::MAX).len() as u64;
             current += usize::from(shard.describe(id(round * each).as_bytes())?.is_some());
@@ -138,7 +142,8 @@ fn takeover(b: &mut Bench) -> Outcome {
 
 /// Compares the latency of appends during the writing of a checkpoint with that of as many appends afterwards.
 fn append_latency(b: &mut Bench) -> Outcome {
-    let (dir, ids) = (b.temp_dir()?, b.size(1000, 200_000, 400_000));
+    let dir = b.temp_dir()?;
+    let ids = b.size(1000, 200_000, 400_000);
     let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, true))];
     let [log] = &logs;
     append(log, 0..ids)?;
@@ -147,7 +152,8 @@ fn append_latency(b: &mut Bench) -> Outcome {
         let sample = || -> Outcome<Duration> {
             let since = Instant::now();
             while since.elapsed() < APPEND_GAP {}
-            let (appended, started) = (append(log, 0..1)?, Instant::now());
+            let appended = append(log, 0..1)?;
+            let started = Instant::now();
             if is_synced {
                 log.sync()?;
             }
@@ -155,14 +161,16 @@ fn append_latency(b: &mut Bench) -> Outcome {
         };
 
         for _ in b.rounds() {
-            let (checkpoint_dir, mut config) = (b.temp_dir()?, StandbyConfig::default());
-            (config.checkpoints, config.checkpoint_bytes_min) =
-                (Checkpoints::In(checkpoint_dir.path().into()), 0);
+            let checkpoint_dir = b.temp_dir()?;
+            let mut config = StandbyConfig::default();
+            config.checkpoints = Checkpoints::In(checkpoint_dir.path().into());
+            config.checkpoint_bytes_min = 0;
             let coordinator = follower(&logs, &config, Arc::new(()))?;
 
             log.sync()?;
             let during = thread::scope(|scope| -> Outcome<_> {
-                let (writer, mut times) = (scope.spawn(|| coordinator.maintain_standby()), vec![sample()?]);
+                let writer = scope.spawn(|| coordinator.maintain_standby());
+                let mut times = vec![sample()?];
                 while !writer.is_finished() {
                     times.push(sample()?);
                 }
@@ -186,7 +194,8 @@ fn append_latency(b: &mut Bench) -> Outcome {
 /// Compares the bytes of all checkpoints, including the one at shutdown, with those appended to the log. The throttle is off,
 /// because it does not affect their size.
 fn bytes_written(b: &mut Bench) -> Outcome {
-    let (steps, step) = (b.size(10, 200, 200), b.size(100, 4000, 10_000));
+    let steps = b.size(10, 200, 200);
+    let step = b.size(100, 4000, 10_000);
     let mut config = StandbyConfig::default();
     config.io_max_bytes_per_second = f64::INFINITY;
     config.checkpoint_bytes_min = config.checkpoint_bytes_min.min(400 * step);
@@ -194,9 +203,12 @@ fn bytes_written(b: &mut Bench) -> Outcome {
     for (name, ids) in [("new ids", steps * step), ("updates", steps * step / 10)] {
         let dir = b.temp_dir()?;
         let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, true))];
-        let ([log], coordinator) = (&logs, follower(&logs, &config, Arc::new(()))?);
+        let [log] = &logs;
+        let coordinator = follower(&logs, &config, Arc::new(()))?;
         log.set_config(LogConfig { segment_bytes: 16 << 20, ..log.config() })?;
-        let (mut cleaner, mut cleaned_to, mut appended) = (Cleaner::new(&CleanerConfig::default())?, None, 0);
+        let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
+        let mut cleaned_to = None;
+        let mut appended = 0;
 
         for first in (0..steps).map(|number| number * step % ids) {
             let before = log.size();

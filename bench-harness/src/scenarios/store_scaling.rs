@@ -33,8 +33,8 @@ fn run(b: &mut Bench) -> Outcome {
         let size = b.size(2, size, size);
         let name = |step, size| format!("{step} {} {subject}", count(size as f64));
         for _ in b.rounds_up_to(b.size(1, 1, 3)) {
-            let (small, large) =
-                (workload(b.temp_dir()?.path(), size)?, workload(b.temp_dir()?.path(), size * 10)?);
+            let small = workload(b.temp_dir()?.path(), size)?;
+            let large = workload(b.temp_dir()?.path(), size * 10)?;
             for ((step, small), (_, large)) in small.into_iter().zip(large) {
                 b.record(name(step, size * 10), Unit::Seconds, large);
                 b.record(name(step, size), Unit::Seconds, small);
@@ -62,8 +62,10 @@ fn partitions(dir: &Path, count: usize) -> Outcome<Steps> {
 }
 
 fn life_cycle(dir: &Path, topics: usize, partitions: i32) -> Outcome<Steps> {
-    let (mut steps, store) = (Steps::new(), Store::open(dir)?);
-    let (names, producer) = (Vec::from_iter((0..topics).map(|n| format!("topic-{n}"))), store.producer("p")?);
+    let mut steps = Steps::new();
+    let store = Store::open(dir)?;
+    let names = Vec::from_iter((0..topics).map(|n| format!("topic-{n}")));
+    let producer = store.producer("p")?;
 
     let topics: Vec<_> = step(&mut steps, "create", || {
         names.iter().map(|name| Ok(store.topic(name, TopicConfig::partitions(partitions))?)).collect()
@@ -78,7 +80,8 @@ fn life_cycle(dir: &Path, topics: usize, partitions: i32) -> Outcome<Steps> {
 }
 
 fn segments(dir: &Path, count: usize) -> Outcome<Steps> {
-    let (mut steps, store) = (Steps::new(), Store::open(dir)?);
+    let mut steps = Steps::new();
+    let store = Store::open(dir)?;
     // A segment holds one batch and its marker.
     let topic = [store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 300))?];
     let producer = store.producer("p")?;
@@ -95,7 +98,8 @@ fn segments(dir: &Path, count: usize) -> Outcome<Steps> {
 }
 
 fn ids(dir: &Path, count: usize) -> Outcome<Steps> {
-    let (mut steps, store) = (Steps::new(), Store::open(dir)?);
+    let mut steps = Steps::new();
+    let store = Store::open(dir)?;
     let topic = [store.topic("orders", TopicConfig::partitions(1))?];
 
     step(&mut steps, "commit with", || {

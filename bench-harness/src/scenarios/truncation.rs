@@ -17,7 +17,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([2, 2], [2, 2]);
 
 fn run(b: &mut Bench) -> Outcome {
-    let (dir, sizes) = (b.temp_dir()?, [b.size(1_u64, 5, 5), b.size(2, 500, 500)]);
+    let dir = b.temp_dir()?;
+    let sizes = [b.size(1_u64, 5, 5), b.size(2, 500, 500)];
     let cases = sizes.map(|mib| format!("{mib} MiB segment"));
     let logs = ["small-0", "large-0"].map(|name| logs::open(dir.path(), name, true));
     for (log, mib) in logs.iter().zip(sizes) {
@@ -29,7 +30,8 @@ fn run(b: &mut Bench) -> Outcome {
             b.record(case, Unit::Seconds, median(times));
         }
     }
-    let (held, _reader) = (format!("{}, held", cases[1]), logs[1].view());
+    let held = format!("{}, held", cases[1]);
+    let _reader = logs[1].view();
     b.record(&held, Unit::Seconds, truncate(&logs[1])?);
     b.cost(&cases[1], &cases[0]).goal(1.5);
     b.speedup(&cases[1], &held);

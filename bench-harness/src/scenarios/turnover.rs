@@ -24,7 +24,8 @@ const THREADS: usize = 32;
 const DAY_MS: i64 = 86_400_000;
 
 fn run(b: &mut Bench) -> Outcome {
-    let (dir, ids) = (b.temp_dir()?, b.size(32, 20_000, 50_000));
+    let dir = b.temp_dir()?;
+    let ids = b.size(32, 20_000, 50_000);
     let clock = Arc::new(ManualClock::new(SystemClock.now_ms()));
     let options = Store::options().clock(clock.clone()).durability(Durability::PageCache);
     let store = options.set("log.cleaner.backoff.ms", 100).open(&dir)?;

@@ -192,7 +192,8 @@ impl Bench {
 
     /// Adds the next round's sample to a case.
     pub fn record(&mut self, case: impl Display, unit: Unit, value: f64) -> &mut Case {
-        let (name, cases) = (case.to_string(), &mut self.results.cases);
+        let name = case.to_string();
+        let cases = &mut self.results.cases;
         let index = cases.iter().position(|case| case.name == name).unwrap_or(cases.len());
         if index == cases.len() {
             cases.push(Case { name, unit, samples: Vec::new(), invalid: BTreeMap::new(), point: None });
@@ -244,7 +245,9 @@ impl Bench {
 
     /// Reports how many times better `case` is than `baseline`. Dropped if either is never recorded.
     pub fn speedup(&mut self, case: impl Display, baseline: impl Display) -> &mut Ratio {
-        let (case, baseline, ratios) = (case.to_string(), baseline.to_string(), &mut self.results.ratios);
+        let case = case.to_string();
+        let baseline = baseline.to_string();
+        let ratios = &mut self.results.ratios;
         let index = ratios
             .iter()
             .position(|ratio| ratio.case == case && ratio.baseline == baseline)

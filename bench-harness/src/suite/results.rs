@@ -232,7 +232,8 @@ impl Results {
     /// covers every pair of samples.
     pub fn spread(&self, ratio: &Ratio) -> Option<Spread> {
         let spread = Spread::of(self.ratio_by_round(ratio))?;
-        let (case, baseline) = (self.case(&ratio.case)?, self.case(&ratio.baseline)?);
+        let case = self.case(&ratio.case)?;
+        let baseline = self.case(&ratio.baseline)?;
         if ratio.is_paired(case, baseline) {
             return Some(spread);
         }

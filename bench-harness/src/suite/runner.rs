@@ -62,8 +62,8 @@ impl Runner {
         let free = [("disk space under --data", disk), ("memory", facts::available_memory_bytes())];
         for (needed, (resource, free)) in needs.into_iter().zip(free) {
             if needed > free {
-                let (name, [needed, free]) =
-                    (benchmark.name, [needed, free].map(|bytes| bytes as f64 / f64::from(1 << 30)));
+                let name = benchmark.name;
+                let [needed, free] = [needed, free].map(|bytes| bytes as f64 / f64::from(1 << 30));
                 let problem =
                     format!("{name} needs {needed:.1} GiB of {resource}, but {free:.1} GiB are free");
                 return Err(format!("{problem}; use --skip {name} or a smaller size").into());

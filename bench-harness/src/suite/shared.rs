@@ -47,7 +47,8 @@ impl Dataset {
 
 impl fmt::Display for Dataset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (ids, records) = (count(self.ids as f64), count(self.records as f64));
+        let ids = count(self.ids as f64);
+        let records = count(self.records as f64);
         write!(
             f,
             "The log has {ids} live ids in {records} records and {}.",
@@ -70,7 +71,8 @@ impl Bench {
     /// Returns a dataset, which is generated once per run.
     pub fn dataset(&self, writer: Writer, ids: u64, partitions: u32) -> Outcome<Dataset> {
         let transactions = if writer == Writer::Distinct { 1 } else { 5 }.try_into()?;
-        let (writer, id_shape) = (Named(writer), Named(IdShape::Prefix));
+        let writer = Named(writer);
+        let id_shape = Named(IdShape::Prefix);
         let spec = Data { writer, seed: 1, ids, transactions, partitions: partitions.try_into()?, id_shape };
         let (root, made) = data::prepare(&spec, &self.options.datasets)?;
         Ok(Dataset { root, ids: made.ids, records: made.records, bytes: made.bytes })

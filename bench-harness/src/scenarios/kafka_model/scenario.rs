@@ -39,7 +39,8 @@ struct Load {
 }
 
 fn run(b: &mut Bench) -> Outcome {
-    let (shapes, is_full) = (shapes::for_validation(), b.size(false, false, true));
+    let shapes = shapes::for_validation();
+    let is_full = b.size(false, false, true);
     let logs = write(b, &shapes)?;
     let estimates = estimate(b, logs.path(), HEAP_MIB)?;
     for ((name, _), estimate) in shapes.iter().zip(&estimates) {
@@ -90,7 +91,8 @@ pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, ti
 fn refit(b: &mut Bench, kafka: &Kafka) -> Outcome {
     let shapes = shapes::for_fitting();
     let logs = write(b, &shapes)?;
-    let (estimates, mut samples) = (estimate(b, logs.path(), HEAP_MIB)?, Vec::new());
+    let estimates = estimate(b, logs.path(), HEAP_MIB)?;
+    let mut samples = Vec::new();
     for _ in b.rounds_up_to(1) {
         for (order, load) in observe(b, kafka, logs.path(), HEAP_MIB, &estimates)?.iter().enumerate() {
             b.record(format!("fitting: {}", shapes[load.partition].0), Unit::Seconds, load.seconds);
@@ -129,7 +131,8 @@ fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<Load>> {
 
 /// Has a new broker load a copy of the logs. Returns the loads in the order in which they ran.
 fn observe(b: &Bench, kafka: &Kafka, logs: &Path, heap_mib: u64, expected: &[Load]) -> Outcome<Vec<Load>> {
-    let (dir, kafka) = (b.temp_dir()?, kafka.clone().with_jvm(Jvm::Production { heap_mib }));
+    let dir = b.temp_dir()?;
+    let kafka = kafka.clone().with_jvm(Jvm::Production { heap_mib });
     let mut settings = QUIET.map(String::from).to_vec();
     settings.push(format!("transaction.state.log.num.partitions={}", expected.len()));
     let mut cluster = Cluster::start(&kafka, dir.path(), 1, Controllers::First, |_| settings.clone())?;

@@ -60,10 +60,12 @@ impl Shape {
             Self::Generated(writer, ids, versions) => (writer, ids.div_ceil(shrink), versions),
         };
 
-        let (volume, partitions) = (Volume::Ids(ids), 1.try_into()?);
+        let volume = Volume::Ids(ids);
+        let partitions = 1.try_into()?;
         let mut spec = Spec { volume, partitions, value_versions, ..Spec::new(writer, 1, now_ms()) };
         // The broker would complete a prepared transaction in the partition that its id hashes to, and not in this one.
-        (spec.ends.prepare_commit, spec.ends.prepare_abort) = (0.0, 0.0);
+        spec.ends.prepare_commit = 0.0;
+        spec.ends.prepare_abort = 0.0;
 
         let root = directory.with_file_name("generated");
         generate(&spec, &root, &mut ())?;
@@ -119,8 +121,8 @@ impl Uniform {
     /// Writes one segment. A thousand ids are active at a time.
     fn write(&self, directory: &Path) -> Outcome {
         let now = now_ms();
-        let (ongoing, last) =
-            (self.value(Ongoing, now)?, self.end.map(|end| self.value(end, now)).transpose()?);
+        let ongoing = self.value(Ongoing, now)?;
+        let last = self.end.map(|end| self.value(end, now)).transpose()?;
 
         fs::create_dir(directory)?;
         let mut segment =
@@ -129,7 +131,8 @@ impl Uniform {
 
         for first in (0..self.ids).step_by(1000) {
             let key = |id: u64| {
-                let (hex, mut key) = (format!("{:x}", id.wrapping_mul(0x9e37_79b9_7f4a_7c15)), Vec::new());
+                let hex = format!("{:x}", id.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+                let mut key = Vec::new();
                 encode_key(("-".repeat(self.id_bytes - hex.len()) + &hex).as_bytes(), &mut key).map(|()| key)
             };
             let keys = (first..self.ids.min(first + 1000)).map(key).collect::<Result<Vec<_>, _>>()?;

@@ -49,7 +49,8 @@ fn run(b: &mut Bench) -> Outcome {
             let load = |b: &Bench, threads: usize| {
                 b.in_child::<Times>(&[&root.to_string_lossy(), &threads.to_string()])
             };
-            let (one, real) = (load(b, 1)?, load(b, b.threads().get())?);
+            let one = load(b, 1)?;
+            let real = load(b, b.threads().get())?;
             let [simulated, measured] =
                 ["simulated", "measured"].map(|how| format!("{shape}, this machine, {how}"));
             b.record(&simulated, Unit::Seconds, real.simulated);
@@ -94,7 +95,8 @@ fn load(arguments: &[String]) -> Outcome {
         return Err("expected a log directory and a number of threads".into());
     };
     let (replay, opening) = timed(|| redrive::replay(root));
-    let (replay, trace) = (replay?.threads(threads.parse::<NonZero<usize>>()?), trace::start()?);
+    let replay = replay?.threads(threads.parse::<NonZero<usize>>()?);
+    let trace = trace::start()?;
     let loaded = replay.run()?;
     if let Some(error) = loaded.refused().find_map(|outcome| outcome.error()) {
         return Err(error.to_string().into());

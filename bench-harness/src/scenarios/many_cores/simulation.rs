@@ -133,7 +133,8 @@ impl Simulation<'_> {
             Some(Step::AwaitTurn) => {
                 let Some(Task::Chunk(chunk)) = core.task else { unreachable!("only chunks take turns") };
                 if !self.partitions[core.partition].chunks[chunk].0 && !progress.turns[chunk - 1] {
-                    (core.now, core.waited) = (core.now + POLL, core.waited + POLL);
+                    core.now = core.now + POLL;
+                    core.waited = core.waited + POLL;
                     return;
                 }
                 if std::mem::take(&mut core.waited) > SLEEP {
@@ -147,7 +148,10 @@ impl Simulation<'_> {
                 core.now += *seconds;
                 progress.applied = progress.applied.max(core.now);
             }
-            Some(Step::Lock) => (progress.is_locked, core.now) = (true, core.now.max(progress.applied)),
+            Some(Step::Lock) => {
+                progress.is_locked = true;
+                core.now = core.now.max(progress.applied);
+            }
             Some(Step::Unlock) => progress.is_locked = false,
             Some(Step::Pieces(pieces)) => core.pieces = std::mem::take(pieces),
         }
@@ -206,7 +210,9 @@ impl Simulation<'_> {
             Task::Finish => &self.partitions[partition].finish,
         };
         let core = &mut self.cores[number];
-        (core.partition, core.task, core.steps) = (partition, Some(task), steps.clone().into());
+        core.partition = partition;
+        core.task = Some(task);
+        core.steps = steps.clone().into();
     }
 }
 
@@ -224,7 +230,8 @@ mod tests {
 
     #[test]
     fn chunks_overlap_until_they_wait_for_a_turn_or_the_table() {
-        let (chunk, slow) = ([Run(0.004), AwaitTurn, Apply(0.001)], [Run(0.010), AwaitTurn, Apply(0.001)]);
+        let chunk = [Run(0.004), AwaitTurn, Apply(0.001)];
+        let slow = [Run(0.010), AwaitTurn, Apply(0.001)];
         assert_eq!(on_four_cores(&[&chunk[..]; 8]), 10.0, "two rounds");
         assert_eq!(on_four_cores(&[&slow, &chunk, &chunk, &chunk, &chunk]), 16.0, "all wait for the first");
         let serial = [Run(0.001), AwaitTurn, Lock, Run(0.020), Unlock];
