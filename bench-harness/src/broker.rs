@@ -191,7 +191,7 @@ fn check_answer(root: &Path, answer: Option<&Answer>, settings: &Settings) -> Re
 
 /// A "Finished loading" line of a broker's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Load {
+struct LoggedLoad {
     partition: String,
     ids: u64,
     ms: u64,
@@ -199,7 +199,7 @@ struct Load {
 }
 
 /// The finished loads in a broker's log.
-fn loads(log: &str) -> Vec<Load> {
+fn loads(log: &str) -> Vec<LoggedLoad> {
     let parse = |line: &str| {
         let (_, rest) = line.split_once("Finished loading ")?;
         let (ids, rest) = rest.split_once(" transaction metadata from ")?;
@@ -208,7 +208,12 @@ fn loads(log: &str) -> Vec<Load> {
         let (scheduler_ms, _) = rest.split_once(" milliseconds was spent in the scheduler")?;
         let ids = ids.parse().ok()?;
         let ms = ms.parse().ok()?;
-        Some(Load { partition: partition.to_owned(), ids, ms, scheduler_ms: scheduler_ms.parse().ok()? })
+        Some(LoggedLoad {
+            partition: partition.to_owned(),
+            ids,
+            ms,
+            scheduler_ms: scheduler_ms.parse().ok()?,
+        })
     };
     log.lines().filter_map(parse).collect()
 }
@@ -219,7 +224,7 @@ pub(crate) fn loaded_ids(log: &str) -> Option<u64> {
 }
 
 /// Returns each partition's load with this zero-based index, if any.
-fn nth_loads(loads: &[Load], nth: usize) -> Vec<Load> {
+fn nth_loads(loads: &[LoggedLoad], nth: usize) -> Vec<LoggedLoad> {
     let earlier = |at: usize| loads[..at].iter().filter(|load| load.partition == loads[at].partition).count();
     (0..loads.len()).filter(|&at| earlier(at) == nth).map(|at| loads[at].clone()).collect()
 }
@@ -237,7 +242,7 @@ mod tests {
 __transaction_state-1 in 9342 milliseconds, of which 5120 milliseconds was spent in the scheduler. (x)
 [2026-11-30T20:15:11,461] INFO Completed loading transaction metadata from __transaction_state-1 (x)
 ";
-        let load = |partition: &str, ids| Load {
+        let load = |partition: &str, ids| LoggedLoad {
             partition: partition.to_owned(),
             ids,
             ms: 9342,

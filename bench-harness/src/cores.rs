@@ -30,11 +30,12 @@ pub fn is_enough(ratio: f64, threads: NonZero<usize>) -> bool {
     ratio >= RATIO_PER_THREAD_MIN * threads.get() as f64
 }
 
-/// Time until the last of so many threads is done.
+/// Returns the best of several tries of [`together`].
 fn best(threads: NonZero<usize>) -> Duration {
     (0..TRIES).map(|_| together(threads)).min().unwrap_or_default()
 }
 
+/// Starts the same work on each thread at once, and returns the time of the slowest thread.
 fn together(threads: NonZero<usize>) -> Duration {
     let barrier = Barrier::new(threads.get());
     thread::scope(|scope| {

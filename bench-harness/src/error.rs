@@ -44,7 +44,7 @@ impl BenchError {
         move |source| Self::Io { operation, path: path.to_path_buf(), source }
     }
 
-    /// For `map_err` of parsers.
+    /// For `map_err` of a parser: adds the input's path or name.
     pub(crate) fn content<E: std::fmt::Display>(path: impl Into<String>) -> impl FnOnce(E) -> Self {
         move |reason| Self::Content { path: path.into(), reason: reason.to_string() }
     }

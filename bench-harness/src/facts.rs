@@ -50,7 +50,7 @@ impl Facts {
     pub fn here(data: &Path) -> Self {
         // Asking git and rustup takes longer than a small scenario.
         static COMMIT: LazyLock<String> = LazyLock::new(commit);
-        static RUSTC: LazyLock<String> = LazyLock::new(|| said("rustc", &["--version"]));
+        static RUSTC: LazyLock<String> = LazyLock::new(|| output_of("rustc", &["--version"]));
 
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let field = |name: &str| -> String {
@@ -69,8 +69,8 @@ impl Facts {
                 .collect(),
             processors: thread::available_parallelism().map_or(0, std::num::NonZero::get),
             memory_bytes: memory_bytes(),
-            kernel: said("uname", &["-sr"]),
-            file_system: said("df", &["--output=fstype,source", &data.to_string_lossy()])
+            kernel: output_of("uname", &["-sr"]),
+            file_system: output_of("df", &["--output=fstype,source", &data.to_string_lossy()])
                 .lines()
                 .nth(1)
                 .unwrap_or_default()
@@ -154,15 +154,15 @@ fn number_after(path: &str, label: &str) -> Option<u64> {
 /// Returns the repository's commit, with `+` if the sources have uncommitted changes.
 fn commit() -> String {
     let here = env!("CARGO_MANIFEST_DIR");
-    let head = said("git", &["-C", here, "rev-parse", "HEAD"]);
+    let head = output_of("git", &["-C", here, "rev-parse", "HEAD"]);
     let differs =
-        !said("git", &["-C", here, "status", "--porcelain", "--", ":/*.rs", ":/*.toml", ":/*.lock"])
+        !output_of("git", &["-C", here, "status", "--porcelain", "--", ":/*.rs", ":/*.toml", ":/*.lock"])
             .is_empty();
     if differs { head + "+" } else { head }
 }
 
 /// Returns a command's trimmed output, which is empty if the command cannot run.
-fn said(program: &str, arguments: &[&str]) -> String {
+fn output_of(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }

@@ -208,7 +208,7 @@ impl Job {
         serde_json::from_slice(&output.stdout).map_err(BenchError::content("the answer of a process"))
     }
 
-    /// Prepares the page cache, does the work in a new process and checks that it found the log's bytes, ids and
+    /// Prepares the page cache, does the work in a new process and checks that it found `totals`: the log's bytes, ids and
     /// records. Also returns the reasons why the sample is invalid.
     pub(crate) fn sample(
         &self,
@@ -219,6 +219,7 @@ impl Job {
     ) -> Result<(Measured, Vec<String>), BenchError> {
         let mut invalid = Vec::from_iter(bring_and_check(&data::segments(&self.root)?, cache)?.err());
         let measured = self.run_in_on(program, cpu)?;
+
         let (expected, asked_io) = match self.work {
             Work::Redrive { io, loads, .. } => (vec![totals; loads as usize], io.reported()),
             Work::Naive => (vec![totals], None),
@@ -229,6 +230,7 @@ impl Job {
             let problem = format!("{self:?} found {found:?} bytes, ids and records, not {expected:?}");
             return Err(BenchError::Load(problem));
         }
+
         for once in &measured.times {
             if let Some(asked) = asked_io.filter(|asked| *asked != once.io) {
                 invalid.push(format!("io was {}, not {asked}", once.io));

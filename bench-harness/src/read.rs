@@ -24,7 +24,7 @@ use redrive::io::{FileSystem, Region, Storage};
 
 use crate::error::BenchError;
 
-/// Bytes that are summed at once; two streams of half of it.
+/// The bytes that are summed at once, as two streams that each read one half.
 const BLOCK_BYTES: usize = 4 << 20;
 /// Passes over faulted-in memory. The best is used, since this is an upper bound.
 const PASSES: usize = 3;
@@ -49,7 +49,7 @@ pub struct WarmRead {
     pub first: Duration,
     /// Best time of the later passes.
     pub best: Duration,
-    /// Bytes copied by memcpy, and its best time, by as many threads.
+    /// The bytes that memcpy copied, and its best time, with the same number of threads.
     pub copied: (u64, Duration),
     /// Exclusive or of all bytes.
     pub sum: u8,
@@ -98,6 +98,7 @@ pub(crate) fn first_and_best(files: &[PathBuf], threads: NonZero<usize>) -> Resu
     Ok([first, best_of(|| _ = black_box(sum_blocks(&blocks, threads)))].map(|time| time.as_secs_f64()))
 }
 
+/// Maps the files and sums them once. Returns the mapped blocks, their sum and the time.
 fn first_pass(files: &[PathBuf], threads: NonZero<usize>) -> Result<(Vec<Region>, u8, Duration), BenchError> {
     let started = Instant::now();
     let mut blocks = Vec::new();
@@ -167,7 +168,7 @@ fn sum_by<S: Simd>(simd: S, bytes: &[u8]) -> u8 {
 fn copy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
     let bytes = usize::try_from(bytes).unwrap_or(COPY_BYTES_MAX).clamp(COPY_BYTES_MIN, COPY_BYTES_MAX);
     let from = vec![1_u8; bytes];
-    // Not zero: untouched pages would fault during the first copy.
+    // A vector of zeros would have untouched pages, which would fault during the first copy.
     let mut to = vec![2_u8; bytes];
     let share = bytes.div_ceil(threads.get());
     let best = best_of(|| {
@@ -241,12 +242,14 @@ pub(crate) fn cold_into(files: &[PathBuf], pages: Pages) -> Result<ColdRead, Ben
     best.ok_or_else(|| BenchError::Load("there is nothing to read".to_owned()))
 }
 
+/// Reads the files with direct I/O on `depth` threads, and returns the number of bytes.
 fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchError> {
     let open = |path: &PathBuf| -> io::Result<(File, u64)> {
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)?;
         let bytes = file.metadata()?.len();
         Ok((file, bytes))
     };
+
     let mut pieces: Vec<(usize, u64)> = Vec::new();
     let mut opened = Vec::new();
     for (number, path) in files.iter().enumerate() {
@@ -255,6 +258,7 @@ fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchErr
         pieces.extend(starts.map(|start| (number, start)));
         opened.push(file);
     }
+
     let next = AtomicUsize::new(0);
     let work = || -> Result<u64, BenchError> {
         let len = if pages == Pages::Huge { HUGE_PAGE_BYTES } else { DIRECT_BYTES };
@@ -264,6 +268,7 @@ fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchErr
             let _ = memory.advise(Advice::HugePage);
         }
         let buffer = &mut memory[..DIRECT_BYTES];
+
         let mut bytes = 0;
         while let Some(&(number, start)) = pieces.get(next.fetch_add(1, Ordering::Relaxed)) {
             bytes +=

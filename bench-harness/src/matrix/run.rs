@@ -33,7 +33,7 @@ pub const BENCHMARK: Benchmark = Benchmark::new(
 const REQUEST_FILE: &str = "request.json";
 
 /// A process that is started in each round, and the rows that it fills.
-struct Step {
+struct PlannedProcess {
     work: Work,
     cache: Cache,
     /// The positions in [`RunResult::rows`] of the rows to fill, one for each load of the process.
@@ -164,9 +164,9 @@ fn measure(
 }
 
 /// Plans a round and adds its rows to the result.
-fn steps(result: &mut RunResult) -> Vec<Step> {
+fn steps(result: &mut RunResult) -> Vec<PlannedProcess> {
     let measure = result.scenario.measure.clone();
-    let mut steps: Vec<Step> = Vec::new();
+    let mut steps: Vec<PlannedProcess> = Vec::new();
     let mut add = |work: Work, cache: Cache, threads: NonZero<usize>, loaders: Vec<Loader>| {
         let first = result.rows.len();
         result.rows.extend(loaders.into_iter().map(|loader| Row {
@@ -174,7 +174,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
             samples: Vec::new(),
             answer: None,
         }));
-        steps.push(Step { work, cache, rows: (first..result.rows.len()).collect() });
+        steps.push(PlannedProcess { work, cache, rows: (first..result.rows.len()).collect() });
     };
 
     let one = NonZero::<usize>::MIN;
@@ -215,7 +215,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
 
 fn record(
     result: &mut RunResult,
-    step: &Step,
+    step: &PlannedProcess,
     round: u32,
     (measured, invalid): (Measured, Option<String>),
     progress: &mut dyn FnMut(&str),

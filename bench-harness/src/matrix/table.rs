@@ -48,6 +48,7 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     } else {
         format!("{:.2} M", result.data.records as f64 / seconds.median / 1e6)
     };
+
     let of_read =
         result.read_for(&row.key).and_then(|read| MedianRatio::of_rounds(row.times_faster_than(read)));
     let of_naive = match row.key.loader {
@@ -57,6 +58,7 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
         }
         _ => None,
     };
+
     let cell = |ratio: Option<MedianRatio>| ratio.map_or("—".to_owned(), |ratio| ratio.text(figure));
     let mut line = format!(
         "{:>9}  {range:>19}  {records:>9}  {:>40}  {:>40}  {:>13}",
@@ -117,11 +119,13 @@ fn notes(result: &RunResult) -> Vec<String> {
     if let Some(right) = result.scenario.answer.as_ref().filter(|_| !result.is_right()) {
         notes.push(format!("WRONG ANSWER: sha-256 {right} was expected"));
     }
+
     notes.extend(read_note(result));
     notes.extend(cold_note(result));
     for &threads in &result.scenario.measure.threads {
         notes.extend(scaling_notes(result, threads));
     }
+
     for row in &result.rows {
         let reasons = row.samples.iter().filter_map(|sample| sample.invalid.as_deref());
         if let Some(reason) = reasons.clone().next() {
@@ -182,6 +186,7 @@ fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
             probes.len()
         ));
     }
+
     let is_good_round = |round: u32| probes.iter().any(|probe| probe.round == round && probe.is_enough);
     for row in result.rows.iter().filter(|row| row.key.threads == threads) {
         let alone = result.rows.iter().find(|alone| {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
-use super::tables::{Table, aligned, kafka_version};
+use super::tables::{TextTable, aligned, kafka_version};
 use crate::error::{BenchError, Outcome};
 use crate::scenarios::ALL;
 use crate::suite::{Ratio, Results, quantity};
@@ -104,7 +104,7 @@ fn figures() -> Outcome<BTreeMap<String, Figures>> {
 }
 
 /// Returns the column titles, and then the rows.
-fn table(set: &ResultSet, figures: &Figures) -> Table {
+fn table(set: &ResultSet, figures: &Figures) -> TextTable {
     let mut table = vec![figures.columns.clone()];
     for row in &figures.rows {
         let label = label(set, row);

@@ -18,6 +18,7 @@ use crate::suite::Results;
 pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     let set = ResultSet::read(dir)?;
     let mut page = Page::new("redrive benchmarks", &set.conditions().replace('`', ""));
+
     let lines = summary(set.iter());
     let tone = match lines.len() {
         _ if set.iter().any(|results| results.error.is_some()) => Tone::Bad,
@@ -50,11 +51,13 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
         page.text(&notes(results).join(" ").replace('`', ""))
             .link("All samples", &format!("{}.json", benchmark.name));
     }
+
     let path = dir.join("report.html");
     fs::write(&path, page.render()?).map_err(BenchError::io("write", &path))?;
     Ok(path)
 }
 
+/// Draws the cases that have a position in a line chart.
 fn line_charts(page: &mut Page, results: &Results) {
     let mut charts = BTreeMap::new();
     for case in &results.cases {
@@ -64,6 +67,7 @@ fn line_charts(page: &mut Page, results: &Results) {
             lines.entry(&point.line).or_insert_with(Vec::new).push((point.x, spread.median));
         }
     }
+
     for ((title, x_label), (unit, lines)) in charts {
         let is_wide = Spread::of(lines.values().flatten().map(|point| point.0))
             .is_some_and(|x| x.min > 0.0 && x.max > 20.0 * x.min);

@@ -1,4 +1,7 @@
 //! Presents results as text, HTML and the generated parts of the docs.
+//!
+//! `set` reads a directory of results, and `comparison` words a ratio. `tables` and `timelines` lay a scenario out for every format.
+//! `html` with `ratio_chart`, `docs` and `targets` are the outputs.
 
 mod comparison;
 mod docs;

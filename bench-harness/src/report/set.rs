@@ -58,6 +58,8 @@ impl ResultSet {
         for results in self.iter() {
             by_conditions.entry(conditions_of(results)).or_default().push(format!("`{}`", results.scenario));
         }
+
+        // The largest group of scenarios defines the usual conditions.
         let mut groups = Vec::from_iter(by_conditions);
         groups.sort_by_key(|(_, scenarios)| Reverse(scenarios.len()));
         let Some(((usual, _), others)) = groups.split_first() else { return String::new() };
@@ -65,6 +67,7 @@ impl ResultSet {
             let differences = conditions.iter().filter(|condition| !usual.contains(condition));
             format!("{} ran {}", listed(scenarios), listed(&Vec::from_iter(differences.cloned())))
         }));
+
         let usual = listed(usual);
         match &exceptions[..] {
             [] => format!("Measured {usual}."),

@@ -12,7 +12,7 @@ use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, coun
 const FITTING: [&str; 2] = ["fitting: ", "A fit to this run"];
 
 /// Rows of cells. The first row is the header.
-pub(super) type Table = Vec<Vec<String>>;
+pub(super) type TextTable = Vec<Vec<String>>;
 
 fn with_range(spread: Spread, (divisor, suffix): (f64, &str)) -> String {
     let [min, median, max] = [spread.min, spread.median, spread.max].map(|value| figure(value / divisor));
@@ -33,36 +33,52 @@ fn comparison(results: &Results, ratio: &Ratio) -> [String; 2] {
     ]
 }
 
-/// Returns the table of cases and the table of latencies, without empty columns.
-pub(super) fn tables(results: &Results) -> Vec<Table> {
-    let mut cases = vec![["case", "result", "against", "ratio"].map(String::from).to_vec()];
+/// Returns the table of cases and the table of latencies, unless they have no rows.
+pub(super) fn tables(results: &Results) -> Vec<TextTable> {
+    [case_table(results), latency_table(results)].into_iter().filter(|table| table.len() > 1).collect()
+}
+
+/// Returns a row for each ratio, and for each case that no other row or table shows.
+fn case_table(results: &Results) -> TextTable {
+    let mut table = vec![["case", "result", "against", "ratio"].map(String::from).to_vec()];
     let ratios = ratios(results);
     for case in results.cases.iter().filter(|case| !case.name.starts_with(FITTING[0])) {
+        // Only the first of a case's rows has its name and result.
         let mut own = [case.name.clone(), value(case)];
         for ratio in ratios.iter().filter(|ratio| ratio.case == case.name) {
-            cases.push([&std::mem::take(&mut own)[..], &comparison(results, ratio)].concat());
+            table.push([&std::mem::take(&mut own)[..], &comparison(results, ratio)].concat());
         }
-        let operation =
-            [", p50", ", p99", ", p99.9", ", longest"].iter().find_map(|end| case.name.strip_suffix(end));
-        let is_baseline = ratios.iter().any(|ratio| ratio.baseline == case.name);
-        if !own[0].is_empty()
-            && !is_baseline
-            && !results.latencies.iter().any(|latency| Some(&*latency.name) == operation)
-        {
-            cases.push(own.to_vec());
+
+        let is_compared = ratios.iter().any(|ratio| ratio.case == case.name || ratio.baseline == case.name);
+        if !is_compared && !is_percentile(results, case) {
+            table.push(own.to_vec());
         }
     }
-    let last = cases[1..].iter().filter_map(|row| row.iter().rposition(|cell| !cell.is_empty())).max();
-    cases.iter_mut().for_each(|row| row.resize(last.unwrap_or(0) + 1, String::new()));
 
+    // Without any ratio, the last columns are dropped.
+    let last = table[1..].iter().filter_map(|row| row.iter().rposition(|cell| !cell.is_empty())).max();
+    for row in &mut table {
+        row.resize(last.unwrap_or(0) + 1, String::new());
+    }
+    table
+}
+
+/// Whether a case is a percentile that the table of latencies also has.
+fn is_percentile(results: &Results, case: &Case) -> bool {
+    let operation =
+        [", p50", ", p99", ", p99.9", ", longest"].iter().find_map(|end| case.name.strip_suffix(end));
+    results.latencies.iter().any(|latency| Some(&*latency.name) == operation)
+}
+
+fn latency_table(results: &Results) -> TextTable {
     let percentiles =
         Latency::PERCENTILES.map(|at| if at < 100.0 { format!("p{at}") } else { "max".to_owned() });
-    let mut latencies = vec![[&["latency".to_owned(), "samples".to_owned()][..], &percentiles].concat()];
+    let mut table = vec![[&["latency".to_owned(), "samples".to_owned()][..], &percentiles].concat()];
     for latency in &results.latencies {
         let times = latency.seconds.map(|seconds| quantity(seconds, Unit::Seconds));
-        latencies.push([&[latency.name.clone(), count(latency.count as f64)][..], &times].concat());
+        table.push([&[latency.name.clone(), count(latency.count as f64)][..], &times].concat());
     }
-    [cases, latencies].into_iter().filter(|table| table.len() > 1).collect()
+    table
 }
 
 /// Returns the sentences that follow the tables.
@@ -97,7 +113,7 @@ fn printable(text: &str) -> String {
 }
 
 /// Formats a table for a terminal.
-pub(super) fn aligned(table: &Table) -> String {
+pub(super) fn aligned(table: &TextTable) -> String {
     let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let line = |row: &Vec<String>| {
         let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}  ", width(column)));

@@ -12,6 +12,7 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
     let mut required = 0;
     let mut met = 0;
     let mut has_default_size = false;
+
     for results in all {
         has_default_size |= results.size == "default";
         for ratio in results.ratios.iter().filter(|ratio| ratio.required.or(ratio.goal).is_some()) {
@@ -27,6 +28,7 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
                 required += 1;
                 met += usize::from(status != "MISSED");
             }
+
             let factors =
                 [measured, MedianRatio::of_rounds(ratio.required), MedianRatio::of_rounds(ratio.goal)].map(
                     |value| {
@@ -38,6 +40,7 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
             table.push([&names[..], &factors, &[status.to_owned()]].concat());
         }
     }
+
     let caveat = if has_default_size { " Targets are set for the sizes of --full." } else { "" };
     format!("== targets\n{}\n{met} of {required} required targets are met.{caveat}\n", aligned(&table))
 }

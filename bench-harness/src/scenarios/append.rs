@@ -39,7 +39,8 @@ fn pwrite(b: &Bench, bytes: &[u8], count: u64) -> Outcome<f64> {
             timed(|| (0..count).try_for_each(|n| file.write_all_at(bytes, n * bytes.len() as u64)));
         Ok(written.map(|()| seconds)?)
     };
-    // Pages that were just freed are cheaper in a VM. The log gets those of this file, so this needs them too.
+    // Pages that were just freed are cheaper in a VM. The log reuses the pages of this file, so the baseline runs twice to get
+    // such pages too.
     pass()?;
     pass()
 }
@@ -49,6 +50,7 @@ fn follower(b: &mut Bench, bytes: u64) -> Outcome {
     let mut batch = logs::batch(BATCH_BYTES)?;
     let count = bytes / batch.len() as u64;
     let plain = pwrite(b, &batch, count)?;
+
     let log = logs::open(dir.path(), "follower-0", true);
     let ((), own) = timed(|| (0..count as i64).for_each(|offset| logs::append_at(&log, &mut batch, offset)));
     assert_eq!(log.log_end_offset(), Offset(count as i64));
@@ -68,6 +70,7 @@ fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     }
     let appends = bytes / batches.bytes().len() as u64;
     let plain = pwrite(b, batches.bytes(), appends)?;
+
     let log = logs::open(dir.path(), "coordinator-0", true);
     let append = |_| log.append_coordinator_records(repeat_n(RECORD, count), 0, NOW_MS).map(drop);
     let (appended, own) = timed(|| (0..appends).try_for_each(append));
@@ -86,20 +89,23 @@ fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
     let count = (bytes.min(1 << 30) / batch.len() as u64) as i64;
     let log = logs::open(dir.path(), "recovered-0", true);
     (0..count).for_each(|offset| logs::append_at(&log, &mut batch, offset));
+
     let reads = b.size(100_u64, 20_000, 20_000);
     for kib in [16, 128, 1024] {
         let ((), seconds) = timed(|| {
             for number in 0..reads {
-                // An order that no prefetcher follows.
+                // The offsets are scattered, so that no prefetcher can follow them.
                 let offset = Offset((number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) as i64 % count);
                 black_box(log.read(offset, kib << 10, ReadUpTo::LogEnd, true).expect("a read"));
             }
         });
         b.record(format!("zero-copy read of {kib} KiB"), Unit::Seconds, seconds / reads as f64);
     }
-    // Sync, so that no writeback disturbs the recovery, but do not close.
+
+    // The log is synced, so that no writeback disturbs the recovery. It is not closed, so that opening it must recover.
     log.flush(log.log_end_offset())?;
     drop(log);
+
     let limit = read::first(&logs::files(dir.path(), "log")?, ONE_THREAD)?;
     let (log, own) = timed(|| logs::open(dir.path(), "recovered-0", false));
     assert_eq!(log.log_end_offset(), Offset(count));

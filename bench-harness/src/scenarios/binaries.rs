@@ -51,7 +51,7 @@ struct Workload<'a> {
 
 /// An executable's report of one load.
 #[derive(Debug, PartialEq, Deserialize)]
-struct Load {
+struct ReportedLoad {
     seconds: f64,
     ids: u64,
     records: u64,
@@ -160,7 +160,7 @@ impl Workload<'_> {
         command
     }
 
-    fn load(&self, program: &Path) -> Outcome<Load> {
+    fn load(&self, program: &Path) -> Outcome<ReportedLoad> {
         let mut command = match self.coordinator {
             Coordinator::Transaction => self.command(program, &["replay", "--format=json"]),
             // The log has no pending commit, so that no row is printed. Only -v gives the time of the load.
@@ -195,13 +195,13 @@ impl Workload<'_> {
 }
 
 /// Parses the line that the engine logs for a loaded partition.
-fn logged_load(line: &str) -> Option<Load> {
+fn logged_load(line: &str) -> Option<ReportedLoad> {
     let field = |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name));
     let elapsed = field("stats.elapsed=")?;
     let units = [("ns", 1e9), ("µs", 1e6), ("ms", 1e3), ("s", 1.0)];
     let (number, per_second) =
         units.into_iter().find_map(|(unit, per_second)| Some((elapsed.strip_suffix(unit)?, per_second)))?;
-    Some(Load {
+    Some(ReportedLoad {
         seconds: number.parse::<f64>().ok()? / per_second,
         ids: field("ids=")?.parse().ok()?,
         records: field("stats.records=")?.parse().ok()?,
@@ -261,7 +261,7 @@ mod tests {
     fn a_logged_load_is_read_in_every_unit() {
         for (elapsed, seconds) in [("500ns", 5e-7), ("250µs", 0.00025), ("62.5ms", 0.0625), ("1.5s", 1.5)] {
             let line = format!("INFO loaded partition=t-0 ids=3 stats.records=4 stats.elapsed={elapsed}");
-            assert_eq!(logged_load(&line), Some(Load { seconds, ids: 3, records: 4 }));
+            assert_eq!(logged_load(&line), Some(ReportedLoad { seconds, ids: 3, records: 4 }));
         }
         assert_eq!(logged_load("INFO loading partitions=1 bytes=337"), None);
     }

@@ -31,7 +31,7 @@ const TAIL: usize = 200;
 const MODES: [&str; 3] = ["auto", "off", "deferred"];
 
 /// The pending completions' number and sum of offsets, the number of records, and the ids by state.
-type Answer = (usize, i64, u64, [u64; 8]);
+type LoadAnswer = (usize, i64, u64, [u64; 8]);
 
 fn partitions(b: &Bench) -> u32 {
     b.size(2, 50, 50)
@@ -97,7 +97,7 @@ fn by_size(b: &mut Bench) -> Outcome {
     for round in b.rounds_within(0) {
         for (case, dir) in alternating(round, cases.iter().zip(&dirs)) {
             // The larger log may not fit in the page cache. This caches the pages that a load reads.
-            b.in_child::<(Answer, f64)>(&[&dir.path().to_string_lossy(), "auto"])?;
+            b.in_child::<(LoadAnswer, f64)>(&[&dir.path().to_string_lossy(), "auto"])?;
             measure(b, case, dir.path(), "auto")?;
         }
     }
@@ -127,7 +127,7 @@ fn measure_round(
     Ok(())
 }
 
-fn measure(b: &mut Bench, case: &str, root: &Path, checkpoints: &str) -> Outcome<Answer> {
+fn measure(b: &mut Bench, case: &str, root: &Path, checkpoints: &str) -> Outcome<LoadAnswer> {
     let (answer, seconds) = b.in_child(&[&root.to_string_lossy(), checkpoints])?;
     b.record(case, Unit::Seconds, seconds);
     Ok(answer)
@@ -159,7 +159,7 @@ fn load(arguments: &[String]) -> Outcome {
             *total += ids;
         }
     }
-    let answer: Answer = (pending.len(), pending.iter().sum(), records, by_state);
+    let answer: LoadAnswer = (pending.len(), pending.iter().sum(), records, by_state);
     Ok(serde_json::to_writer(std::io::stdout(), &(answer, seconds))?)
 }
 

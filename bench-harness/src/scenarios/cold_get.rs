@@ -29,7 +29,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const LARGE_COMMITS: &str = "redrive, commits of 1 MB";
 
 #[derive(Serialize, Deserialize)]
-struct Case {
+struct ColdCase {
     dir: PathBuf,
     engine: EngineName,
     workload: Workload,
@@ -62,21 +62,24 @@ fn run(b: &mut Bench) -> Outcome {
         Workload { keys: b.size(200, 1_000_000, 1_000_000), value_bytes: 1000, commit_records: 100 };
     let gets = b.size(20, 2000, 2000);
     let quiet = Duration::from_millis(b.size(20, 2000, 2000));
+
     let mut cases = Vec::new();
     let usual = redrive_and_fjall(b).into_iter().map(|(name, engine)| (name, engine, workload));
     let large_commits = (LARGE_COMMITS, EngineName::Redrive, Workload { commit_records: 1000, ..workload });
     for (name, engine, workload) in usual.chain([large_commits]) {
         let dir = b.temp_dir()?;
-        let case = Case { dir: dir.path().to_owned(), engine, workload, gets, quiet };
+        let case = ColdCase { dir: dir.path().to_owned(), engine, workload, gets, quiet };
         b.in_child::<()>(&[&serde_json::to_string(&case)?, "fill"])?;
         cases.push((name, case, dir));
     }
+
     for round in b.rounds() {
         b.record("keys and values", Unit::Bytes, workload.bytes(workload.keys));
         for (name, case, _) in alternating(round, &cases) {
             measure(b, name, case)?;
         }
     }
+
     b.cost("redrive, read until quiet", "keys and values").required(0.03).goal(0.001);
     b.cost("redrive, median get", "fjall, median get").required(1.5).goal(0.8);
     for what in ["open and first get", "read per get"] {
@@ -85,7 +88,7 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-fn measure(b: &mut Bench, name: &str, case: &Case) -> Outcome {
+fn measure(b: &mut Bench, name: &str, case: &ColdCase) -> Outcome {
     let (started, not_cold): (Started, _) = run_cold(b, case, "start")?;
     started.to_first_get.record(b, name, "until the first get", &not_cold);
     started.until_quiet.record(b, name, "until quiet", &not_cold);
@@ -104,15 +107,15 @@ fn measure(b: &mut Bench, name: &str, case: &Case) -> Outcome {
 }
 
 /// Evicts the files and runs a step. Also returns why its samples are invalid, if some pages stayed in the cache.
-fn run_cold<T: DeserializeOwned>(b: &Bench, case: &Case, step: &str) -> Outcome<(T, Option<String>)> {
+fn run_cold<T: DeserializeOwned>(b: &Bench, case: &ColdCase, step: &str) -> Outcome<(T, Option<String>)> {
     let not_cold = page_cache::bring_and_check(&page_cache::files_below(&case.dir)?, Cache::Cold)?.err();
     Ok((b.in_child(&[&serde_json::to_string(case)?, step])?, not_cold))
 }
 
-/// Takes a [`Case`] as JSON, and the name of a step.
+/// Takes a [`ColdCase`] as JSON, and the name of a step.
 fn child(arguments: &[String]) -> Outcome {
     let [case, step] = arguments else { return Err("expected a case and a step".into()) };
-    let case: Case = serde_json::from_str(case)?;
+    let case: ColdCase = serde_json::from_str(case)?;
     let read_before = StorageReads::now(&case.dir)?;
     let started = Instant::now();
     let engine = engines::open(case.engine, &case.dir, Layout::one_topic(1))?;
@@ -126,7 +129,7 @@ fn child(arguments: &[String]) -> Outcome {
     engine.close()
 }
 
-impl Case {
+impl ColdCase {
     /// `started` and `read_before` are from before the engine was opened.
     fn get_and_wait(
         &self,

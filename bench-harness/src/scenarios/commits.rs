@@ -26,7 +26,7 @@ const VALUE: [u8; 100] = [7; 100];
 
 /// The shape of each commit, and the number of threads that commit.
 #[derive(Clone, Copy)]
-struct Load {
+struct CommitShape {
     producers: usize,
     partitions: usize,
     /// Per partition.
@@ -35,14 +35,14 @@ struct Load {
 
 /// A storage engine with one partition, table or keyspace for each of a load's partitions.
 trait Subject: Sized + Sync {
-    fn open(dir: &Path, load: Load) -> Outcome<Self>;
+    fn open(dir: &Path, load: CommitShape) -> Outcome<Self>;
     /// Durably and atomically adds the keys to every partition.
     fn commit(&self, producer: usize, keys: &[[u8; 16]]) -> Outcome;
     /// Counts the records of all partitions.
     fn count(&self) -> Outcome<u64>;
 }
 
-type Measure = fn(&Bench, Load) -> Outcome<f64>;
+type Measure = fn(&Bench, CommitShape) -> Outcome<f64>;
 
 #[cfg(feature = "peers")]
 const PEERS: &[(&str, Measure)] = &[
@@ -58,7 +58,7 @@ fn run(b: &mut Bench) -> Outcome {
     if PEERS.is_empty() {
         b.skip("redb, fjall and raft-engine", "build with --features peers");
     }
-    let one = |records| Load { producers: 1, partitions: 1, records };
+    let one = |records| CommitShape { producers: 1, partitions: 1, records };
     // The required ratio and the goal, against each of `PEERS` in order.
     for (name, load, targets) in [
         ("1 record", one(1), &[(1.0, 0.3), (2.0, 0.9), (1.2, 0.9)][..]),
@@ -66,7 +66,7 @@ fn run(b: &mut Bench) -> Outcome {
         ("10,000 records", one(10_000), &[(0.38, 0.2), (0.47, 0.3), (1.6, 0.9)][..]),
         (
             "64 producers, 2 partitions",
-            Load { producers: 64, partitions: 2, records: 1 },
+            CommitShape { producers: 64, partitions: 2, records: 1 },
             &[(1.0, 0.1), (1.0, 0.3)][..],
         ),
     ] {
@@ -90,7 +90,7 @@ fn run(b: &mut Bench) -> Outcome {
 
     for round in b.rounds_within(0) {
         for (name, partitions) in alternating(round, [("50 partitions", 50), ("1 partition", 1)]) {
-            let seconds = measure::<Redrive>(b, Load { partitions, ..one(1) })?;
+            let seconds = measure::<Redrive>(b, CommitShape { partitions, ..one(1) })?;
             b.record(name, Unit::Seconds, seconds);
         }
     }
@@ -99,7 +99,7 @@ fn run(b: &mut Bench) -> Outcome {
 }
 
 /// Returns the seconds per commit. A shorter run comes first, so that creating files is not counted.
-fn measure<S: Subject>(b: &Bench, load: Load) -> Outcome<f64> {
+fn measure<S: Subject>(b: &Bench, load: CommitShape) -> Outcome<f64> {
     let dir = b.temp_dir()?;
     let time = Duration::from_millis(b.size(5, 250, 1500));
     let subject = S::open(dir.path(), load)?;
@@ -113,7 +113,7 @@ fn measure<S: Subject>(b: &Bench, load: Load) -> Outcome<f64> {
 }
 
 /// Returns the number of commits. Keys start with `phase`, to keep them unique.
-fn commit_for(subject: &impl Subject, load: Load, phase: u128, time: Duration) -> Outcome<u64> {
+fn commit_for(subject: &impl Subject, load: CommitShape, phase: u128, time: Duration) -> Outcome<u64> {
     let started = Instant::now();
     let produce = |producer: usize| -> Outcome<u64> {
         let mut commits = 0;
@@ -138,7 +138,7 @@ fn commit_for(subject: &impl Subject, load: Load, phase: u128, time: Duration) -
 struct Redrive(Topic, Vec<Producer>);
 
 impl Subject for Redrive {
-    fn open(dir: &Path, load: Load) -> Outcome<Self> {
+    fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
         let store = Store::open(dir)?;
         let producers = (0..load.producers).map(|number| store.producer(&format!("p-{number}")));
         let topic = store.topic("orders", TopicConfig::partitions(load.partitions.try_into()?))?;
@@ -173,7 +173,7 @@ mod peers {
     use raft_engine::{Config, Engine, LogBatch, ReadableSize};
     use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
 
-    use super::{Load, Outcome, Subject, VALUE};
+    use super::{CommitShape, Outcome, Subject, VALUE};
     use crate::scenarios::raft_engine_peer::{self, Entries, FILE_SIZE};
 
     pub(super) struct Redb(redb::Database, Vec<String>);
@@ -182,12 +182,12 @@ mod peers {
         TableDefinition::new(name)
     }
 
-    fn names(load: Load) -> impl Iterator<Item = String> {
+    fn names(load: CommitShape) -> impl Iterator<Item = String> {
         (0..load.partitions).map(|number| format!("orders-{number}"))
     }
 
     impl Subject for Redb {
-        fn open(dir: &Path, load: Load) -> Outcome<Self> {
+        fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
             Ok(Self(redb::Database::create(dir.join("redb"))?, names(load).collect()))
         }
 
@@ -209,7 +209,7 @@ mod peers {
     pub(super) struct Fjall(Vec<Keyspace>, fjall::Database);
 
     impl Subject for Fjall {
-        fn open(dir: &Path, load: Load) -> Outcome<Self> {
+        fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
             let database = fjall::Database::builder(dir).open()?;
             let keyspaces = names(load).map(|name| database.keyspace(&name, KeyspaceCreateOptions::default));
             Ok(Self(keyspaces.collect::<Result<_, _>>()?, database))
@@ -247,7 +247,7 @@ mod peers {
     impl<const COMPRESSES: bool> Subject for RaftEngine<COMPRESSES> {
         /// A long-running raft-engine overwrites recycled files, whose syncs are cheaper than those of new ones. This
         /// puts a new engine in that state.
-        fn open(dir: &Path, load: Load) -> Outcome<Self> {
+        fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
             let mut config = raft_engine_peer::config(dir)?;
             if !COMPRESSES {
                 config.batch_compression_threshold = ReadableSize(0);

@@ -45,13 +45,14 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
         let (log, opened) = timed(|| logs::open(dir.path(), name, true));
         assert!(log.last_stable_offset() <= log.log_end_offset() && !log.ongoing_transactions().is_empty());
 
-        let (batches, hop) = (0..3).map(|_| hop(&log)).min_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_default();
+        let (batches, scan_seconds) =
+            (0..3).map(|_| scan_headers(&log)).min_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_default();
         let [first, repeated] =
             read::first_and_best(&logs::files(&dir.path().join(name), "log")?, ONE_THREAD)?;
 
         let [scan, open, first_read, reread] =
             ["header scan", "open", "first read", "repeated read"].map(|case| format!("{case}, {size}"));
-        b.record(&scan, Unit::Seconds, hop);
+        b.record(&scan, Unit::Seconds, scan_seconds);
         b.pair([&open, &reread], Unit::Seconds, [opened / batches, repeated / batches]);
         b.record(&first_read, Unit::Seconds, first / batches);
         b.speedup(open, first_read);
@@ -120,7 +121,7 @@ fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
 }
 
 /// Follows the batch headers of the whole log. Returns the number of batches, and the seconds per batch.
-fn hop(log: &Log) -> (f64, f64) {
+fn scan_headers(log: &Log) -> (f64, f64) {
     let held = log.view();
     let mut batches = 0_u64;
     let mut sum = 0;

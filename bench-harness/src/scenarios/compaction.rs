@@ -104,13 +104,14 @@ fn against_copy<'b>(
     Ok(b.speedup(case, baseline))
 }
 
-/// A log of single records as a coordinator writes them.
+/// Writes a log of single records, as a coordinator does, with about `versions` records for each id.
 pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
     let log = logs::open(dir, name, true);
     let mut key = Vec::new();
     let value = completed_value();
     let record_bytes = (ID_BYTES + value.len() + 75) as u64;
     let ids = (bytes / record_bytes / versions as u64).max(1);
+
     let mut batches = CoordinatorBatches::new(Offset(0), 0);
     let mut number = 0_u64;
     while log.size() < bytes {
@@ -127,6 +128,8 @@ pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
         }
         log.append_as_follower(batches.bytes(), 0, NOW_MS).expect("an append");
     }
+
+    // The cleaner leaves the active segment alone.
     log.roll(NOW_MS).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log.close().expect("closed");
@@ -146,10 +149,12 @@ fn copy(log: &Path, dir: &Path) -> Outcome<[f64; 2]> {
         files.push((file, path));
     }
     let written = started.elapsed().as_secs_f64();
+
     for (file, _) in &files {
         file.sync_data()?;
     }
     let synced = started.elapsed().as_secs_f64();
+
     for (_, path) in &files {
         fs::remove_file(path)?;
     }
@@ -164,7 +169,7 @@ pub(crate) fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
     (log, Cleaner::new(&config).expect("a cleaner"))
 }
 
-/// Seconds, and bytes that were cleaned.
+/// Compacts a log by key. Returns the seconds, and the bytes of the log before.
 fn clean(dir: &Path, name: &str, versions: usize) -> (f64, f64) {
     let (log, mut cleaner) = open(dir, name);
     pass(&log, &mut cleaner, versions)
@@ -179,7 +184,7 @@ pub(crate) fn pass(log: &Log, cleaner: &mut Cleaner, versions: usize) -> (f64, f
     (seconds, bytes_before(&report, versions))
 }
 
-/// The same with a map that was loaded before.
+/// Like [`clean`], but takes the live positions from a map that was loaded before.
 fn clean_known(dir: &Path) -> (f64, f64) {
     let loaded = redrive::replay(dir).expect("a log directory").run().expect("a load");
     let (log, mut cleaner) = open(dir, STATE_LOG);
@@ -207,11 +212,14 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
         assert!(loaded.is_complete());
         started.elapsed().as_secs_f64()
     };
-    // Other files, so that only the machine is shared.
+
+    // The compacted logs are other files than the replayed one, so that the two share only the machine.
     let dirty = [LOG, "log-1", "log-2", "log-3"];
     for name in dirty {
         write(dir, name, bytes, VERSIONS);
     }
+
+    // The first load warms up, and is not counted.
     load();
     let alone = [load(), load(), load()];
     let is_over = AtomicBool::new(false);
@@ -222,6 +230,8 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
             }
             is_over.store(true, Ordering::Release);
         });
+
+        // The load during which the compaction ends is dropped, unless it is the only one.
         let mut beside = vec![load()];
         loop {
             let time = load();

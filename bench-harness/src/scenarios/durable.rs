@@ -101,6 +101,8 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     let batched = syncs_of(OUTSTANDING, dir, 1, time)?;
     let records = (batched.len() * OUTSTANDING) as f64;
     b.record(DISK_ONLY, Unit::Seconds, batched.iter().sum::<Duration>().as_secs_f64() / records);
+
+    // The arrivals of the latency cases come at half the rate that this case reaches.
     let log = open("group-0", group);
     let outstanding = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
     baseline()?;
@@ -108,8 +110,10 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     let latencies = open_loop(&log, Duration::from_secs_f64(interval), time);
     let plain = plain_open_loop(dir, Duration::from_secs_f64(interval), time)?;
     baseline()?;
+
     let blocking = closed_loop(&log, OUTSTANDING, 1, time);
     let each = closed_loop(&open("each-0", Durability::EachAppend), THREADS, 1, time);
+
     let logs: Vec<Log> = (0..LOGS).map(|number| open(&format!("log{number}-0"), group)).collect();
     let at_once = repeat_for(time, || {
         let tickets: Vec<Ticket> = logs.iter().map(append).collect();
@@ -189,7 +193,7 @@ fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -
                 tickets.push_back(append(log));
                 count += 1;
             }
-            // The oldest is done first, and others with it.
+            // The oldest ticket completes first, and its sync usually covers others.
             tickets[0].wait().expect("durable");
             while tickets.front().is_some_and(|ticket| ticket.status().is_some()) {
                 tickets.pop_front();

@@ -35,7 +35,7 @@ const VALUE: [u8; 100] = [7; 100];
 
 /// The settings of one comparison.
 #[derive(Clone, Copy)]
-struct Load {
+struct Settings {
     durability: Durability,
     producers: usize,
     time: Duration,
@@ -49,7 +49,7 @@ fn run(b: &mut Bench) -> Outcome {
         ("64 producers, durable", group, 64),
         ("64 producers, page cache", Durability::PageCache, 64),
     ] {
-        let load = Load { durability, producers, time };
+        let load = Settings { durability, producers, time };
         let store = format!("Store, {name}");
         let parts = format!("hand-wired, {name}");
         for _ in b.rounds() {
@@ -65,7 +65,7 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Repeats each client's transaction on its own thread, checks that `log` has them all, and returns the rate.
 fn measure<C: FnMut() -> Outcome + Send>(
-    load: Load,
+    load: Settings,
     log: &Log,
     client: impl Fn(String) -> Outcome<C>,
 ) -> Outcome<f64> {
@@ -104,7 +104,7 @@ fn measure<C: FnMut() -> Outcome + Send>(
     if found == count { Ok(rate) } else { Err(format!("{count} commits, but {found} records").into()) }
 }
 
-fn through_store(dir: &Path, load: Load) -> Outcome<f64> {
+fn through_store(dir: &Path, load: Settings) -> Outcome<f64> {
     let store = Store::options().durability(load.durability).open(dir)?;
     let orders = &store.topic("orders", TopicConfig::partitions(2))?;
     measure(load, orders.partition(0)?.log(), |id| {
@@ -118,7 +118,7 @@ fn through_store(dir: &Path, load: Load) -> Outcome<f64> {
 }
 
 /// Builds the logs, the syncer and the coordinator from the low-level API, and returns their rate of transactions.
-fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
+fn hand_wired(dir: &Path, load: Settings) -> Outcome<f64> {
     let storage = Arc::new(FileSystem);
     let threads = NonZero::try_from(8_usize)?;
     let now_ms = SystemClock.now_ms();

@@ -39,7 +39,7 @@ const CONTROLLER: i32 = 4;
 const KAFKA_REPEATS_MAX: usize = 2;
 
 /// The end of each phase, in seconds after the kill.
-type Timeline = [f64; 5];
+type PhaseEnds = [f64; 5];
 
 fn run(b: &mut Bench) -> Outcome {
     let ids = b.size(5_000, 1_000_000, 5_000_000);
@@ -119,7 +119,7 @@ fn generate(b: &Bench, dir: &Path, ids: u64) -> Outcome<PathBuf> {
 }
 
 /// Records the phases of one failover. The small cluster is only a baseline for the window.
-fn record(b: &mut Bench, name: &str, timeline: Timeline, invalid: Option<&str>) {
+fn record(b: &mut Bench, name: &str, timeline: PhaseEnds, invalid: Option<&str>) {
     let mut record = |case: &str, seconds: f64| {
         b.invalid = invalid.map(str::to_owned);
         b.record(format!("{name}, {case}"), Unit::Seconds, seconds);
@@ -133,7 +133,7 @@ fn record(b: &mut Bench, name: &str, timeline: Timeline, invalid: Option<&str>) 
     record(WINDOW, timeline[4] - timeline[1]);
 }
 
-fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<Timeline> {
+fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<PhaseEnds> {
     let trial = Trial::prepare(b, &nodes.addresses, round)?;
     let victim = trial.victim;
     let logs = nodes.logs.clone();
@@ -143,7 +143,7 @@ fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<Timeline> {
 }
 
 /// Also returns the reason to exclude the sample, if any.
-fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(Timeline, Option<&'static str>)> {
+fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(PhaseEnds, Option<&'static str>)> {
     let dir = b.temp_dir()?;
     let mut settings = Vec::from(QUIET.map(String::from));
     settings.push(format!("transaction.state.log.num.partitions={}", state_partitions(b)));
@@ -175,7 +175,7 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(Timeline, Op
 struct Trial {
     client: Client,
     victim: usize,
-    writers: Vec<Writer>,
+    writers: Vec<FailoverClient>,
 }
 
 impl Trial {
@@ -193,7 +193,7 @@ impl Trial {
             if writers.len() < PRODUCERS && client.find_coordinator(&id)? == coordinator {
                 let mut producer = Producer::init(Client::new(addresses), &id, Protocol::V2)?;
                 producer.client.retry_backoff = Duration::from_millis(5);
-                writers.push(Writer { id, topic: topic.clone(), producer, committed: Vec::new() });
+                writers.push(FailoverClient { id, topic: topic.clone(), producer, committed: Vec::new() });
             }
         }
         b.same_answer("producers", writers.len(), PRODUCERS)?;
@@ -217,7 +217,7 @@ impl Trial {
         logs: &[PathBuf],
         events: [&str; 2],
         kill: impl FnOnce() -> Outcome,
-    ) -> Outcome<Timeline> {
+    ) -> Outcome<PhaseEnds> {
         let killed = OnceLock::new();
         let (answered, first_answer) = mpsc::channel();
         let mut times = thread::scope(|scope| {
@@ -260,14 +260,14 @@ impl Trial {
 }
 
 /// A producer, and the values that it has committed or is about to commit.
-struct Writer {
+struct FailoverClient {
     id: String,
     topic: String,
     producer: Producer,
     committed: Vec<String>,
 }
 
-impl Writer {
+impl FailoverClient {
     fn send(&mut self, will_commit: bool) -> Outcome {
         let value = format!("{} {} {will_commit}", self.id, self.committed.len());
         self.producer.send(&self.topic, &PARTITIONS, value.as_bytes())?;

@@ -23,7 +23,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .child(child);
 
 #[derive(Serialize, Deserialize)]
-struct Case {
+struct IdleCase {
     dir: PathBuf,
     engine: EngineName,
     layout: Layout,
@@ -33,7 +33,7 @@ struct Case {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Measured {
+struct IdleCost {
     activity: Activity,
     /// The threads of the process, the measuring one included.
     threads: f64,
@@ -78,8 +78,8 @@ fn run(b: &mut Bench) -> Outcome {
             for &(engine_name, engine) in &engines {
                 let dir = b.temp_dir()?;
                 let layout = Layout::one_topic(partitions);
-                let case = Case { dir: dir.path().to_owned(), engine, layout, settling, length };
-                let measured: Measured = b.in_child(&[&serde_json::to_string(&case)?])?;
+                let case = IdleCase { dir: dir.path().to_owned(), engine, layout, settling, length };
+                let measured: IdleCost = b.in_child(&[&serde_json::to_string(&case)?])?;
                 let name =
                     format!("{}, {engine_name}", counted(partitions.unsigned_abs().into(), "partition"));
                 b.record(format!("{name}, wake-ups"), Unit::Count, measured.activity.wake_ups as f64);
@@ -97,10 +97,10 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Takes a [`Case`] as JSON.
+/// Takes a [`IdleCase`] as JSON.
 fn child(arguments: &[String]) -> Outcome {
     let [case] = arguments else { return Err("expected a case".into()) };
-    let Case { dir, engine, layout, settling, length } = serde_json::from_str(case)?;
+    let IdleCase { dir, engine, layout, settling, length } = serde_json::from_str(case)?;
     let descriptors = || fs::read_dir("/proc/self/fd").map(|entries| entries.count() as f64);
     let own_descriptors = descriptors()?;
     let own_heap = anonymous_bytes()?;
@@ -110,7 +110,7 @@ fn child(arguments: &[String]) -> Outcome {
 
     let before = Activity::so_far()?;
     thread::sleep(length);
-    let measured = Measured {
+    let measured = IdleCost {
         activity: Activity::so_far()?.without(&before),
         threads: thread_count()?,
         descriptors: descriptors()? - own_descriptors,

@@ -69,12 +69,12 @@ pub(crate) fn measure(
     [warm_up, time]: [Duration; 2],
 ) -> Outcome {
     let dir = b.temp_dir()?;
-    let mut driven = Driven::start(kafka, dir.path())?;
+    let mut driven = DrivenBroker::start(kafka, dir.path())?;
     works.iter().try_for_each(|work| driven.seconds(work, warm_up).map(drop))?;
 
     for work in b.rounds().flat_map(|_| works) {
         let other = driven.seconds(work, time)?;
-        let own = own(b.temp_dir()?.path(), markers);
+        let own = engine_seconds(b.temp_dir()?.path(), markers);
         for (index, clock) in ["wall time", "CPU time"].iter().enumerate() {
             b.pair(
                 ["redrive", "Kafka"].map(|side| format!("{side}, {work}, {clock}")),
@@ -94,7 +94,7 @@ pub(super) fn processor_time() -> Duration {
 }
 
 /// Returns the engine's wall and CPU seconds per marker.
-fn own(dir: &Path, count: usize) -> [f64; 2] {
+fn engine_seconds(dir: &Path, count: usize) -> [f64; 2] {
     let partitions: Vec<_> =
         (0..PARTITIONS).map(|number| TopicPartition::new(format!("markers{number}"), 0)).collect();
     let open = |partition: &TopicPartition| Arc::new(logs::open(dir, &partition.to_string(), true));
@@ -140,14 +140,14 @@ fn own(dir: &Path, count: usize) -> [f64; 2] {
 }
 
 /// A broker and the program that makes it write markers; both are killed when they go out of scope.
-struct Driven {
+struct DrivenBroker {
     driver: Process,
     answers: BufReader<ChildStdout>,
     log_file: PathBuf,
     broker: Broker,
 }
 
-impl Driven {
+impl DrivenBroker {
     fn start(kafka: &Kafka, dir: &Path) -> Outcome<Self> {
         let broker = kafka.start(dir, &[&QUIET[..], &EAGER].concat())?;
         let log_file = dir.join("driver.log");
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn markers_are_counted_and_timed() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert!(own(dir.path(), 1000).iter().all(|nanos| *nanos > 0.0));
+        assert!(engine_seconds(dir.path(), 1000).iter().all(|nanos| *nanos > 0.0));
         assert_eq!(parse("400 1000\n"), Some((400.0, 1000.0)));
         for answer in ["", "400", "0 1000\n", "x 1\n"] {
             assert_eq!(parse(answer), None, "{answer:?}");

@@ -36,7 +36,7 @@ const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 /// One measurement of a round.
 #[derive(Clone, Copy)]
-enum Step {
+enum MarkerStep {
     Encode,
     OneByOne,
     /// Appends of `group` markers per call. If `ends` is set, each marker ends an open transaction.
@@ -54,34 +54,34 @@ pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
     const SYNCED: &str = "one fdatasync each";
 
     let steps = [
-        Step::Encode,
-        Step::OneByOne,
-        Step::AtOnce { case: "64 at once", group: 64, ends: true },
-        Step::AtOnce { case: "1,024 at once", group: 1024, ends: true },
-        Step::AtOnce { case: "1,024 at once that end nothing", group: 1024, ends: false },
-        Step::Durable,
+        MarkerStep::Encode,
+        MarkerStep::OneByOne,
+        MarkerStep::AtOnce { case: "64 at once", group: 64, ends: true },
+        MarkerStep::AtOnce { case: "1,024 at once", group: 1024, ends: true },
+        MarkerStep::AtOnce { case: "1,024 at once that end nothing", group: 1024, ends: false },
+        MarkerStep::Durable,
     ];
     for round in b.rounds_within(0) {
         let dir = b.temp_dir()?;
         for step in alternating(round, steps) {
             match step {
-                Step::Encode => {
+                MarkerStep::Encode => {
                     _ = b.pair(
                         ["encoding", "the general batch builder"],
                         Unit::Seconds,
                         encode(round, markers),
                     )
                 }
-                Step::OneByOne => {
+                MarkerStep::OneByOne => {
                     let (written, synced) = one_by_one(dir.path(), markers)?;
                     b.record(EACH, Unit::Seconds, written);
                     b.record(SYNCED, Unit::Seconds, synced);
                 }
-                Step::AtOnce { case, group, ends } => {
+                MarkerStep::AtOnce { case, group, ends } => {
                     b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends));
                     b.speedup(case, EACH);
                 }
-                Step::Durable => _ = b.record(DURABLE, Unit::Seconds, durable(dir.path(), markers)),
+                MarkerStep::Durable => _ = b.record(DURABLE, Unit::Seconds, durable(dir.path(), markers)),
             }
         }
     }
@@ -92,6 +92,7 @@ pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
     Ok(())
 }
 
+/// Returns a marker of a producer. Every tenth producer aborts.
 pub(crate) fn marker(producer: usize) -> TransactionMarker {
     TransactionMarker {
         producer_id: ProducerId(producer as i64),
@@ -133,7 +134,7 @@ fn with_builder(count: usize) -> f64 {
     seconds(started, count)
 }
 
-/// Seconds of a marker that is encoded and written by itself, and of one that is synced as well.
+/// Returns the seconds per marker if each is encoded and written by itself, and if each is also synced.
 fn one_by_one(dir: &Path, count: usize) -> Outcome<(f64, f64)> {
     let path = dir.join("plain");
     let file = File::create_new(&path)?;
@@ -147,6 +148,7 @@ fn one_by_one(dir: &Path, count: usize) -> Outcome<(f64, f64)> {
     let started = Instant::now();
     (0..count).try_for_each(&mut write)?;
     let written = seconds(started, count);
+
     let syncs = (count / 1000).clamp(3, 300);
     let mut times = Vec::with_capacity(syncs);
     for number in count..count + syncs {
@@ -158,7 +160,7 @@ fn one_by_one(dir: &Path, count: usize) -> Outcome<(f64, f64)> {
     Ok((written, median(times)))
 }
 
-/// A batch of a transaction for each producer.
+/// Opens a transaction for each producer, by appending one batch.
 pub(crate) fn open_transactions(log: &Log, producers: std::ops::Range<usize>) {
     let mut bytes = Vec::new();
     let mut offset = log.log_end_offset();
@@ -180,6 +182,7 @@ fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     let markers: Vec<_> = (0..group)
         .map(|producer| MarkerRequest { marker: marker(producer), transaction_version: 0 })
         .collect();
+
     let mut written = 0;
     let mut taken = 0.0;
     while written < count {
@@ -197,7 +200,8 @@ fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     taken / written as f64
 }
 
-/// Transactions on all logs, as many outstanding as there may be, each replaced when it has ended durably.
+/// Returns the seconds per durable marker. Each transaction spans all logs, and a new one starts whenever one has ended, so that
+/// [`TRANSACTIONS`] are outstanding.
 fn durable(dir: &Path, count: usize) -> f64 {
     let syncer = Syncer::start(SYNC_THREADS).expect("threads");
     let partitions: Vec<_> =
@@ -212,6 +216,7 @@ fn durable(dir: &Path, count: usize) -> f64 {
             Arc::new(log)
         })
         .collect();
+
     let lead = |partition: &TopicPartition| {
         let number = partitions.iter().position(|own| own == partition);
         let log = number.map(|number| Arc::clone(&logs[number]));
@@ -222,6 +227,7 @@ fn durable(dir: &Path, count: usize) -> f64 {
         transaction_version: 0,
         partitions: partitions.clone(),
     };
+
     let transactions = (count / LOGS).max(2 * TRANSACTIONS);
     let mut outstanding = VecDeque::new();
     let mut begun = 0;
@@ -232,6 +238,8 @@ fn durable(dir: &Path, count: usize) -> f64 {
         begun += batch.len();
         let results = end_transactions(&batch, NOW_MS, lead, |_, _| {});
         outstanding.extend(results.into_iter().map(|result| result.ticket));
+
+        // The oldest transaction ends first, and its sync usually covers others.
         outstanding.pop_front().expect("one is outstanding").wait().expect("durable");
         done += 1;
         while outstanding.front().is_some_and(|ticket| ticket.status().is_some()) {

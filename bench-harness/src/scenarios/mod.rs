@@ -1,4 +1,7 @@
-//! The scenarios of `bench all`. To add one, declare its module and list it in `registry!`.
+//! The scenarios of `bench all`, one per file or directory. `queries` is a short example, and `replay` the main one.
+//!
+//! `engines`, `nodes`, `offsets_logs`, `raft_engine_peer` and `table_logs` are helpers that several scenarios share.
+//! To add a scenario, declare its module and list it in `registry!`.
 
 pub(crate) mod append;
 mod as_used;

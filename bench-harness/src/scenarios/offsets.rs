@@ -31,7 +31,7 @@ const LARGE_BATCH: u64 = 2048;
 
 /// One load in a fresh process.
 #[derive(Serialize, Deserialize)]
-struct Load {
+struct OffsetsLoad {
     seconds: f64,
     bytes: u64,
     records: u64,
@@ -40,7 +40,7 @@ struct Load {
     resident_bytes: u64,
 }
 
-impl Load {
+impl OffsetsLoad {
     fn rate(&self) -> f64 {
         self.bytes as f64 / self.seconds
     }
@@ -130,7 +130,7 @@ fn uncompacted(b: &mut Bench) -> Outcome {
     record_kafka(b, KAFKA, plain.path(), b.kafka_rounds())
 }
 
-fn record_memory(b: &mut Bench, load: &Load, suffix: &str) {
+fn record_memory(b: &mut Bench, load: &OffsetsLoad, suffix: &str) {
     for (case, bytes) in MEMORY_CASES.into_iter().zip([load.map_bytes, load.resident_bytes]) {
         b.record(format!("{case}{suffix}"), Unit::Bytes, bytes as f64);
     }
@@ -194,7 +194,7 @@ fn record_kafka(b: &mut Bench, case: &str, logs: &Path, brokers: usize) -> Outco
     Ok(())
 }
 
-fn load(b: &mut Bench, logs: &Path, threads: usize, cpu: CpuPath) -> Outcome<Load> {
+fn load(b: &mut Bench, logs: &Path, threads: usize, cpu: CpuPath) -> Outcome<OffsetsLoad> {
     b.cache(logs, Cache::Warm)?;
     let path = logs.to_str().ok_or("the data directory's path is not UTF-8")?;
     b.in_child(&[path, &threads.to_string(), cpu.name()])
@@ -205,7 +205,7 @@ fn child(arguments: &[String]) -> Outcome {
     let threads: NonZero<usize> = threads.parse()?;
     let mut loaded = redrive::replay(path)?.threads(threads).cpu(cpu.parse()?).run_offsets()?;
     let (map, stats) = loaded.partitions.remove(0).result?;
-    let load = Load {
+    let load = OffsetsLoad {
         seconds: loaded.elapsed.as_secs_f64(),
         bytes: stats.bytes,
         records: stats.records,

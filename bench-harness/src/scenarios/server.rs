@@ -39,17 +39,19 @@ fn run(b: &mut Bench) -> Outcome {
     let (_default, default) = start(b, &dir.path().join("default"), &[])?;
     let (_equal, equal) = start(b, &dir.path().join("equal"), &["--set", STATE_PARTITIONS])?;
     let mut loads = vec![
-        ("redrive", Load::new(equal, warm_up_step / 4)?),
-        ("redrive, 1 state partition", Load::new(default, warm_up_step / 4)?),
+        ("redrive", Clients::new(equal, warm_up_step / 4)?),
+        ("redrive, 1 state partition", Clients::new(default, warm_up_step / 4)?),
     ];
+
     let settings = [STATE_PARTITIONS, SYNC_EACH_APPEND, SHORT_BACKOFF];
     let kafka = b.kafka().map(|kafka| kafka.start(&dir.path().join("kafka"), &settings)).transpose()?;
     if let Some(kafka) = &kafka {
-        let mut load = Load::new(kafka.address().parse()?, warm_up_step)?;
+        let mut load = Clients::new(kafka.address().parse()?, warm_up_step)?;
         let seconds = load.warm_up_jit(kafka.pid(), warm_up_max, warm_up_step)?.as_secs();
         b.note(format!("Kafka warmed up for {seconds} s and {} commits.", load.commits));
         loads.push(("Kafka", load));
     }
+
     let jvm_time = |threads| kafka.as_ref().map_or(Duration::ZERO, |kafka| cpu_time(kafka.pid(), threads));
     let before = [JIT_THREADS, ""].map(jvm_time);
     let round_time = Duration::from_millis(b.size(50, 1000, 2000));
@@ -61,6 +63,7 @@ fn run(b: &mut Bench) -> Outcome {
             b.latencies(*name, latencies);
         }
     }
+
     if kafka.is_some() {
         let share = jvm_time(JIT_THREADS)
             .saturating_sub(before[0])
@@ -71,6 +74,7 @@ fn run(b: &mut Bench) -> Outcome {
             share * 100.0
         ));
     }
+
     for (name, load) in &mut loads {
         b.same_answer(format!("commits and readable records of {name}"), load.commits, load.read_back()?)?;
     }
@@ -101,6 +105,7 @@ pub(super) fn cpu_time(pid: u32, threads: &str) -> Duration {
     Duration::from_millis(10 * ticks.sum::<u64>())
 }
 
+/// Starts a single server on a free port, and returns its address once it listens.
 pub(super) fn start(b: &Bench, dir: &Path, flags: &[&str]) -> Outcome<(Process, SocketAddr)> {
     let mut command = b.child(&["--listen=127.0.0.1:0", "--log-level=warn", "--log-dir"]);
     let mut process = Process(command.arg(dir).args(flags).stdout(Stdio::piped()).spawn()?);
@@ -110,13 +115,13 @@ pub(super) fn start(b: &Bench, dir: &Path, flags: &[&str]) -> Outcome<(Process, 
 }
 
 /// The producers of one server.
-struct Load {
+struct Clients {
     client: Client,
     producers: Vec<Producer>,
     commits: usize,
 }
 
-impl Load {
+impl Clients {
     fn new(address: SocketAddr, warm_up: Duration) -> Outcome<Self> {
         let mut client = Client::new(&[address]);
         client.create_topic(TOPIC, PARTITIONS, 1, &[])?;
@@ -129,7 +134,7 @@ impl Load {
     }
 
     /// Runs until the JIT compiler is almost idle or `limit` has passed, and returns the time taken. The full load makes
-    /// methods hot, but starves the compiler on few processors. So it alternates with a light load, which keeps them queued.
+    /// methods hot, but starves the compiler on few processors. So the full load alternates with a light one, which keeps those methods queued for compilation.
     fn warm_up_jit(&mut self, pid: u32, limit: Duration, step: Duration) -> Outcome<Duration> {
         let started = Instant::now();
         let mut idle_steps = 0;

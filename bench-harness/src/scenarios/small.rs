@@ -25,7 +25,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const TRACED: &str = "trace=fsync,fdatasync,syncfs,sync,msync";
 
 #[derive(Serialize, Deserialize)]
-struct Case {
+struct SmallCase {
     dir: PathBuf,
     engine: EngineName,
     layout: Layout,
@@ -33,7 +33,7 @@ struct Case {
 
 /// The seconds of each step, and the bytes passed to write calls if the kernel counts them.
 #[derive(Serialize, Deserialize)]
-struct Measured {
+struct LifeCost {
     open: f64,
     write: f64,
     close: f64,
@@ -51,8 +51,11 @@ fn run(b: &mut Bench) -> Outcome {
         for topics in [1, many] {
             for &(engine_name, engine) in alternating(round, &engines) {
                 let dir = b.temp_dir()?;
-                let case =
-                    Case { dir: dir.path().join("store"), engine, layout: Layout { topics, partitions: 1 } };
+                let case = SmallCase {
+                    dir: dir.path().join("store"),
+                    engine,
+                    layout: Layout { topics, partitions: 1 },
+                };
                 let name = format!("{}, {engine_name}", counted(topics.into(), "topic"));
                 measure(b, &name, &case, can_trace)?;
             }
@@ -66,9 +69,9 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-fn measure(b: &mut Bench, name: &str, case: &Case, can_trace: bool) -> Outcome {
+fn measure(b: &mut Bench, name: &str, case: &SmallCase, can_trace: bool) -> Outcome {
     let case = serde_json::to_string(case)?;
-    let first: Measured = b.in_child(&[&case, "first"])?;
+    let first: LifeCost = b.in_child(&[&case, "first"])?;
     b.record(
         format!("{name}, create, write and close"),
         Unit::Seconds,
@@ -76,7 +79,7 @@ fn measure(b: &mut Bench, name: &str, case: &Case, can_trace: bool) -> Outcome {
     );
 
     finish_writeback(b)?;
-    let Measured { open, write, close, written_bytes } = b.in_child(&[&case, "second"])?;
+    let LifeCost { open, write, close, written_bytes } = b.in_child(&[&case, "second"])?;
     b.record(format!("{name}, reopen, write and close"), Unit::Seconds, open + write + close);
     b.record(format!("{name}, reopen"), Unit::Seconds, open);
     b.record(format!("{name}, write and read"), Unit::Seconds, write);
@@ -104,10 +107,10 @@ fn count_syncs(b: &Bench, command: &Command) -> Outcome<usize> {
         .count())
 }
 
-/// Takes a [`Case`] as JSON, and the value to write.
+/// Takes a [`SmallCase`] as JSON, and the value to write.
 fn child(arguments: &[String]) -> Outcome {
     let [case, value] = arguments else { return Err("expected a case and a value".into()) };
-    let Case { dir, engine, layout } = serde_json::from_str(case)?;
+    let SmallCase { dir, engine, layout } = serde_json::from_str(case)?;
     let written_before = written_bytes();
     let (engine, open) = timed(|| engines::open(engine, &dir, layout));
     let engine = engine?;
@@ -116,6 +119,6 @@ fn child(arguments: &[String]) -> Outcome {
     let (closed, close) = timed(|| engine.close());
     closed?;
     let written_bytes = written_bytes().zip(written_before).map(|(after, before)| after - before);
-    println!("{}", serde_json::to_string(&Measured { open, write, close, written_bytes })?);
+    println!("{}", serde_json::to_string(&LifeCost { open, write, close, written_bytes })?);
     Ok(())
 }

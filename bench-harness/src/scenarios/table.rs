@@ -28,7 +28,7 @@ const CHECKPOINT: &str = "redrive-table-checkpoint";
 
 /// What a fresh process measured.
 #[derive(Serialize, Deserialize)]
-struct Measured {
+struct PassCost {
     seconds: f64,
     /// The time to count the keys afterwards.
     count_seconds: f64,
@@ -53,8 +53,8 @@ fn run(b: &mut Bench) -> Outcome {
 }
 
 /// Runs [`child`], and checks its count.
-fn measure(b: &Bench, dir: &Path, what: &str, count: u64) -> Outcome<Measured> {
-    let measured: Measured = b.in_child(&[what, &dir.to_string_lossy()])?;
+fn measure(b: &Bench, dir: &Path, what: &str, count: u64) -> Outcome<PassCost> {
+    let measured: PassCost = b.in_child(&[what, &dir.to_string_lossy()])?;
     b.same_answer(format!("the count of {what:?}"), measured.count, count)?;
     Ok(measured)
 }
@@ -66,7 +66,7 @@ fn measure_both(
     dir: &Path,
     [first, second]: [&str; 2],
     count: u64,
-) -> Outcome<(Measured, Measured)> {
+) -> Outcome<(PassCost, PassCost)> {
     let (first, second) =
         alternate(round, || measure(b, dir, first, count), || measure(b, dir, second, count));
     Ok((first?, second?))
@@ -207,6 +207,7 @@ fn commits(b: &mut Bench) -> Outcome {
             let table = (case != CASES[0]).then(|| topic.table()).transpose()?;
             writers.push((case, store.producer("writer")?, topic, table, 0.0));
         }
+
         for turn in 0..turns {
             for (case, producer, topic, table, total) in alternating(round, &mut writers) {
                 let commit = |number: u64| -> Outcome {
@@ -223,6 +224,7 @@ fn commits(b: &mut Bench) -> Outcome {
                 *total += seconds;
             }
         }
+
         let commits = turns * commits_per_turn;
         for (case, _, _, table, total) in writers {
             if let Some(table) = table {
@@ -261,13 +263,13 @@ fn child(arguments: &[String]) -> Outcome {
 }
 
 /// Times work that returns a count.
-fn pass(work: impl FnOnce() -> Outcome<u64>) -> Outcome<Measured> {
+fn pass(work: impl FnOnce() -> Outcome<u64>) -> Outcome<PassCost> {
     let before = anonymous_bytes()?;
     let (count, seconds) = timed(work);
-    Ok(Measured { seconds, count_seconds: 0.0, bytes: (anonymous_bytes()? - before).max(0.0), count: count? })
+    Ok(PassCost { seconds, count_seconds: 0.0, bytes: (anonymous_bytes()? - before).max(0.0), count: count? })
 }
 
-fn load_table(topic: &Topic, options: TableOptions) -> Outcome<Measured> {
+fn load_table(topic: &Topic, options: TableOptions) -> Outcome<PassCost> {
     let mut loaded = None;
     let measured = pass(|| {
         loaded.insert(topic.table_with(options)?).get(key(0))?.ok_or("the first key is missing")?;
@@ -275,10 +277,10 @@ fn load_table(topic: &Topic, options: TableOptions) -> Outcome<Measured> {
     })?;
     let table = loaded.ok_or("no table was loaded")?;
     let (count, count_seconds) = timed(|| table.len());
-    Ok(Measured { count: count? as u64, count_seconds, ..measured })
+    Ok(PassCost { count: count? as u64, count_seconds, ..measured })
 }
 
-fn load_map(topic: &Topic) -> Outcome<Measured> {
+fn load_map(topic: &Topic) -> Outcome<PassCost> {
     let mut map = HashMap::new();
     let measured = pass(|| {
         for record in topic.read_committed(0, ..)? {

@@ -73,7 +73,7 @@ pub struct Options {
     pub(crate) shared: PathBuf,
     /// The directory for this scenario's temporary files.
     pub(crate) scratch: PathBuf,
-    /// The same in tmpfs.
+    /// The directory for this scenario's temporary files in tmpfs, if the machine has one.
     pub(crate) memory: Option<PathBuf>,
     /// The hardware and build, at the start of the scenario.
     pub(crate) machine: Facts,
@@ -200,6 +200,7 @@ impl Bench {
         }
         let case = &mut cases[index];
         self.recorded.push(case.name.clone());
+
         let invalid =
             self.invalid.take().or_else(|| (!value.is_finite()).then(|| format!("measured {value}")));
         case.invalid.extend(invalid.map(|reason| (case.samples.len(), reason)));
@@ -300,10 +301,13 @@ impl Bench {
         Ok(serde_json::from_slice(&stdout_of(&mut self.child(arguments))?)?)
     }
 
+    /// Returns the results, without the ratios of cases that were never recorded.
     pub(crate) fn finish(self) -> Results {
         let mut results = self.results;
         let mut ratios = std::mem::take(&mut results.ratios);
         ratios.retain(|ratio| results.case(&ratio.case).and(results.case(&ratio.baseline)).is_some());
+
+        // Two cases ran one after the other if every sample of one precedes every sample of the other.
         let first = |case: &String| self.recorded.iter().position(|name| name == case);
         let last = |case: &String| self.recorded.iter().rposition(|name| name == case);
         for ratio in &mut ratios {
@@ -313,6 +317,7 @@ impl Bench {
                 is_repeated && (last(case) < first(baseline) || last(baseline) < first(case));
         }
         results.ratios = ratios;
+
         results.latencies.extend(self.histograms.into_iter().map(|(name, histogram)| Latency {
             name,
             count: histogram.len(),

@@ -28,8 +28,9 @@ pub struct Runner {
     interrupts: Receiver<()>,
 }
 
+/// Returns the signals that end a run.
 fn interrupts() -> SigSet {
-    // A blocked signal arrives even if `nohup` has ignored it. SIGHUP is the lowest bit of the mask.
+    // A blocked signal arrives even if `nohup` has ignored it, so an ignored SIGHUP is left out. It is the lowest bit of the mask.
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -47,6 +48,7 @@ impl Runner {
             TempDir::with_prefix_in("run-", &data).map_err(BenchError::io("create a directory in", &data))?;
         options.datasets = if keeps_datasets { data } else { root.path().join("datasets") };
         options.shared = root.path().to_owned();
+
         let (sender, receiver) = mpsc::channel();
         interrupts().thread_block()?;
         thread::spawn(move || while interrupts().wait().is_ok() && sender.send(()).is_ok() {});
@@ -99,11 +101,13 @@ impl Runner {
             // The datasets of earlier scenarios can be generated again.
             let _ = fs::remove_dir_all(self.root.path().join("datasets"));
         }
+
         let scratch = TempDir::with_prefix_in(benchmark.name, &self.root)?;
         let tmpfs = TempDir::with_prefix_in("redrive-bench-", "/dev/shm").ok();
         let memory = tmpfs.as_ref().map(|dir| dir.path().to_owned());
         let machine = facts::Facts::here(scratch.path());
         let options = Options { memory, machine, scratch: scratch.path().to_owned(), ..self.options.clone() };
+
         let started = Instant::now();
         let mut child = Command::new(&options.program)
             .args(["scenario", benchmark.name, &serde_json::to_string(&options)?])
@@ -111,6 +115,7 @@ impl Runner {
             .stdin(Stdio::piped())
             .spawn()
             .map_err(BenchError::io("start", &options.program))?;
+
         let ending = loop {
             // Notices the end of a short scenario soon, and seldom disturbs a long one.
             let pause = (started.elapsed() / 20).clamp(Duration::from_millis(2), Duration::from_millis(100));
@@ -123,10 +128,12 @@ impl Runner {
             }
             progress(started.elapsed());
         };
-        // Fails if the group has no process left.
+
+        // This also ends the brokers and servers of the scenario. It fails if the group has no process left.
         let _ = killpg(Pid::from_raw(child.id().try_into()?), Signal::SIGKILL);
         child.wait()?;
         let ending = ending.ok_or("interrupted")?;
+
         let mut results = Results::read(&scratch.path().join(RESULT_FILE)).unwrap_or_else(|_| {
             let mut failed = Bench::new(benchmark.name, options).finish();
             failed.error = Some(ending);
@@ -147,6 +154,7 @@ pub fn run_scenario_process(benchmark: &Benchmark, options: &str) -> Outcome {
     thread::spawn(move || {
         io::copy(&mut io::stdin(), &mut io::sink()).map(|_| killpg(group, Signal::SIGKILL))
     });
+
     let options: Options = serde_json::from_str(options)?;
     let path = options.scratch.join(RESULT_FILE);
     let mut bench = Bench::new(benchmark.name, options);

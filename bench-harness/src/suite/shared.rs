@@ -133,15 +133,19 @@ impl Bench {
     /// Returns Kafka's loads of a dataset, or none if Kafka is skipped. They are measured once per run.
     pub(crate) fn kafka_loads(&mut self, data: &Dataset) -> Outcome<Vec<KafkaLoad>> {
         let Some(kafka) = self.kafka() else { return Ok(Vec::new()) };
+
+        // Scenarios run in separate processes, so they share the loads through a file.
         let path =
             self.options.shared.join(data::hex(&Sha256::digest(data.root.as_os_str().as_encoded_bytes())));
         if let Ok(json) = fs::read(&path) {
             return Ok(serde_json::from_slice(&json)?);
         }
+
         if facts::free_bytes(&self.options.scratch) < data.bytes + data.bytes / 10 {
             self.skip("Kafka", "there is no disk space under --data for its copy of the log");
             return Ok(Vec::new());
         }
+
         let mut loads = Vec::new();
         let starts = self.options.broker_starts.map_or(self.kafka_rounds(), |starts| starts.get() as usize);
         if starts < self.kafka_rounds() {
@@ -157,6 +161,7 @@ impl Bench {
             }
             loads.push(KafkaLoad { first, warm });
         }
+
         fs::write(&path, serde_json::to_vec(&loads)?).map_err(BenchError::io("write", &path))?;
         Ok(loads)
     }

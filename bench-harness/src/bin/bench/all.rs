@@ -96,47 +96,15 @@ pub(crate) fn run(
     cache: &Path,
 ) -> Outcome<ExitCode> {
     let data = flags.data.clone().unwrap_or_else(|| cache.join("bench-data"));
-    let peer = flags.against.as_deref().unwrap_or(if flags.smoke { "none" } else { default_peer });
-    let mut options = Options::default();
-    options.size = if flags.smoke {
-        Size::Smoke
-    } else if flags.full {
-        Size::Full
-    } else {
-        Size::Default
-    };
-    options.rounds = flags.rounds;
-    options.broker_starts = (selection.is_for_headlines && !flags.full).then_some(NonZero::<u32>::MIN);
-    options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
-    options.program = std::env::current_exe()?;
-    options.cache = cache.to_owned();
-    let requested = selection.steady.requested_time().saturating_mul(flags.rounds.map_or(1, NonZero::get));
-    let timeout = Duration::from_secs(flags.timeout).saturating_add(requested);
-    options.steady = selection.steady;
-    let mut chosen = selection.only;
-    if chosen.is_empty() {
-        if selection.binaries.is_empty() {
-            let is_extra = |name| selection.extra && name != BINARIES;
-            chosen.extend(ALL.iter().filter(|one| PUBLISHED.contains(&one.name) || is_extra(one.name)));
-        } else {
-            chosen.push(find(BINARIES)?);
-        }
-    }
-    chosen.retain(|benchmark| selection.skip.iter().all(|skipped| skipped.name != benchmark.name));
+    let chosen = selection.scenarios()?;
+    let mut options = options(&flags, &selection, default_peer, cache)?;
     if let Some(log_dir) = &selection.log_dir {
         options.log_dir = Some(read_only(log_dir, flags.out.iter().chain([&data]))?);
-        chosen = vec![find("replay")?];
     }
-    if let [old, new] = &selection.binaries[..] {
-        if chosen.iter().any(|benchmark| ![BINARIES, AS_USED].contains(&benchmark.name)) {
-            let message = format!("with --binaries, --only takes {BINARIES} or {AS_USED}\n");
-            clap::Error::raw(ErrorKind::ArgumentConflict, message).exit();
-        }
-        options.binaries = Some([executable(old)?, executable(new)?]);
-    }
-    if chosen.is_empty() {
-        return Err("--skip leaves no scenario to run".into());
-    }
+    let requested = selection.steady.requested_time().saturating_mul(flags.rounds.map_or(1, NonZero::get));
+    let timeout = Duration::from_secs(flags.timeout).saturating_add(requested);
+
+    // Everything that could refuse the run is checked before the first measurement.
     if let Some(out) = &flags.out {
         chosen.iter().try_for_each(|benchmark| check_replaceable(out, benchmark, options.size_name()))?;
         let writable = fs::create_dir_all(out).and_then(|()| tempfile::tempfile_in(out));
@@ -149,25 +117,87 @@ pub(crate) fn run(
     if !shortages.is_empty() {
         return Err(shortages.join("\n").into());
     }
+
     let all = measure(&runner, &chosen, &flags, timeout, selection.is_for_headlines)?;
-    if flags.targets {
-        println!("{}", report::targets(&all));
+    print_summary(&all, &flags, selection.is_for_headlines)?;
+    Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
+}
+
+impl Selection {
+    /// Returns the scenarios to run, in their order.
+    fn scenarios(&self) -> Outcome<Vec<&'static Benchmark>> {
+        let mut chosen = if self.log_dir.is_some() {
+            vec![find("replay")?]
+        } else if !self.only.is_empty() {
+            self.only.clone()
+        } else if !self.binaries.is_empty() {
+            vec![find(BINARIES)?]
+        } else {
+            let is_extra = |name| self.extra && name != BINARIES;
+            ALL.iter().filter(|one| PUBLISHED.contains(&one.name) || is_extra(one.name)).collect()
+        };
+        chosen.retain(|benchmark| self.skip.iter().all(|skipped| skipped.name != benchmark.name));
+
+        let takes_binaries = |benchmark: &&Benchmark| [BINARIES, AS_USED].contains(&benchmark.name);
+        if !self.binaries.is_empty() && !chosen.iter().all(takes_binaries) {
+            let message = format!("with --binaries, --only takes {BINARIES} or {AS_USED}\n");
+            clap::Error::raw(ErrorKind::ArgumentConflict, message).exit();
+        }
+        if chosen.is_empty() {
+            return Err("--skip leaves no scenario to run".into());
+        }
+        Ok(chosen)
     }
+}
+
+/// Translates the flags into the settings that every scenario gets.
+fn options(flags: &SuiteFlags, selection: &Selection, default_peer: &str, cache: &Path) -> Outcome<Options> {
+    let mut options = Options::default();
+    options.size = if flags.smoke {
+        Size::Smoke
+    } else if flags.full {
+        Size::Full
+    } else {
+        Size::Default
+    };
+    options.rounds = flags.rounds;
+    options.steady = selection.steady.clone();
+
+    let peer = flags.against.as_deref().unwrap_or(if flags.smoke { "none" } else { default_peer });
+    options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
+    options.broker_starts = (selection.is_for_headlines && !flags.full).then_some(NonZero::<u32>::MIN);
+
+    options.program = std::env::current_exe()?;
+    options.cache = cache.to_owned();
+    if let [old, new] = &selection.binaries[..] {
+        options.binaries = Some([executable(old)?, executable(new)?]);
+    }
+    Ok(options)
+}
+
+/// Prints what follows the last scenario, and writes the report.
+fn print_summary(all: &[Results], flags: &SuiteFlags, is_for_headlines: bool) -> Outcome {
+    if flags.targets {
+        println!("{}", report::targets(all));
+    }
+
     // The table of headlines is alone on standard output.
-    let tell = |line: &str| if selection.is_for_headlines { eprintln!("{line}") } else { println!("{line}") };
-    tell(&times(&all));
-    for line in report::summary(&all).into_iter().chain(report::noise(&all)) {
+    let tell = |line: &str| if is_for_headlines { eprintln!("{line}") } else { println!("{line}") };
+    tell(&times(all));
+    for line in report::summary(all).into_iter().chain(report::noise(all)) {
         tell(&line);
     }
     if let Some(out) = &flags.out {
         tell(&format!("Report: {}", report::write_html(out)?.display()));
     }
-    if selection.is_for_headlines {
-        println!("{}", report::headlines(&all)?);
+
+    if is_for_headlines {
+        println!("{}", report::headlines(all)?);
     }
-    Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
+    Ok(())
 }
 
+/// Runs the scenarios in turn, and saves each result at once.
 fn measure(
     runner: &Runner,
     chosen: &[&Benchmark],

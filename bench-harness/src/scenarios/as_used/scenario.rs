@@ -27,7 +27,7 @@ const IO_MODES: [(&str, &[&str]); 3] =
 type Side<'a> = (Program<'a>, &'static str);
 
 /// One measurement of a round.
-enum Step<'a> {
+enum Measurement<'a> {
     PlainRead,
     Command(Task, Side<'a>),
 }
@@ -77,20 +77,20 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
     }
 
     let plain_read = format!("{}, plain read", workload.name());
-    let mut steps = vec![Step::PlainRead];
+    let mut steps = vec![Measurement::PlainRead];
     for &task in &tasks {
-        steps.extend(sides.iter().map(|&side| Step::Command(task, side)));
+        steps.extend(sides.iter().map(|&side| Measurement::Command(task, side)));
     }
     for round in b.rounds_within(0) {
         for step in alternating(round, &steps) {
             log.warm(b)?;
             match *step {
-                Step::PlainRead => {
+                Measurement::PlainRead => {
                     let (bytes, seconds) = timed(|| read::buffered(&log.segments, b.threads()));
                     b.same_answer(format!("the bytes of \"{plain_read}\""), bytes?, log.totals.bytes)?;
                     b.record(&plain_read, Unit::Seconds, seconds);
                 }
-                Step::Command(task, (program, suffix)) => {
+                Measurement::Command(task, (program, suffix)) => {
                     let seconds = program.time(b, log, task, &[])?;
                     b.record(case_name(workload, task) + suffix, Unit::Seconds, seconds);
                 }

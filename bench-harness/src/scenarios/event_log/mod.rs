@@ -1,4 +1,6 @@
 //! An application reads its own event log: whole, in pages, at random offsets and as a table.
+//!
+//! `events` defines the records and the reads, `stores` writes them to redrive in several shapes, and `peers` to the other engines.
 
 mod events;
 #[cfg(feature = "peers")]
@@ -43,7 +45,7 @@ const FLOORS: [(&str, Floor); 2] =
     [(COUNTING_FLOOR, floors::counted_records), ("borrowing loop", floors::borrowed_records)];
 
 /// Records one round of some cases.
-type Step<'a> = Box<dyn Fn(&mut Bench) -> Outcome + 'a>;
+type CaseGroup<'a> = Box<dyn Fn(&mut Bench) -> Outcome + 'a>;
 
 fn run(b: &mut Bench) -> Outcome {
     let records = b.size(1000, 500_000, 2_000_000);
@@ -59,7 +61,7 @@ fn run(b: &mut Bench) -> Outcome {
     b.cost("commits of 1, replay", format!("commits of 1, {COUNTING_FLOOR}")).required(1.2).goal(1.0);
     b.cost("commits of 10, replay", format!("commits of 10, {COUNTING_FLOOR}")).required(1.15).goal(0.9);
 
-    let mut steps: Vec<Step<'_>> = Vec::new();
+    let mut steps: Vec<CaseGroup<'_>> = Vec::new();
     for ((name, shape), dir) in SHAPES.into_iter().zip(&dirs) {
         let dir = dir.path();
         if shape.suits_a_bare_loop() {

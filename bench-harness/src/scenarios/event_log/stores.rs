@@ -39,6 +39,7 @@ impl Shape {
             let topic = store.topic(TOPIC, TopicConfig::partitions(1).set("compression.type", codec))?;
             Outcome::Ok((store, topic))
         };
+
         match self {
             Self::Appends => {
                 let (store, topic) = open("producer")?;
@@ -72,12 +73,15 @@ fn write_interleaved(dir: &Path, records: u64) -> Outcome {
     let log = logs::open(dir, &format!("{TOPIC}-0"), true);
     let mut committed = 0;
     let mut round = 0;
+
     while committed < records {
+        // In each turn, every producer appends one record. The last turn has their markers.
         for turn in 0..=TRANSACTION_RECORDS {
             for producer in 0..PRODUCERS {
                 let commits = !(round + producer).is_multiple_of(10);
                 let mut batch = BatchBuilder::new(log.log_end_offset());
                 batch.leader_epoch(0).transactional();
+
                 if turn == TRANSACTION_RECORDS {
                     let marker = EndTransactionMarker { committed: commits, coordinator_epoch: 0 };
                     batch

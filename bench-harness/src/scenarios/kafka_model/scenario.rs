@@ -30,7 +30,7 @@ const TERMS: [&str; 5] = ["records", "bytes", "topicPartitions", "ids", "liveTop
 
 /// An estimated or observed load in `profile.json`.
 #[derive(Deserialize)]
-struct Load {
+struct PartitionLoad {
     partition: usize,
     seconds: f64,
     ids: Option<u64>,
@@ -63,7 +63,7 @@ fn run(b: &mut Bench) -> Outcome {
         return Ok(());
     }
     let name = format!("all five in {SMALL_HEAP_MIB} MiB");
-    let total = |loads: Vec<Load>| loads.iter().map(|load| load.seconds).sum();
+    let total = |loads: Vec<PartitionLoad>| loads.iter().map(|load| load.seconds).sum();
     let estimated = total(estimate(b, logs.path(), SMALL_HEAP_MIB)?);
     let mut observed = Vec::new();
     for _ in 0..b.kafka_rounds() {
@@ -120,17 +120,23 @@ fn write(b: &Bench, shapes: &[(&str, Shape)]) -> Outcome<TempDir> {
 }
 
 /// Runs `redrive profile` and returns the loads at a JSON pointer.
-fn profile(b: &Bench, args: [&OsStr; 2], pointer: &str) -> Outcome<Vec<Load>> {
+fn profile(b: &Bench, args: [&OsStr; 2], pointer: &str) -> Outcome<Vec<PartitionLoad>> {
     let stdout = stdout_of(b.redrive().args(["profile", "--runs=0", "--format=json"]).args(args))?;
     Ok(Vec::deserialize(serde_json::from_slice::<Value>(&stdout)?.pointer(pointer).ok_or(pointer)?)?)
 }
 
-fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<Load>> {
+fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<PartitionLoad>> {
     profile(b, [format!("--broker-heap={heap_mib}M").as_ref(), logs.as_ref()], "/kafka/brokers/0/partitions")
 }
 
 /// Has a new broker load a copy of the logs. Returns the loads in the order in which they ran.
-fn observe(b: &Bench, kafka: &Kafka, logs: &Path, heap_mib: u64, expected: &[Load]) -> Outcome<Vec<Load>> {
+fn observe(
+    b: &Bench,
+    kafka: &Kafka,
+    logs: &Path,
+    heap_mib: u64,
+    expected: &[PartitionLoad],
+) -> Outcome<Vec<PartitionLoad>> {
     let dir = b.temp_dir()?;
     let kafka = kafka.clone().with_jvm(Jvm::Production { heap_mib });
     let mut settings = QUIET.map(String::from).to_vec();

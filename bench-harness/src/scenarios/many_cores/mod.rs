@@ -1,4 +1,6 @@
 //! A simulation of replay on more cores than the machine has.
+//!
+//! `trace` records the CPU time of each task of a real load, and `simulation` schedules those tasks on any number of cores.
 
 mod simulation;
 mod trace;
@@ -43,12 +45,15 @@ fn run(b: &mut Bench) -> Outcome {
         ("one partition", b.dataset(Writer::Distinct, ids, 1)?.root),
         ("one partition with half the bytes", skewed.path().to_owned()),
     ];
+
     for (shape, root) in &shapes {
         for _ in b.rounds() {
             b.cache(root, Cache::Warm)?;
             let load = |b: &Bench, threads: usize| {
                 b.in_child::<Times>(&[&root.to_string_lossy(), &threads.to_string()])
             };
+
+            // The simulation of this machine is checked against the load that it was traced from.
             let one = load(b, 1)?;
             let real = load(b, b.threads().get())?;
             let [simulated, measured] =
@@ -57,6 +62,7 @@ fn run(b: &mut Bench) -> Outcome {
             b.record(&measured, Unit::Seconds, real.measured);
             b.cost(measured, simulated).required(1.15).goal(1.05);
             b.record(format!("{shape}, work of one thread"), Unit::Seconds, one.work);
+
             for cores in [16, 64] {
                 let Times { simulated, work, .. } = load(b, cores)?;
                 let [case, ideal, total] =
@@ -74,7 +80,7 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Links the partitions of a dataset into `to`; with `number`, its only partition under that number.
+/// Hard-links the partitions of a dataset into `to`. If `number` is given, the dataset has one partition, which gets that number.
 fn link(from: &Path, to: &Path, number: Option<u32>) -> Outcome {
     for file in files_below(from)? {
         let Some((partition, name)) = file.strip_prefix(from)?.to_str().and_then(|path| path.split_once('/'))

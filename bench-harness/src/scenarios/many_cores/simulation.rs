@@ -35,7 +35,7 @@ pub(super) struct Partition {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Load {
+pub(super) struct TracedLoad {
     /// The time before the workers start, without the listings.
     pub(super) serial: f64,
     pub(super) listings: Vec<f64>,
@@ -56,15 +56,16 @@ struct Core {
     partition: usize,
     task: Option<Task>,
     steps: VecDeque<Step>,
-    /// The pieces that it has handed out and no core has taken, and when the last taken one ends.
+    /// The pieces of work that this core has offered, and that no core has taken yet.
     pieces: Vec<f64>,
+    /// When the last piece that another core has taken ends.
     pieces_end: f64,
-    /// How long it has waited for its turn.
+    /// How long this core has waited for its turn.
     waited: f64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Progress {
+struct PartitionProgress {
     is_open: bool,
     claimed: usize,
     done: usize,
@@ -77,24 +78,26 @@ struct Progress {
 
 struct Simulation<'a> {
     partitions: &'a [Partition],
-    progress: Vec<Progress>,
+    progress: Vec<PartitionProgress>,
     cores: Vec<Core>,
     claimed: usize,
     finished: usize,
 }
 
-impl Load {
+impl TracedLoad {
     /// The time until the last partition is finished.
     pub(super) fn seconds_on(&self, cores: usize) -> f64 {
+        // Each listing goes to the thread that is free first.
         let mut listers = vec![0.0_f64; cores.min(self.listings.len() / LISTINGS_PER_THREAD).max(1)];
         for seconds in &self.listings {
             listers.sort_by(f64::total_cmp);
             listers[0] += seconds;
         }
         let mut now = self.serial + listers.into_iter().fold(0.0, f64::max);
-        let progress = |partition: &Partition| Progress {
+
+        let progress = |partition: &Partition| PartitionProgress {
             turns: vec![false; partition.chunks.len()],
-            ..Progress::default()
+            ..PartitionProgress::default()
         };
         let mut simulation = Simulation {
             partitions: &self.partitions,
@@ -103,6 +106,8 @@ impl Load {
             claimed: 0,
             finished: 0,
         };
+
+        // The core whose clock is earliest takes the next step.
         while simulation.finished < self.partitions.len() {
             let by_time = |one: &usize, other: &usize| {
                 simulation.cores[*one].now.total_cmp(&simulation.cores[*other].now)
@@ -116,9 +121,12 @@ impl Load {
 }
 
 impl Simulation<'_> {
+    /// Lets a core take one step of its task.
     fn advance(&mut self, number: usize) {
         let core = &mut self.cores[number];
         let progress = &mut self.progress[core.partition];
+
+        // A core that has offered pieces works on them too, and then waits for its helpers.
         if let Some(seconds) = core.pieces.pop() {
             core.now += seconds;
             return;
@@ -127,6 +135,8 @@ impl Simulation<'_> {
             core.now = core.pieces_end;
             return;
         }
+
+        // A step that must wait returns early, and so stays at the front.
         match core.steps.front_mut() {
             None => return self.next_task(number),
             Some(Step::Run(seconds)) => core.now += *seconds,
@@ -168,7 +178,8 @@ impl Simulation<'_> {
         self.cores[number].now += piece.unwrap_or(POLL);
     }
 
-    /// A core works through its own partition, claims the next, and then helps with the latest.
+    /// Ends a core's task and picks its next. A core works through its own partition and then claims a new one. Once all are claimed,
+    /// it helps with the last partition that has chunks left.
     fn next_task(&mut self, number: usize) {
         let Core { partition: own, task: done, .. } = self.cores[number];
         match done {
@@ -180,6 +191,7 @@ impl Simulation<'_> {
             Some(Task::Finish) => self.finished += 1,
             None => {}
         }
+
         let has_chunks =
             |partition: usize| self.progress[partition].claimed < self.partitions[partition].chunks.len();
         let is_at_work = matches!(done, Some(Task::Open | Task::Chunk(_)));
@@ -201,6 +213,7 @@ impl Simulation<'_> {
                 None => return self.help(number),
             }
         };
+
         let steps = match task {
             Task::Open => &self.partitions[partition].open,
             Task::Chunk(chunk) => {
@@ -225,7 +238,8 @@ mod tests {
     fn on_four_cores(chunks: &[&[Step]]) -> f64 {
         let chunks = chunks.iter().enumerate().map(|(number, steps)| (number == 0, steps.to_vec())).collect();
         let partition = Partition { open: vec![Run(0.001)], chunks, finish: vec![Run(0.002)] };
-        (Load { partitions: vec![partition], ..Load::default() }.seconds_on(4) * 1000.0).round() - 3.0
+        (TracedLoad { partitions: vec![partition], ..TracedLoad::default() }.seconds_on(4) * 1000.0).round()
+            - 3.0
     }
 
     #[test]
@@ -245,7 +259,7 @@ mod tests {
         let chunks =
             vec![(true, vec![Run(1.0), AwaitTurn, Apply(2.0), Lock, Pieces(vec![4.0, 8.0]), Unlock])];
         let partition = Partition { open: vec![Run(16.0)], chunks, finish: vec![Run(32.0)] };
-        let load = Load { serial: 64.0, listings: vec![128.0; 2], partitions: vec![partition; 2] };
+        let load = TracedLoad { serial: 64.0, listings: vec![128.0; 2], partitions: vec![partition; 2] };
         assert_eq!(load.seconds_on(1), 2.0 * 63.0 + 64.0 + 256.0);
     }
 }

@@ -10,7 +10,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-use super::simulation::{Load, Partition, Step};
+use super::simulation::{Partition, Step, TracedLoad};
 use crate::suite::Outcome;
 
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ impl Trace {
     }
 
     /// The tasks so far. `opening` is the serial time before the first span.
-    pub(super) fn load(&self, opening: f64) -> Outcome<Load> {
+    pub(super) fn load(&self, opening: f64) -> Outcome<TracedLoad> {
         let spans = self.spans();
         let named = |name| spans.iter().filter(move |span| span.name == name);
         let expected = ["prepare", "list", "open", "chunk", "turn", "apply", "finish"];
@@ -98,7 +98,7 @@ impl Trace {
             }
         };
 
-        Ok(Load {
+        Ok(TracedLoad {
             serial: opening + named("prepare").map(|span| span.seconds).sum::<f64>(),
             listings: named("list").map(|span| span.seconds).collect(),
             partitions: named("open").map(partition).collect(),

@@ -40,7 +40,7 @@ pub(super) struct Life {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Measured {
+pub(super) struct SteadyFigures {
     pub(super) commits: Latencies,
     pub(super) gets: Latencies,
     pub(super) get_cpu_max: Duration,
@@ -64,7 +64,7 @@ pub(super) fn child(arguments: &[String]) -> Outcome {
 
 impl Life {
     /// Runs the workload in a new process. Also returns the number of commits acknowledged before the kill.
-    pub(super) fn spawn(&self, b: &Bench) -> Outcome<(Measured, u64)> {
+    pub(super) fn spawn(&self, b: &Bench) -> Outcome<(SteadyFigures, u64)> {
         let output = b.child(&[&serde_json::to_string(self)?]).output()?;
         let is_killed = output.status.signal() == Some(Signal::SIGKILL as i32);
         match String::from_utf8(output.stdout)?.trim().split_once('\n') {
@@ -108,7 +108,7 @@ impl Life {
         Ok(())
     }
 
-    fn measure(&self, engine: &dyn Engine, model: &Model, own_heap: f64) -> Outcome<Measured> {
+    fn measure(&self, engine: &dyn Engine, model: &Model, own_heap: f64) -> Outcome<SteadyFigures> {
         let written_before = written_bytes();
         let storage_before = storage_written_bytes();
         let reads_before = self.eviction_period.map(|_| StorageReads::now(&self.dir)).transpose()?;
@@ -135,7 +135,7 @@ impl Life {
                 Some(before) => Some(StorageReads::now(&self.dir)?.since(before)),
                 None => None,
             };
-            Ok(Measured {
+            Ok(SteadyFigures {
                 reads,
                 commits,
                 gets,
@@ -168,7 +168,7 @@ impl Life {
         Ok((latencies, cpu_max))
     }
 
-    fn reply_and_die(&self, model: &Model, measured: &Measured) -> Outcome {
+    fn reply_and_die(&self, model: &Model, measured: &SteadyFigures) -> Outcome {
         println!("{}", serde_json::to_string(measured)?);
 
         let longest_delay = (self.length / 10).min(Duration::from_secs(15));

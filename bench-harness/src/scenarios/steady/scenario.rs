@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redrive_tools::text::counted;
 
-use super::life::{GET_PERIOD, Life, Measured, child};
+use super::life::{GET_PERIOD, Life, SteadyFigures, child};
 use super::model::Workload;
 use crate::scenarios::engines::NEEDS_PEERS;
 use crate::scenarios::nodes::finish_writeback;
@@ -139,7 +139,7 @@ fn measure(b: &mut Bench, life: &Life) -> Outcome {
     Ok(())
 }
 
-fn record_writes(b: &mut Bench, life: &Life, measured: &Measured) {
+fn record_writes(b: &mut Bench, life: &Life, measured: &SteadyFigures) {
     let name = name(life);
     let committed = life.workload.bytes(measured.commits.histogram().len() * life.workload.commit_records);
     b.record(format!("{name}, write rate"), Unit::BytesPerSecond, committed / life.length.as_secs_f64());
@@ -154,7 +154,7 @@ fn record_writes(b: &mut Bench, life: &Life, measured: &Measured) {
     }
 }
 
-fn record_resources(b: &mut Bench, life: &Life, Measured { resources, .. }: &Measured) {
+fn record_resources(b: &mut Bench, life: &Life, SteadyFigures { resources, .. }: &SteadyFigures) {
     let name = name(life);
     let peak = |points: &[(f64, f64)]| points.iter().map(|(_, value)| *value).fold(0.0, f64::max);
     let live_bytes = life.workload.bytes(life.workload.keys);
@@ -170,7 +170,7 @@ fn record_resources(b: &mut Bench, life: &Life, Measured { resources, .. }: &Mea
     }
 }
 
-fn record_latencies(b: &mut Bench, life: &Life, measured: &Measured) {
+fn record_latencies(b: &mut Bench, life: &Life, measured: &SteadyFigures) {
     let name = name(life);
     for (request, latencies, period) in
         [("commit", &measured.commits, life.commit_period), ("get", &measured.gets, GET_PERIOD)]
