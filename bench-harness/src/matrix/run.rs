@@ -18,7 +18,7 @@ use crate::matrix::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResul
 use crate::matrix::scenario::{Against, Scenario};
 pub use crate::matrix::settings::Settings;
 use crate::page_cache::Cache;
-use crate::suite::{Bench, Benchmark, Options, Outcome, Runner};
+use crate::suite::{Bench, Benchmark, Options, Outcome, Runner, alternating};
 
 /// The scenario of the suite that [`run_supervised`] starts. It is not part of `bench all`.
 #[doc(hidden)]
@@ -137,9 +137,7 @@ fn measure(
             result.probes.push(Probe { round, threads, ratio, is_enough: cores::is_enough(ratio, threads) });
         }
 
-        // Rotate the starting step to spread order effects.
-        for position in 0..steps.len() {
-            let step = &steps[(position + round as usize) % steps.len()];
+        for step in alternating(round, &steps) {
             // Only the first round digests the answers, because that takes longer than a load.
             let job = Job { root: root.clone(), work: step.work.clone(), answer: round == 0 };
             let (measured, mut invalid) = job.sample(&settings.program, cpu, step.cache, totals)?;

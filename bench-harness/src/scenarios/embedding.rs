@@ -21,7 +21,7 @@ use redrive::producer_state::Isolation;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive::{Store, TopicConfig};
 
-use crate::suite::{Bench, Benchmark, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternate};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "embedding",
@@ -52,10 +52,14 @@ fn run(b: &mut Bench) -> Outcome {
         let load = Settings { durability, producers, time };
         let store = format!("Store, {name}");
         let parts = format!("hand-wired, {name}");
-        for _ in b.rounds() {
-            let rates = (through_store(b.temp_dir()?.path(), load)?, hand_wired(b.temp_dir()?.path(), load)?);
-            b.record(&store, Unit::PerSecond, rates.0);
-            b.record(&parts, Unit::PerSecond, rates.1);
+        for round in b.rounds_within(0) {
+            let (own, other) = alternate(
+                round,
+                || through_store(b.temp_dir()?.path(), load),
+                || hand_wired(b.temp_dir()?.path(), load),
+            );
+            b.record(&store, Unit::PerSecond, own?);
+            b.record(&parts, Unit::PerSecond, other?);
         }
         b.speedup(store, parts).required(0.9).goal(1.0);
     }

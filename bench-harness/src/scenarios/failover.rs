@@ -13,7 +13,7 @@ use super::nodes::{
     ELECTED, KAFKA_ELECTED, Nodes, WAIT_LIMIT, finish_writeback, first_logged, now, until_idle, until_logged,
 };
 use crate::broker::FENCING;
-use crate::suite::{Bench, Benchmark, Outcome, Size, Unit};
+use crate::suite::{Bench, Benchmark, Outcome, Size, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "failover",
@@ -56,7 +56,7 @@ fn run(b: &mut Bench) -> Outcome {
 
     // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
     for round in 0..b.rounds().end * b.size(1, 1, 4) {
-        for (name, nodes) in &mut clusters {
+        for (name, nodes) in alternating(round, &mut clusters) {
             let timeline = measure(b, nodes, round)?;
             record(b, name, timeline, None);
         }

@@ -9,7 +9,7 @@ use redrive::log_dir::LogManager;
 use redrive::types::TopicPartition;
 
 use crate::logs::{self, NOW_MS, RECORD};
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "recovery",
@@ -32,8 +32,8 @@ fn run(b: &mut Bench) -> Outcome {
         let partition = TopicPartition::new("crashed", 0);
         logs::fill(&*root.create(&partition, None, LogConfig::default(), NOW_MS)?, mib << 20)?;
 
-        for _ in b.rounds() {
-            for resumes in [true, false] {
+        for round in b.rounds_within(0) {
+            for resumes in alternating(round, [true, false]) {
                 // Dropping the log without closing it leaves a crashed directory, with 256 KiB after its last checkpoint.
                 let log = root.logs().remove(0);
                 log.update_high_watermark(log.log_end_offset())?;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::table_logs::{self, COMMIT_RECORDS, key, value};
 use crate::data;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count, stdout_of};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, count, stdout_of};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "reopen",
@@ -63,8 +63,8 @@ fn run(b: &mut Bench) -> Outcome {
         crashed.push((subject.case, dir));
     }
 
-    for _ in b.rounds() {
-        for (case, dir) in &crashed {
+    for round in b.rounds() {
+        for (case, dir) in alternating(round, &crashed) {
             let copy = b.temp_dir()?;
             copy_durably(dir.path(), copy.path())?;
             b.cache(copy.path(), Cache::Warm)?;

@@ -22,7 +22,7 @@ use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 use crate::data;
 use crate::job::{IdentityName, IoName, Job, Work};
 use crate::logs::{self, NOW_MS, ONE_THREAD};
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new("shapes", "Log shapes", "Replay throughput on one thread. Each shape differs from a plain update-heavy log in one respect: 50 \
      partitions, ids of 80 to 200 bytes, transactions over 200 partitions or 40 topics, expired ids, small writes, or the next Kafka's tagged field.", run).gib([2, 4], [2, 4]);
@@ -109,8 +109,8 @@ pub(crate) fn measure(
         }
     }
 
-    for round in b.rounds() {
-        for (shape, written, job) in logs.iter().cycle().skip(round as usize).take(logs.len()) {
+    for round in b.rounds_within(10) {
+        for (shape, written, job) in alternating(round, &logs) {
             b.cache(&job.root, Cache::Warm)?;
             let once = job.run_in_on(program, cpu)?.times.remove(0);
             b.same_answer(format!("the ids and records of {shape}"), (once.ids, once.records), *written)?;
