@@ -97,8 +97,8 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
 
             batch[..8].copy_from_slice(&next.to_be_bytes());
             bytes.extend_from_slice(batch);
-            next = next + 1;
-            steps = steps + 1;
+            next += 1;
+            steps += 1;
         }
         log.append_as_follower(&bytes, 0, NOW_MS).expect("an append");
     }

@@ -143,8 +143,8 @@ impl Simulation<'_> {
             Some(Step::AwaitTurn) => {
                 let Some(Task::Chunk(chunk)) = core.task else { unreachable!("only chunks take turns") };
                 if !self.partitions[core.partition].chunks[chunk].0 && !progress.turns[chunk - 1] {
-                    core.now = core.now + POLL;
-                    core.waited = core.waited + POLL;
+                    core.now += POLL;
+                    core.waited += POLL;
                     return;
                 }
                 if std::mem::take(&mut core.waited) > SLEEP {
