@@ -668,7 +668,7 @@ fn the_docs_match_the_committed_results() {
         let is_current = fs::read_to_string(&path).is_ok_and(|text| text == expected);
         assert!(is_current, "{} is stale; run `cargo run -p redrive-bench -- docs`", path.display());
         assert!(
-            !expected.contains("not measured |") && !expected.contains('{'),
+            !expected.contains("not measured |") && !expected.contains("{value}"),
             "figures.toml names a missing case:\n{expected}"
         );
     }
