@@ -152,6 +152,24 @@ fn state_changes(dir: &Path, transactions: u32) -> f64 {
     seconds
 }
 
+/// Returns a coordinator that leads the partition `state`, and writes its markers directly to the logs in `data`.
+fn local_coordinator(state: &Arc<Log>, data: Vec<Arc<Log>>) -> TransactionCoordinator {
+    let lead = move |partition: &TopicPartition| {
+        let log = data.get(partition.partition as usize).ok_or(MarkerError::UnknownTopicOrPartition)?;
+        Ok(LedLog { log: Arc::clone(log), leader_epoch: 0 })
+    };
+    let services = Services::new(Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), lead)), counter());
+    let one = NonZero::<u32>::MIN;
+    let config =
+        TransactionCoordinatorConfig { partition_count: one, ..TransactionCoordinatorConfig::default() };
+    let coordinator = TransactionCoordinator::new(config, services);
+    coordinator
+        .become_leader(Election::new(Arc::clone(state), 0, one).expect("a log directory"))
+        .expect("an election");
+    coordinator.load_next();
+    coordinator
+}
+
 /// Returns the seconds per commit, and the number of `fdatasync` calls per thousand commits.
 fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
     let root = root(dir);
@@ -169,20 +187,7 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
     let logs = [&[Arc::clone(&state)], &data[..]].concat();
     let syncs = || logs.iter().map(|log| log.syncs()).sum::<u64>();
 
-    // The coordinator leads one partition, and writes its markers directly to the data logs.
-    let lead = move |partition: &TopicPartition| {
-        let log = data.get(partition.partition as usize).ok_or(MarkerError::UnknownTopicOrPartition)?;
-        Ok(LedLog { log: Arc::clone(log), leader_epoch: 0 })
-    };
-    let services = Services::new(Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), lead)), counter());
-    let one = NonZero::<u32>::MIN;
-    let config =
-        TransactionCoordinatorConfig { partition_count: one, ..TransactionCoordinatorConfig::default() };
-    let coordinator = TransactionCoordinator::new(config, services);
-    coordinator
-        .become_leader(Election::new(Arc::clone(&state), 0, one).expect("a log directory"))
-        .expect("an election");
-    coordinator.load_next();
+    let coordinator = local_coordinator(&state, data);
     let shard = coordinator.shard("", Some(b"x")).expect("it is served");
 
     let partitions: PartitionSet = (0..SHARED).map(|number| ("orders", number)).collect();
