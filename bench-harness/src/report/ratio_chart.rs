@@ -18,7 +18,7 @@ const REACH_MIN: f64 = 1.5;
 const MARK_SHARE: f64 = 0.012;
 
 /// Parts of case names that mean little outside their scenario's code, and what a row says instead.
-const WORDS: [(&str, &str); 19] = [
+const WORDS: &[(&str, &str)] = &[
     ("first read", "only reading the files"),
     ("checked read", "only checking each CRC"),
     ("first load", "new JVM"),
@@ -34,9 +34,27 @@ const WORDS: [(&str, &str); 19] = [
     ("warm", "warm page cache"),
     ("held", "a segment that a reader holds"),
     ("copy", "copying the files"),
-    ("ideal", "two syncs"),
+    ("ideal", "the ideal"),
+    ("work", "total CPU time"),
+    ("pages", "reading in pages"),
+    ("one record", "reading one record"),
+    ("plain read", "only reading the files"),
+    ("direct read", "direct I/O into ordinary pages"),
+    ("direct read into huge pages", "direct I/O into huge pages"),
+    ("faster peer", "the faster of fjall and redb"),
+    ("plain", "the plain log"),
+    ("fifty-partitions", "50 partitions"),
+    ("long-ids", "long ids"),
+    ("wide-transactions", "transactions over 200 partitions"),
+    ("many-topics", "transactions over 40 topics"),
+    ("half-expired", "half the ids expired"),
+    ("single-appends", "one batch per write"),
+    ("last-epoch", "a further tagged field"),
     ("new", "the new executable"),
     ("old", "the old executable"),
+    ("A", "workload A"),
+    ("B", "workload B"),
+    ("C", "workload C"),
     ("F", "workload F"),
 ];
 
@@ -46,7 +64,11 @@ pub(super) fn ratio_chart(results: &Results) -> Option<Bars> {
     let rows = Vec::from_iter(ratios(results).iter().filter_map(measured));
 
     let (_, first) = rows.first()?;
-    let title = if first.is_estimate { "too low ← 1× → too high" } else { "worse ← 1× → better" };
+    let title = if first.is_estimate {
+        "too low on the left of 1×, too high on the right"
+    } else {
+        "worse on the left of 1×, better on the right"
+    };
     let mut bars = Bars::new(Axis::new(html::Unit::Ratio).log().title(title));
 
     let positions = || rows.iter().map(|(_, comparison)| position(comparison));
