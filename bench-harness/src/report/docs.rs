@@ -115,7 +115,9 @@ fn table(set: &ResultSet, figures: &Figures) -> TextTable {
         cells.resize(figures.columns.len().max(1), String::new());
         table.push(cells);
     }
-    table.extend(figures.rows_once_measured.iter().filter_map(|row| measured_cells(set, figures, row)));
+
+    let further = figures.rows_once_measured.iter().filter_map(|row| measured_cells(set, figures, row));
+    table.extend(further.filter(|cells| cells.iter().all(|cell| cell != NOT_MEASURED)));
     table
 }
 
@@ -267,8 +269,13 @@ mod tests {
         let mut figures = one_row("old");
         figures.rows_once_measured = one_row("new").rows;
         assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| new | 1 s | 4 s | 4× faster"));
-        figures.rows_once_measured[0][2] = "unknown".to_owned();
-        assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| old |"));
+
+        // These columns have the case and the baseline.
+        for column in [2, 3] {
+            figures.rows_once_measured = one_row("new").rows;
+            figures.rows_once_measured[0][column] = "unknown".to_owned();
+            assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| old |"), "{column}");
+        }
     }
 
     #[test]
