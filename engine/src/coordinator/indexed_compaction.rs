@@ -1,4 +1,7 @@
 //! Compaction of `__transaction_state` from a replayed index instead of a key map.
+//!
+//! A replay already finds the newest record of every id, faster and in less memory than the cleaner's key map.
+//! The cleaner then keeps the records at those positions. If anything rules that out, it compacts by key.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -47,10 +50,12 @@ impl Cleaner {
         let end = range.first_uncleanable_offset;
         let is_suitable =
             log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records()?.is_empty();
+
         if is_suitable
             && let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?
             && let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN)
-            // A serving index is newer. Its records must not supersede any, because they may still be truncated.
+            // Replay only up to `end`. The index that serves requests has newer records, which may still be
+            // truncated and so must not supersede older ones.
             && let Ok(index) = LoadedLog::new(log, &|| replay.clone().of_log(log, Some(end)), &mut (), &Cancel::new())
             && let Ok(live) = index.outcome.find_live_positions()
             && index.end() == end
@@ -60,9 +65,11 @@ impl Cleaner {
             if pace(index.bytes()).is_break() {
                 return Err(Error::Cancelled);
             }
+
             // Newer records must be durable before the ones they supersede are deleted.
             log.sync()?;
-            // This runs before every swap.
+
+            // The cleaner calls `pace` before it swaps in each segment, so an outdated index stops the pass.
             let pace = |bytes| if index.is_valid(log) { pace(bytes) } else { ControlFlow::Break(()) };
             let version = log.settled_view()?.version();
             let is_truncated =
@@ -73,6 +80,7 @@ impl Cleaner {
                 result => return result,
             }
         }
+
         self.clean(log, range, now_ms, pace)
     }
 }

@@ -1,4 +1,7 @@
-//! Transaction timeouts and the expiration of ids.
+//! The coordinator's periodic tasks: aborting timed-out transactions, expiring idle ids and freeing memory.
+//!
+//! A shard keeps the ids that requests have used *decoded* in memory, and remembers the ids that it has deleted.
+//! Reloading its partition lets the shard *evict* both kinds, because the new map then has their latest state.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,19 +26,21 @@ impl TransactionCoordinator {
             !(0..interval_ms).contains(&now_ms.saturating_sub(last))
                 && last_ms.compare_exchange(last, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
         };
-        // Loads come first, and this may be the only worker.
+
+        // Clients wait for loads, and this thread may be the only worker, so slow tasks pause to run them.
         let run_loads = || while self.load_next().is_some() {};
         if is_due(&self.aborted_ms, self.config.abort_interval_ms) {
             self.abort_timed_out(now_ms, &run_loads);
         }
+
         if is_due(&self.removed_ms, self.config.remove_interval_ms) {
             // The observer is told of failures.
             let _ = self.expire_ids(now_ms, &run_loads);
         }
     }
 
-    /// Aborts the timed-out transactions of all served partitions. Returns the Unix time in ms at which the next one of
-    /// those that are open now times out. `interrupt` is called before slow steps.
+    /// Aborts the timed-out transactions of all served partitions. Returns the Unix time in ms at which the next
+    /// open transaction times out. `interrupt` is called before slow steps.
     pub(crate) fn abort_timed_out(&self, now_ms: i64, interrupt: &dyn Fn()) -> Option<i64> {
         let mut deadlines = Vec::new();
         for shard in self.states().served().into_values() {
@@ -44,6 +49,7 @@ impl TransactionCoordinator {
                 interrupt();
             }
             deadlines.extend(shard.check_timeouts(now_ms).next_ms);
+            // The check could not read the open transactions. A worker will try again.
             if shard.is_left_over() {
                 self.working.notify();
             }
@@ -77,6 +83,7 @@ impl TransactionCoordinator {
         first_failure.map_or(Ok(deadlines.into_iter().min()), Err)
     }
 
+    /// Appends tombstones for the shard's expired ids. Returns the Unix time in ms at which the next id may expire.
     fn remove_expired(
         &self,
         shard: &Shard,
@@ -92,6 +99,8 @@ impl TransactionCoordinator {
         Ok(expired.next_ms)
     }
 
+    /// Reloads the partition if that frees enough memory, or the disk space of compacted segments. Returns `now_ms`
+    /// if so many ids remain in memory that another attempt is due.
     fn evict_idle(&self, shard: &Arc<Shard>, now_ms: i64) -> Result<Option<i64>, String> {
         let kept = || shard.decoded() + shard.removed();
         if kept() >= KEPT_MAX.get() || !self.states().has_only_grown(shard) {

@@ -11,8 +11,12 @@
 //! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
 //! | markers | [`MarkerSender`] | sends transaction markers to partition leaders; the coordinator retries failures |
 //!
+//! Read the source in that order: `state_machine/`, `shard/`, `loading/`, `standby.rs` and `markers/`. Then
+//! `transaction_coordinator.rs` connects them.
+//!
 //! `docs/reference/differences-from-kafka.md` lists the differences from Kafka 4.4.
 //!
+
 //! # Run a coordinator
 //!
 //! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election.

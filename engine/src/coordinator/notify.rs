@@ -1,4 +1,7 @@
-//! Wake-ups for the coordinator's work.
+//! Wakes the code that does the coordinator's work.
+//!
+//! That is either a thread in one of the coordinator's own loops, or an *owner*: a `Store`, which has no such threads
+//! and schedules the work as background jobs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +11,7 @@ use crossbeam::channel::{Receiver, Sender, bounded};
 
 use crate::machine::sync::Preemptible;
 
-/// Says that some work is due. Clones share the destination.
+/// Signals that work is due. All clones wake the same destination.
 #[derive(Clone)]
 pub(crate) enum Notify {
     /// Wakes one thread that runs a loop of the coordinator. Pending notifications coalesce.
@@ -39,7 +42,7 @@ impl Notify {
     pub(super) fn wait(&self, timeout: Duration) {
         match self {
             Self::Loop(_, receiver) => _ = receiver.recv_timeout(timeout),
-            // The owner does the work. A loop that runs beside it only has to notice a shutdown.
+            // Notifications go to the owner. A loop that also runs sleeps only briefly, so that it notices a shutdown.
             Self::Owner(_) => std::thread::sleep(timeout.min(Duration::from_millis(100))),
         }
     }

@@ -15,6 +15,7 @@ const COMPILED_BYTES_MAX: usize = 32 << 20;
 /// Large classes cost time and memory before the size limit applies: case folding visits each of their members.
 const LARGE_CLASSES_MAX: usize = 128;
 const REPEAT_MAX: u32 = 1000;
+/// A class that matches nothing: the intersection of `a` and `b`.
 const EMPTY_CLASS: &str = "[a&&b]";
 const POSIX_CLASSES: &str =
     "alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit";
@@ -50,16 +51,19 @@ impl FromStr for IdPattern {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(invalid("longer than 64 KiB; shorten it"));
         }
+
         let mut translator = Translator { rest: pattern, ..Translator::default() };
         let translated = translator.translate().map_err(|reason| {
             let column = pattern.chars().count() - translator.rest.chars().count();
             invalid(&format!("at character {column}: {reason}"))
         })?;
+
         let regex = RegexBuilder::new(&translated).size_limit(COMPILED_BYTES_MAX).build();
         regex.map(Self).map_err(|_| invalid("too large or too deeply nested; simplify it"))
     }
 }
 
+/// A translated piece, or the reason why the pattern is invalid.
 type Parsed<T> = Result<T, &'static str>;
 
 #[derive(Clone, Copy, Default)]
@@ -69,8 +73,10 @@ struct Flags {
     dot_all: bool,
 }
 
+/// Consumes an RE2/J pattern from left to right, and produces the syntax of the `regex` crate.
 #[derive(Default)]
 struct Translator<'a> {
+    /// The part of the pattern that has not been consumed.
     rest: &'a str,
     flags: Flags,
     /// The flags to restore when each open group closes.
@@ -98,9 +104,11 @@ impl<'a> Translator<'a> {
                 out += &self.token()?;
             }
         }
+
         if self.groups.is_empty() { Ok(out + r")\z") } else { Err("unclosed group; add `)`") }
     }
 
+    /// Consumes `prefix` if it is next, and returns whether it was.
     fn eat(&mut self, prefix: &str) -> bool {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
@@ -132,6 +140,7 @@ impl<'a> Translator<'a> {
         {
             return Ok(Some((*to).to_owned()));
         }
+
         let braces = self.rest.strip_prefix('{').and_then(|rest| rest.split_once('}'));
         let Some((counts, rest)) = braces else { return Ok(None) };
         let count = |text: &str| {
@@ -142,6 +151,7 @@ impl<'a> Translator<'a> {
         let Some((min, max)) = count(min).zip(count(if max.is_empty() { min } else { max })) else {
             return Ok(None);
         };
+
         self.rest = rest;
         if min > max || max > REPEAT_MAX {
             return Err("repeat counts must be in ascending order and at most 1000");
@@ -149,6 +159,7 @@ impl<'a> Translator<'a> {
         Ok(Some(format!("{{{counts}}}")))
     }
 
+    /// Translates the next token, which is not a repetition operator.
     fn token(&mut self) -> Parsed<String> {
         let Flags { ignore_case, multi_line, dot_all } = self.flags;
         let fixed = [
@@ -161,6 +172,7 @@ impl<'a> Translator<'a> {
             (r"\b", r"(?-u:\b)"),
             (r"\B", r"(?-u:\B)"),
         ];
+
         let atom = |set: String| if ignore_case { format!("(?i:{set})") } else { set };
         Ok(if let Some((_, to)) = fixed.iter().find(|(from, _)| self.eat(from)) {
             (*to).to_owned()
@@ -198,6 +210,7 @@ impl<'a> Translator<'a> {
                     "i" => self.flags.ignore_case = enable,
                     "m" => self.flags.multi_line = enable,
                     "s" => self.flags.dot_all = enable,
+                    // `U` swaps greedy and lazy matching, which does not affect whether the whole id matches.
                     "U" => {}
                     "-" if enable && !self.rest.starts_with([':', ')']) => enable = false,
                     ":" => break,
@@ -206,6 +219,7 @@ impl<'a> Translator<'a> {
                 }
             }
         }
+
         self.groups.push(outer);
         Ok("(?:")
     }
@@ -246,6 +260,7 @@ impl<'a> Translator<'a> {
         let Some(escape) = escapes.into_iter().find(|escape| self.eat(escape)) else { return Ok(None) };
         let mut negated = escape.ends_with(char::is_uppercase);
         self.count_large(escape.ends_with(['p', 'P']) || negated && self.flags.ignore_case)?;
+
         let members = match escape {
             r"\d" | r"\D" => "0-9".to_owned(),
             r"\s" | r"\S" => r"\t\n\f\r ".to_owned(),
@@ -260,6 +275,7 @@ impl<'a> Translator<'a> {
         Ok(Some(format!("[{}{members}]", if negated { "^" } else { "" })))
     }
 
+    /// Counts a class against [`LARGE_CLASSES_MAX`] if it is large.
     fn count_large(&mut self, is_large: bool) -> Parsed<()> {
         self.large_classes += usize::from(is_large);
         if self.large_classes > LARGE_CLASSES_MAX {
@@ -277,9 +293,11 @@ impl<'a> Translator<'a> {
             let code = u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'));
             code.filter(|code| *code <= char::MAX.into()).ok_or("invalid character code")
         };
+
         if is_escape && (octal_digits > 1 || self.rest.starts_with('0')) {
             return number(self.take(octal_digits)?, 8);
         }
+
         Ok(u32::from(match self.take(1)?.chars().next().unwrap_or_default() {
             c if !is_escape || !c.is_ascii_alphanumeric() => c,
             'x' => return number(self.argument(2)?, 16),

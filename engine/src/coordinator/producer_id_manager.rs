@@ -1,4 +1,6 @@
-//! Producer ids that the controller of a cluster grants (Kafka's RPCProducerIdManager).
+//! Hands out producer ids from blocks that the cluster's controller grants (Kafka's RPCProducerIdManager).
+//!
+//! The next block is requested before the current one runs out, so that clients rarely have to retry.
 
 use std::fmt;
 use std::ops::Range;
@@ -46,6 +48,7 @@ impl Drop for BlockResponse {
     }
 }
 
+/// The state that the manager shares with its request in flight.
 struct Shared {
     clock: Arc<dyn Clock>,
     state: Mutex<Blocks>,
@@ -53,9 +56,11 @@ struct Shared {
 
 #[derive(Default)]
 struct Blocks {
-    /// The unused ids of the current block. `count` is its full size.
+    /// The unused ids of the current block.
     current: Range<i64>,
+    /// The full size of the current block.
     count: i64,
+    /// The prefetched block.
     next: Option<Range<i64>>,
     is_requested: bool,
     /// When the last request failed, if it did.
@@ -85,6 +90,7 @@ impl ProducerIdManager {
         manager
     }
 
+    /// Requests the next block once at most a tenth of the current one is left.
     fn request_if_due(&self) {
         let now_ms = self.shared.clock.now_ms();
         let mut state = self.shared.state.lock();
@@ -93,8 +99,10 @@ impl ProducerIdManager {
         if !is_low || state.next.is_some() || state.is_requested || backs_off {
             return;
         }
+
         state.is_requested = true;
         drop(state);
+
         let response = BlockResponse(Some(Arc::clone(&self.shared)));
         // A panic drops the response, which reports a failure.
         catch_panic("ProducerIdBlocks::request", || self.blocks.request(response));
@@ -113,12 +121,14 @@ impl ProducerIds for ProducerIdManager {
         }
         let id = state.current.next();
         drop(state);
+
         self.request_if_due();
         id.map(ProducerId)
     }
 }
 
 impl Shared {
+    /// Records the controller's answer: the first id and the size of a block, or `None` for a failure.
     fn end_request(&self, block: Option<(i64, i32)>) {
         let now_ms = self.clock.now_ms();
         let mut state = self.state.lock();

@@ -1,4 +1,4 @@
-//! Producer id allocation without a controller.
+//! The source of new producer ids, and an implementation that needs no controller because it reserves them in a file.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -35,6 +35,7 @@ pub struct ProducerIdFile {
 
 #[derive(Debug)]
 struct Reserved {
+    /// The reserved ids that have not been handed out.
     left: Range<i64>,
     /// The ids in all blocks since the file was opened.
     total: i64,
@@ -59,6 +60,7 @@ impl ProducerIdFile {
             Err(error) if error.kind() == ErrorKind::NotFound => first.0.max(0),
             Err(error) => return Err(Error::io("read", path)(error)),
         };
+
         let reserved = Mutex::new(Reserved { left: next..next, total: 0 });
         Ok(Self { storage, path: path.to_path_buf(), reserved })
     }
@@ -69,9 +71,11 @@ impl ProducerIdFile {
         *left = left.start.max(next.0)..left.end.max(next.0);
     }
 
+    /// Returns the next id, or `None` if the ids are exhausted. Reserves a new block first if necessary.
     pub(crate) fn try_next(&self) -> Result<Option<ProducerId>, Error> {
         let Reserved { left, total } = &mut *self.reserved.lock();
         if left.is_empty() {
+            // Each block is as large as all earlier ones together, so the number of syncs grows logarithmically.
             let block = (*total).clamp(BLOCK_MIN.get(), BLOCK_MAX);
             let Some(end) = left.end.checked_add(block) else { return Ok(None) };
             // Persist first, so that a crash skips ids instead of reusing them.
@@ -80,6 +84,7 @@ impl ProducerIdFile {
             left.end = end;
             *total += block;
         }
+
         Ok(left.next().map(ProducerId))
     }
 }

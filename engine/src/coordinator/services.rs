@@ -1,4 +1,4 @@
-//! Interfaces that the embedding broker implements.
+//! Interfaces that the embedding broker implements for the coordinator: time, replication, authorization and events.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;

@@ -1,4 +1,6 @@
-//! Warm standby: the coordinator's interface to followed logs, and their background loop.
+//! Warm standby: keeps the index of each *followed* log current, so that an election has little left to read.
+//!
+//! This file has the coordinator's methods for that, and their background loop. [`FollowedLog`] does the work.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -47,16 +49,19 @@ impl TransactionCoordinator {
             let reason = format!("the standby's io_max_bytes_per_second is {rate}; set it to at least 1");
             return Err(Error::Config { reason });
         }
+
         let mut all = self.states().followed.lock();
         let partition = log.topic_partition().partition;
         if all.get(&partition).is_some_and(|followed| Arc::ptr_eq(&followed.log, &log)) {
             return Ok(());
         }
+
         // Counting the available cores takes longer than a warm election, so do it once.
         let replay = match all.values().next() {
             Some(other) => other.replay(),
             None => Replay::open(log.storage(), Vec::<PathBuf>::new())?,
         };
+
         let replaced = all.insert(partition, Arc::new(FollowedLog::new(log, config.clone(), replay)));
         drop(all);
         replaced.inspect(|replaced| replaced.cancel.cancel());
@@ -73,7 +78,7 @@ impl TransactionCoordinator {
     /// Like [`become_leader`](Self::become_leader), for a [followed](Self::follow) log. It does no I/O.
     ///
     /// # Errors
-    /// [`Error::Config`] if the partition is not followed, and those of `become_leader`.
+    /// [`Error::Config`] if the partition is not followed, and the errors of `become_leader`.
     pub fn promote(&self, partition: i32, leadership: Leadership) -> Result<bool, Error> {
         let followed =
             self.states().followed.lock().get(&partition).cloned().ok_or_else(|| Error::Config {
@@ -108,7 +113,8 @@ impl TransactionCoordinator {
     }
 
     /// Runs [`catch_up`](Self::catch_up), checks the CRCs of segments that checkpoints let loads skip, and writes the
-    /// checkpoints that are due. The last two are throttled, so this can be slow; it catches up in between.
+    /// checkpoints that are due. The checks and writes are throttled, so this can be slow. It keeps catching up
+    /// while they wait.
     ///
     /// A corrupt partition is refused. Other failures are retried after 10 s; see [`StandbyStatus::error`].
     pub fn maintain_standby(&self) {
@@ -128,11 +134,12 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Runs one task of [`maintain_standby`](Self::maintain_standby), for an owner that schedules them itself.
+    /// Runs one task of [`maintain_standby`](Self::maintain_standby), for a `Store`, which schedules the tasks itself.
     pub(crate) fn run_standby_task(&self, followed: &FollowedLog, task: Task) -> Result<Attempt, Error> {
         self.run_throttled(followed, task, &StandbyThrottle::new(None))
     }
 
+    /// Runs a task on one log, and stops serving the partition if the task finds it corrupt.
     fn run_throttled(
         &self,
         followed: &FollowedLog,
@@ -150,6 +157,7 @@ impl TransactionCoordinator {
             Task::Verify => followed.attempt(task, now_ms, || followed.verify(&pace)),
             Task::Checkpoint => followed.attempt(task, now_ms, || followed.checkpoint(&pace)),
         };
+
         if let Err(error @ Error::Corrupt(_)) = &result {
             self.states().refuse(&followed.log, error);
             self.refused(followed.partition(), error);
@@ -167,7 +175,7 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Writes a checkpoint, unthrottled, for each followed log that has none or has grown by more than 1/128 since.
+    /// Writes a checkpoint, unthrottled, for each followed log that has none or has outgrown it by more than 1/128.
     /// Returns the bytes written. For a clean shutdown, call it after [`shut_down`](Self::shut_down) and before closing
     /// the logs. It waits for running compaction passes.
     ///
@@ -180,11 +188,13 @@ impl TransactionCoordinator {
     }
 }
 
-/// Slows down background reads.
+/// Limits background reads to [`StandbyConfig::io_max_bytes_per_second`].
 struct StandbyThrottle<'a> {
     /// The coordinator whose indexes this thread must keep current during the reads.
     coordinator: Option<&'a TransactionCoordinator>,
+    /// Sleep time that was too short to be worth sleeping, carried over to the next call.
     owed: Cell<Duration>,
+    /// When the indexes were last brought up to date.
     caught_up: Cell<Option<Instant>>,
 }
 
@@ -193,6 +203,7 @@ impl<'a> StandbyThrottle<'a> {
         Self { coordinator, owed: Cell::default(), caught_up: Cell::new(coordinator.map(|_| Instant::now())) }
     }
 
+    /// Sleeps for the time that `bytes` take at the configured rate. Breaks if the task is cancelled or the log closes.
     fn pace(&self, followed: &FollowedLog, bytes: u64) -> ControlFlow<()> {
         let mut owed = self.owed.take()
             + Duration::from_secs_f64(bytes as f64 / followed.config.io_max_bytes_per_second);
@@ -203,6 +214,8 @@ impl<'a> StandbyThrottle<'a> {
                 coordinator.catch_up();
                 self.caught_up.set(Some(Instant::now()));
             }
+
+            // Another thread is waiting for this task to release the log.
             if followed.log.compaction.is_hurried() {
                 return ControlFlow::Continue(());
             }
@@ -210,6 +223,7 @@ impl<'a> StandbyThrottle<'a> {
                 self.owed.set(owed);
                 return ControlFlow::Continue(());
             }
+
             std::thread::sleep(owed.min(SLEEP_MAX));
             owed = owed.saturating_sub(SLEEP_MAX);
         }

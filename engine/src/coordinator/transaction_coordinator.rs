@@ -1,4 +1,7 @@
 //! The coordinator's entry point and event loops.
+//!
+//! [`TransactionCoordinator`] routes each request to the shard of its id's partition. Its `serve` loop appends the
+//! shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -86,7 +89,7 @@ impl Default for TransactionCoordinatorConfig {
     }
 }
 
-/// The owner of a coordinator's logs, which raises their high watermarks and runs the coordinator's work as jobs.
+/// A `Store`'s hooks. As the owner of the logs, it raises their high watermarks and runs the coordinator's work as jobs.
 pub(crate) struct Owner {
     /// Called whenever the coordinator may have appended. The owner must [wake](TransactionCoordinator::wake) it when the
     /// high watermark rises.
@@ -113,7 +116,7 @@ pub(crate) struct Owner {
 pub struct TransactionCoordinator {
     pub(super) config: TransactionCoordinatorConfig,
     pub(super) services: Services,
-    /// Without one, the coordinator raises the high watermarks, as far as [`Services::replication`] allows.
+    /// Without an owner, the coordinator raises the high watermarks itself, as far as [`Services::replication`] allows.
     owner: Option<Owner>,
     states: TransactionStateManager,
     markers: MarkerChannels,
@@ -224,11 +227,11 @@ impl TransactionCoordinator {
         }
     }
 
-    /// [`hold`](Self::hold) for a request that has been checked.
+    /// Like [`hold`](Self::hold), for a request that is already authorized.
     pub(crate) fn hold_authorized(&self, id: Option<&[u8]>) -> HeldRequest {
         let request = self.states.hold(id, self.services.clock.now_ms());
         if request.is_held() {
-            // The next poll learns of its timeout.
+            // Wake the serving thread, so that it schedules the request's timeout.
             self.serving.notify();
         }
         request
@@ -253,13 +256,15 @@ impl TransactionCoordinator {
     ///
     /// # Errors
     /// TransactionalIdAuthorizationFailed, TransactionalIdNotFound, CoordinatorNotAvailable after [`shut_down`](Self::shut_down), and
-    /// those of [`TransactionStateManager::shard`].
+    /// the errors of [`TransactionStateManager::shard`].
     pub fn describe(&self, principal: &str, id: &[u8]) -> Result<TransactionStateMachine, CoordinatorError> {
         let authorizer = &self.services.authorizer;
         self.check(Some(id), |id| authorizer.may_describe(principal, id))?;
         self.check_running()?;
+
         let described = self.states.shard(Some(id))?.describe(id)?;
         let mut transaction = described.ok_or(CoordinatorError::TransactionalIdNotFound)?;
+
         let topics = transaction.partitions.iter();
         transaction.partitions =
             topics.filter(|(topic, _)| authorizer.may_describe_topic(principal, topic)).collect();
@@ -296,9 +301,12 @@ impl TransactionCoordinator {
                 listing.missing.insert(partition, error);
             }
         }
+
         let transactions = &mut listing.transactions;
         transactions.retain(|row| self.services.authorizer.may_describe(principal, &row.transactional_id));
-        // If an id has two rows, keep the later one.
+
+        // An id that changed during the listing has two rows. Keep the later one: the sort is stable, and
+        // `dedup_by` keeps the first.
         transactions.reverse();
         transactions.sort_by(|a, b| a.transactional_id.cmp(&b.transactional_id));
         transactions.dedup_by(|a, b| a.transactional_id == b.transactional_id);
@@ -312,6 +320,7 @@ impl TransactionCoordinator {
         }
     }
 
+    /// Checks that a request has a transactional id, and is authorized for it.
     fn check(
         &self,
         id: Option<&[u8]>,
@@ -343,17 +352,21 @@ impl TransactionCoordinator {
         let shards: Vec<_> = self.states.served().into_values().collect();
         shards.iter().for_each(|shard| self.append(shard, now_ms));
         let markers_ms = self.markers.drive(&shards, now_ms);
+
         // Append the final records of transactions whose markers are written.
         shards.iter().for_each(|shard| self.append(shard, now_ms));
+
         self.states.answer_overdue(now_ms);
         let late_ms = shards.iter().filter_map(|shard| shard.next_late_ms());
         late_ms.chain(markers_ms).chain(self.states.next_overdue_ms()).min()
     }
 
+    /// Appends a shard's queued records, and arranges for them to be acknowledged once they are durable and replicated.
     fn append(&self, shard: &Shard, now_ms: i64) {
-        // Checked before the high watermark is raised: a sync that ends in between must cause another poll.
+        // Check the ticket before raising the high watermark: a sync that ends in between must cause another poll.
         let pending = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
         let log = shard.log();
+
         match &self.owner {
             None => {
                 let replication = &self.services.replication;
@@ -367,6 +380,7 @@ impl TransactionCoordinator {
             }
             Some(owner) => _ = catch_panic("on_append", || (owner.appended)(log)),
         }
+
         if let Some(ticket) = pending {
             let serving = self.serving.clone();
             ticket.on_done(move |_| serving.notify());
@@ -378,7 +392,7 @@ impl TransactionCoordinator {
         let now_ms = self.services.clock.now_ms();
         let load = self.states.next_due(now_ms);
         let partition = load.map(|load| self.load(load));
-        // This runs concurrently with requests.
+        // The partition is already being served while its unfinished transactions are resumed.
         self.states.take_over(now_ms, &mut |partition, error| self.refused(partition, error));
         partition
     }
@@ -432,6 +446,7 @@ impl TransactionCoordinator {
                 Some(false) | None => self.working.wait(IDLE),
             }
         }
+        // A notification wakes one thread, so pass the shutdown on to the next worker.
         self.working.notify();
     }
 

@@ -1,4 +1,4 @@
-//! The load state of one partition that this broker leads.
+//! An election, and the state of the partition that this broker then leads: queued, loading, served or refused.
 
 use std::cmp::Reverse;
 use std::num::NonZero;
@@ -41,7 +41,7 @@ impl Default for StateManagerConfig {
 pub struct Election {
     /// The partition's log.
     pub log: Arc<Log>,
-    /// Returns the epoch and settings.
+    /// The epoch and settings under which the partition is served.
     pub leadership: Leadership,
     /// The topic's current partition count.
     pub partition_count: NonZero<u32>,
@@ -77,8 +77,11 @@ pub(super) struct Partition {
     /// Sequence number of the election.
     turn: u64,
     pub(super) elected: Instant,
+    /// When the first request arrived that could not be served.
     pub(super) asked: Option<Instant>,
+    /// The number of requests that could not be served since the election.
     requests: u64,
+    /// The number of failed loads since the election.
     failures: u32,
     /// Progress of the current or last load.
     pub(super) progress: Progress,
@@ -89,6 +92,7 @@ pub(super) enum LoadState {
     Queued,
     Loading(Cancel),
     Served(Arc<Shard>),
+    /// The load failed, or the log is corrupt.
     Refused {
         reason: String,
         /// Failure time and backoff in ms, if the error is transient.
@@ -223,14 +227,16 @@ impl Partition {
         Some(failed_ms.saturating_add(*wait_ms))
     }
 
-    /// The highest rank loads first. Failing partitions must not starve the others.
+    /// The partition's place in the load queue, where the highest goes first. Failures count most, so that a failing
+    /// partition cannot starve the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.turn))
     }
 
+    /// The options with which the partition is loaded.
     pub(super) fn replay(&self) -> Replay {
         let TopicPartition { topic, partition } = self.election.log.topic_partition();
-        // The load must be complete, and live bytes are not needed.
+        // A partial load must never be served. Counting live bytes would cost time, and nothing here uses them.
         let replay = self.election.replay.clone().topic(topic).partitions([*partition]).lenient(false);
         replay.counts_live_bytes(false)
     }

@@ -1,4 +1,13 @@
-//! The index of a followed log, which is kept current whether or not this broker leads it.
+//! The index of a *followed* log, which is kept current whether or not this broker leads it.
+//!
+//! An election then reads only the log's tail. Three background tasks maintain the index:
+//!
+//! - `catch_up` extends it to the high watermark, or rebuilds it after a compaction or truncation.
+//! - `verify` checks the CRCs of the batches that the load skipped because a file covered them.
+//! - `checkpoint` writes it to a file, so that a restart need not replay the whole log.
+//!
+//! A second file, the *id offsets*, has the offset of each id's latest record, and is cheaper to keep current. An index
+//! that was loaded with it is *provisional*: it can serve requests, and `verify` replaces it with a complete one.
 
 use std::cell::Cell;
 use std::num::NonZero;
@@ -31,7 +40,7 @@ const RETRY_MS: i64 = 10_000;
 pub struct StandbyConfig {
     /// Where checkpoints are read and written. Default [`Checkpoints::Auto`].
     pub checkpoints: Checkpoints,
-    /// A smaller log gets no checkpoint, and a shorter tail causes no new one before shutdown. Default 1 MiB.
+    /// A log below this size gets no checkpoint. A log that has grown by less gets no new one before shutdown. Default 1 MiB.
     pub checkpoint_bytes_min: u64,
     /// The throughput of background checkpoints and CRC checks, at least 1. Default 256 MiB.
     pub io_max_bytes_per_second: f64,
@@ -87,7 +96,7 @@ pub(crate) enum Attempt {
     Blocked,
 }
 
-/// What a load may build on.
+/// The earlier work that a load may start from, instead of replaying the whole log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resume {
     /// The current index, or else the checkpoint or the id offsets, for a load that requests may wait for.
@@ -177,21 +186,21 @@ impl FollowedLog {
         self.state.lock().corrupt_at.as_ref().map(|(_, reason)| reason.clone())
     }
 
-    /// Counts the ids below the high watermark, or those of an older index while a new one is due.
+    /// Counts the ids below the high watermark. While the index waits to be rebuilt, counts the ids of the old one.
     pub(crate) fn ids(&self) -> usize {
         // The background tasks report failures.
         let _ = self.replace_provisional();
         if self.index().is_some_and(|index| index.is_extensible(&self.log)) {
             let _ = self.advance(1);
         }
-        // A provisional index would replay the log, and no close could cancel that.
+        // Counting the ids of a provisional index would replay the whole log, which closing could not cancel.
         let index = self.index().filter(|index| !index.outcome.is_provisional());
         index.and_then(|index| Some(index.outcome.map()?.len())).unwrap_or(0)
     }
 
     // ---- loads ----
 
-    /// Returns an index that lacks at most a short tail. Waits for a background load only if there is none.
+    /// Returns an index that lacks at most a short tail. Waits for a background load only if there is no such index.
     pub(super) fn for_election(
         &self,
         replay: &Replay,
@@ -217,15 +226,16 @@ impl FollowedLog {
                 return Ok(Attempt::Done);
             }
             Some(index) if index.is_valid(&self.log) => Some(high_watermark.max(index.end())),
-            // After a restart, the high watermark may be far below the checkpoint.
+            // Load the whole log. After a restart, the high watermark may be far below the end of the checkpoint.
             _ => None,
         };
-        // A valid index is served while it is rebuilt.
+
+        // A valid index can serve requests during the load, so the load need not settle for a provisional result.
         let resume = if until.is_some() { Resume::FromIndex } else { Resume::Fastest };
         self.load_in_background(until, resume).map(|()| Attempt::Done)
     }
 
-    /// Loads an index that needs no id offsets, if the current one does.
+    /// Replaces a provisional index with a complete one.
     fn replace_provisional(&self) -> Result<(), Error> {
         let provisional = || self.index().filter(|index| index.outcome.is_provisional());
         if provisional().is_none() {
@@ -238,7 +248,7 @@ impl FollowedLog {
         self.load_in_background(until, Resume::FromCheckpoint)
     }
 
-    /// The caller holds `loading`.
+    /// Loads on one thread, and also finds the prepared transactions for the next election. The caller holds `loading`.
     fn load_in_background(&self, until: Option<Offset>, resume: Resume) -> Result<(), Error> {
         let earlier = self.index();
         let replay = self.replay().threads(NonZero::<usize>::MIN);
@@ -248,7 +258,7 @@ impl FollowedLog {
         Ok(())
     }
 
-    /// The caller holds `loading`.
+    /// Loads the log up to `until`, or to its end, and makes the result the current index. The caller holds `loading`.
     fn load(
         &self,
         replay: &Replay,
@@ -261,10 +271,12 @@ impl FollowedLog {
         let earlier = self.index();
         let base =
             || earlier.as_ref().filter(|index| resume != Resume::FromCheckpoint && index.is_extensible(log));
+
         let is_corrupt = self.state.lock().corrupt_at.is_some();
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
         let saved_bytes_min =
             self.id_offsets.step_bytes().filter(|_| resume == Resume::Fastest && !is_corrupt);
+        // The replay is repeated if the log changes under it. `base_bytes` records whether the last run had a base.
         let base_bytes = Cell::new(None);
         let replay = || {
             let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
@@ -277,6 +289,8 @@ impl FollowedLog {
             }
         };
         let index = LoadedLog::new(log, &replay, observer, cancel)?;
+
+        // Count only what this load replayed, and not what it took from its base or from a checkpoint.
         let mut state = self.state.lock();
         let checkpoint = index.outcome.checkpoint();
         state.bytes_replayed +=
@@ -284,6 +298,7 @@ impl FollowedLog {
         let records = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
         let skipped = base_bytes.get().and(earlier.as_ref()).map_or(checkpoint.covered_records, records);
         state.records_replayed += records(&index).saturating_sub(skipped);
+
         if base_bytes.get().is_none() {
             tracing::debug!(partition = self.partition(), ?checkpoint, "built the standby index");
             if !index.outcome.is_provisional() {
@@ -292,6 +307,7 @@ impl FollowedLog {
             state.is_rebuilt = true;
             state.may_have_stale_file = !checkpoint.is_used;
         }
+
         state.index = Some(index.clone());
         state.corrupt_at = None;
         Ok(index)
@@ -318,18 +334,21 @@ impl FollowedLog {
         let Ok(version) = self.log.settled_view().map(|view| view.version()) else {
             return Ok(Attempt::Done);
         };
+
         let corrupt_at = self.state.lock().corrupt_at.clone();
         // Only a truncation can remove the damage.
         let is_corrupt = corrupt_at.is_some_and(|(corrupt_at, _)| !version.is_truncated_since(&corrupt_at));
         if is_corrupt || self.cancel.is_cancelled() {
             return Ok(Attempt::Done);
         }
+
         let result = match run() {
             Err(Error::Cancelled) => Ok(Attempt::Done),
             result => result,
         };
         self.state.lock().failures[task as usize] =
             result.as_ref().err().map(|error| (now_ms, error.to_string()));
+
         if let Err(error @ Error::Corrupt(_)) = &result {
             let _loading = self.loading.lock();
             let mut state = self.state.lock();
@@ -347,7 +366,7 @@ impl FollowedLog {
                 has_failed || !self.index().is_some_and(|index| index.is_extensible(&self.log))
             }
             Task::Verify => self.index().is_some_and(|index| !index.outcome.checkpoint().is_verified),
-            // The task reports an error.
+            // After an error, run the task so that it reports the error.
             Task::Checkpoint => {
                 self.may_have_useless_file() || self.is_checkpoint_due(Occasion::Running).unwrap_or(true)
             }
@@ -375,7 +394,7 @@ impl FollowedLog {
     pub(super) fn renew(&self, shard: &Shard, now_ms: i64) -> bool {
         let Some(_no_scans) = shard.scanning.try_write() else { return false };
         let is_rebuilt = std::mem::take(&mut self.state.lock().is_rebuilt);
-        // Order matters: acknowledged records are never truncated, so the second check stays true.
+        // Check in this order: acknowledged records are never truncated, so the index then cannot become invalid.
         let is_renewed = self.index().is_some_and(|index| {
             shard.has_acknowledged(&index.outcome)
                 && index.is_valid(&self.log)
@@ -399,8 +418,8 @@ impl FollowedLog {
         self.index().is_some_and(|index| self.id_offsets.is_due(&self.log, &index))
     }
 
-    /// Adds some of the indexed records to the id offsets, and returns whether more are due. It can run during a compaction pass,
-    /// so only an owner that never deletes the log may call it.
+    /// Adds some of the indexed records to the id offsets, and returns whether more are due. This does not hold the
+    /// compaction gate, which makes a deletion of the log wait. So only an owner that never deletes the log may call it.
     pub(crate) fn checkpoint_id_offsets(&self, throttle: &Throttle) -> Result<bool, Error> {
         let Some(index) = self.index() else { return Ok(false) };
         let pace = |bytes| throttle.pace(bytes, &|| self.cancel.is_cancelled());
@@ -429,9 +448,10 @@ impl FollowedLog {
         if !self.is_checkpoint_due(Occasion::Closing)? {
             return Ok(0);
         }
+
         let Ok(_gate) = self.log.compaction.enter() else { return Ok(0) };
         if !self.index().is_some_and(|index| index.is_extensible(&self.log)) {
-            // This finds out whether the file on disk still matches.
+            // The load finds out whether the checkpoint on disk still matches the log.
             let _loading = self.loading.lock();
             self.load(&self.replay(), None, Resume::FromCheckpoint, &mut (), &Cancel::new())?;
         }
@@ -441,7 +461,8 @@ impl FollowedLog {
         }
     }
 
-    /// A log that has shrunk below the minimum gets no new checkpoint, so every later load would reject the old one.
+    /// Whether an outdated checkpoint may exist that no new one will replace, because the log has shrunk below the
+    /// minimum size. Every later load would read that file only to reject it.
     fn may_have_useless_file(&self) -> bool {
         let may_be_stale = self.state.lock().may_have_stale_file;
         may_be_stale
@@ -470,12 +491,13 @@ impl FollowedLog {
         let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
             return Ok(occasion == Occasion::Closing);
         };
-        // The id offsets bound the load after a crash for far fewer reads and writes.
+        // While the id offsets are current, they keep the load after a crash short, at far less I/O than a checkpoint.
         if occasion == Occasion::Running
             && (index.outcome.is_provisional() || self.id_offsets.are_current(&self.log, &index))
         {
             return Ok(false);
         }
+
         let bytes = replicated_bytes(&self.log)?;
         let schedule = &mut self.state.lock().schedule;
         if !index.outcome.checkpoint().is_used {
@@ -484,12 +506,15 @@ impl FollowedLog {
         Ok(schedule.is_due(bytes, bytes_min, occasion))
     }
 
-    /// The caller holds the compaction gate, which also makes a deletion of the directory wait.
+    /// Replays the durable, replicated part of the log and writes its checkpoint. Returns the file's size.
+    ///
+    /// The caller holds the compaction gate, which keeps both the cleaner and a deletion of the directory away.
     fn write_checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>, cancel: &Cancel) -> Result<u64, Error> {
         let log = &*self.log;
         if log.durable_offset() < log.high_watermark() {
             log.sync()?;
         }
+
         let until = || Some(log.high_watermark().min(log.durable_offset()));
         let replay = || self.replay().threads(NonZero::<usize>::MIN).of_log(log, until());
         let whole = LoadedLog::new(log, &replay, &mut (), cancel)?;
@@ -497,7 +522,8 @@ impl FollowedLog {
             return Err(Error::Cancelled);
         }
         let bytes = whole.outcome.write_checkpoint(&self.config.checkpoints, pace)?;
-        // A concurrent load must not record what it found on disk before this write.
+
+        // Wait for a concurrent load, or it could overwrite this entry with the older file that it found.
         let _loading = self.loading.lock();
         let covered = whole.is_valid(log).then(|| (whole.end(), whole.bytes()));
         self.state.lock().schedule.wrote(bytes, covered);

@@ -3,7 +3,7 @@
 //! A client that gets a retriable error backs off for 100 to 500 ms, however short the load. Holding its request adds
 //! only the load time to its latency.
 //!
-//! A loom test also compiles this file.
+//! A loom test also compiles this file, with its own versions of the imports from `super`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +27,7 @@ pub(super) struct HoldQueue {
 
 #[derive(Default)]
 struct Waiting {
+    /// The arrival number of the next request.
     next: u64,
     /// Ordered by partition, then by arrival.
     slots: BTreeMap<SlotKey, Arc<Slot>>,
@@ -34,11 +35,14 @@ struct Waiting {
     waited: Durations,
 }
 
+/// A request's partition and arrival number.
 type SlotKey = (i32, u64);
 
 /// The state shared by a request and the thread that answers it.
 struct Slot {
+    /// The arrival by the monotonic clock, for metrics and for `wait`.
     since: Instant,
+    /// The arrival by the coordinator's clock, for the timeout.
     held_ms: i64,
     delivery: Mutex<Delivery>,
 }
@@ -50,7 +54,7 @@ struct Delivery {
 }
 
 impl Slot {
-    /// Returns the callback if the request is already answered.
+    /// Stores the callback. If the request is already answered, returns the answer and the callback instead.
     fn register(&self, callback: Callback) -> Result<(), (Answer, Callback)> {
         let mut delivery = self.delivery.lock();
         if let Some(answer) = &delivery.answer {

@@ -1,4 +1,8 @@
 //! Decides when the id offsets of a followed log are extended, started again or removed.
+//!
+//! The *id offsets* are a file with the offset of each transactional id's latest record. After a crash, a load uses it
+//! to serve requests without replaying the whole log. The file is extended in *steps*, each of which adds the records
+//! appended since the last one. Its *anchor* identifies the last batch that it covers.
 
 use super::loaded_log::LoadedLog;
 use crate::error::Error;
@@ -12,37 +16,40 @@ use crate::types::Offset;
 
 /// A step takes two syncs, so it waits for this multiple of `checkpoint_bytes_min`.
 const STEP_FACTOR: u64 = 4;
-/// A log of fewer steps is replayed in a few milliseconds, and gets no id offsets.
+/// A log that is smaller than this many steps is replayed in a few milliseconds, and gets no id offsets.
 const LOG_STEPS_MIN: Threshold<u64> = Threshold::new(8, &[1]);
-/// Log bytes that must be appended for each byte of unfinished ids, which every step writes again.
+/// Every step rewrites the file's header, which lists the unfinished transactions. So a step waits for this many log
+/// bytes per byte of the header.
 const LOG_BYTES_PER_BYTE: u64 = 8;
 /// The file is started again once it has this many ids for each record of the log. Most of them are then deleted ones.
 const IDS_PER_RECORD_MAX: u64 = 2;
 
+/// The writer of one log's id offsets, and its schedule.
 pub(super) struct IdOffsetsUpkeep {
-    /// `None` if the log gets no id offsets.
+    /// The least growth of the log between two steps, or `None` if the log gets no id offsets.
     step_bytes: Option<u64>,
-    /// Held during a step. `None` until the first, and after one that has failed.
+    /// Held during a step. It is `None` before the first step, and after a step that has failed.
     writer: Mutex<Option<IdOffsetsWriter>>,
     progress: Mutex<Progress>,
 }
 
-/// What the writer has reached, for those who must not wait for it.
+/// A copy of the writer's position, so that `is_due` need not wait for a running step.
 enum Progress {
-    /// No step has succeeded since the log had this size, or a smaller one.
+    /// No step has succeeded yet. `log_bytes` is the log's smallest size since the wait began.
     Waiting {
         log_bytes: u64,
     },
     Written(Written),
 }
 
+/// The state of the file after the last step.
 struct Written {
     anchor: Anchor,
     log_start_offset: Offset,
     end_offset: Offset,
     /// At least this many ids have an entry.
     ids: u64,
-    /// The growth of the log that pays for the next step.
+    /// The next step is due once the log has grown by this much.
     step_bytes: u64,
 }
 
@@ -74,11 +81,13 @@ impl IdOffsetsUpkeep {
         self.step_bytes.is_some_and(|step| log.appended_size() / LOG_STEPS_MIN.get() >= step)
     }
 
+    /// Whether a step is due.
     pub(super) fn is_due(&self, log: &Log, index: &LoadedLog) -> bool {
         let Some(step_bytes) = self.step_bytes else { return false };
         let can_extend = self.is_worthwhile(log) && has_every_record(index) && index.is_valid(log);
         match &mut *self.progress.lock() {
-            // The first step may read the whole log, so a store that appends little takes none, unless it has the file already.
+            // The first step may read the whole log, so it waits for enough appends. A provisional index was loaded
+            // from the file, so then the file exists and any append is enough.
             Progress::Waiting { log_bytes } => {
                 let size = log.appended_size();
                 *log_bytes = size.min(*log_bytes);
@@ -88,7 +97,7 @@ impl IdOffsetsUpkeep {
             Progress::Written(written) if is_mostly_deleted(written.ids, index) => true,
             Progress::Written(Written { anchor, end_offset, step_bytes, .. }) => {
                 let until = index.end().min(log.high_watermark());
-                // After a roll the anchor moves at once, before the cleaner can replace its segment.
+                // After a segment roll, move the anchor at once, before the cleaner can replace the anchor's segment.
                 let is_behind =
                     anchor.bytes_after_in_active(&log.view()).is_none_or(|bytes| bytes >= *step_bytes);
                 can_extend && is_behind && until > *end_offset
@@ -100,6 +109,7 @@ impl IdOffsetsUpkeep {
     pub(super) fn write(&self, log: &Log, index: &LoadedLog, pace: Pacer<'_>) -> Result<bool, Error> {
         let mut held = self.writer.lock();
         let Some(step_bytes) = self.step_bytes.filter(|_| self.is_due(log, index)) else { return Ok(false) };
+
         let earlier_end = held.as_ref().map(IdOffsetsWriter::end_offset);
         let stepped = self.step(held.take(), log, index, pace);
         let written = stepped.as_ref().ok().and_then(Option::as_ref);
@@ -113,11 +123,13 @@ impl IdOffsetsUpkeep {
             }),
             None => Progress::Waiting { log_bytes: log.appended_size() },
         };
+
         *held = stepped?;
         let has_advanced = held.as_ref().map(IdOffsetsWriter::end_offset) > earlier_end;
         Ok(has_advanced && self.is_due(log, index))
     }
 
+    /// Extends the file, or removes it if most of its ids are deleted. Returns the writer for the next step.
     fn step(
         &self,
         writer: Option<IdOffsetsWriter>,
@@ -129,15 +141,19 @@ impl IdOffsetsUpkeep {
             Some(writer) => writer,
             None => IdOffsetsWriter::open(log)?,
         };
+
         if is_mostly_deleted(writer.oldest_run_entries(), index) {
             return remove_id_offsets(log).map(|()| None);
         }
-        // Checked after the writer has got its version of the log, so that the index vouches for the records that it reads.
+
+        // The writer relies on the index having validated the records that it reads. Check that only now, after
+        // the writer has noted the log's version.
         let skipped = index.outcome.checkpoint();
         let has_read = skipped.is_verified || writer.end_offset() >= skipped.end_offset;
         if !index.is_valid(log) || !has_every_record(index) || !has_read {
             return Ok(Some(writer));
         }
+
         // After a power loss, the anchor must still be in the log.
         let until = index.end().min(log.high_watermark());
         if log.durable_offset() < until {
@@ -152,6 +168,7 @@ fn has_every_record(index: &LoadedLog) -> bool {
     index.outcome.stats().is_some_and(|stats| stats.unknown_records + stats.control_batches == 0)
 }
 
+/// Whether a file of `ids` ids has so many more than the log has records that it should be started again.
 fn is_mostly_deleted(ids: u64, index: &LoadedLog) -> bool {
     let records = index.outcome.stats().map_or(0, |stats| stats.records);
     index.outcome.counts_all_records() && ids > IDS_PER_RECORD_MAX * records

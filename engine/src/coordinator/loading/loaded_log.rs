@@ -1,4 +1,7 @@
-//! A load of a live log, and whether it still describes that log.
+//! The result of loading an open log, and checks of whether it still describes that log.
+//!
+//! The log may be appended to, compacted or truncated during and after a load. Each load therefore records the log's
+//! version, with which later changes are classified.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use crate::segment::Frame;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Maximum offsets appended since a load for a new election to reuse it.
+/// A new election reuses a load if at most this many offsets have been appended since.
 const APPENDED_MAX: Threshold<i64> = Threshold::new(50_000, &[5]);
 
 /// The result of a load.
@@ -20,7 +23,7 @@ pub(crate) struct LoadedLog {
     pub(crate) outcome: Arc<ReplayedPartition>,
     /// The log's version when the load started.
     pub(crate) version: LogVersion,
-    /// Known only after a background load.
+    /// The transactions in PrepareCommit or PrepareAbort. Only a background load looks for them.
     pub(super) prepared: Option<Arc<PreparedTransactions>>,
 }
 
@@ -30,7 +33,7 @@ pub(super) fn has_only_grown(log: &Log, since: &LogVersion) -> Result<bool, Erro
 }
 
 impl LoadedLog {
-    /// Runs `replay` until the log has had only appends during one run.
+    /// Runs `replay`, and repeats it if the log was changed by anything but appends during the run.
     pub(crate) fn new(
         log: &Log,
         replay: &dyn Fn() -> Replay,
@@ -45,6 +48,7 @@ impl LoadedLog {
                 // The load may have mixed two versions of the log, so even its errors mean nothing.
                 continue;
             }
+
             let outcome = match Arc::try_unwrap(outcome) {
                 Ok(ReplayedPartition { result: Err(error), .. }) => return Err(error),
                 Ok(outcome) => Arc::new(outcome),
@@ -56,7 +60,7 @@ impl LoadedLog {
         }
     }
 
-    /// Finds the prepared transactions: from those of an earlier load if possible, which spares their reads.
+    /// Finds the prepared transactions. If an earlier load is recent, its set is updated, which saves a read for each.
     pub(super) fn find_prepared(
         &self,
         log: &Log,
@@ -87,8 +91,8 @@ impl LoadedLog {
         log.log_end_offset().0 - self.end().0 <= APPENDED_MAX.get()
     }
 
-    /// Whether the map is still the state as of its [end](Self::end). That survives compaction, and truncation of later
-    /// records, because the map reads the segments that it has pinned.
+    /// Whether the map is still the log's state as of its [end](Self::end). Compaction and the truncation of later
+    /// records do not change that, because the map reads the segments that it has pinned.
     pub(crate) fn is_valid(&self, log: &Log) -> bool {
         log.change_since(&self.version, self.end()).keeps_state()
     }

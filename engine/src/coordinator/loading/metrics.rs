@@ -1,4 +1,4 @@
-//! Load window metrics.
+//! Metrics of *load windows*: the times from an election until its partition is served.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,7 +57,7 @@ impl fmt::Debug for Durations {
 }
 
 impl Durations {
-    /// More than an hour counts as an hour.
+    /// Adds a sample. More than an hour counts as an hour.
     pub(crate) fn record(&mut self, duration: Duration) {
         self.0.saturating_record(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }

@@ -1,4 +1,7 @@
 //! Loads a partition of `__transaction_state` and installs its shard.
+//!
+//! A worker claims a queued partition and loads it without holding the manager's lock. A newer election or a
+//! resignation may supersede the load at any time, so each step checks that the claim still holds.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -19,7 +22,7 @@ impl TransactionStateManager {
     pub fn next_load(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
         let load = self.next_due(now_ms);
         if load.is_none() {
-            // The last load may have deferred this to a load that was cancelled.
+            // A finished load leaves this step to the next queued load, which may since have been cancelled.
             self.take_over(now_ms, &mut |_, _| {});
         }
         load
@@ -35,7 +38,7 @@ impl TransactionStateManager {
         next.progress = Progress::default();
         Some(PartitionLoad {
             manager: self,
-            // The previous shard no longer appends.
+            // `own` promises that nothing appends during the load. The previous shard resigns before it starts.
             replay: next.replay().own(),
             log: Arc::clone(&next.election.log),
             before: Weak::clone(&next.before),
@@ -56,6 +59,7 @@ impl TransactionStateManager {
                 let is_waiting = partitions.all().any(|known| known.is_due(now_ms));
                 if is_waiting { None } else { partitions.all().find_map(is_left) }
             };
+
             let Some(shard) = shard else { return };
             let Err(error) = shard.take_over() else { continue };
             if let Some(known) = self.partitions.lock().served_by(&shard) {
@@ -74,7 +78,7 @@ impl TransactionStateManager {
     pub(crate) fn has_only_grown(&self, shard: &Arc<Shard>) -> bool {
         let before = |known: &mut Partition| Some(known.read.as_ref()?.version.clone());
         let Some(before) = self.partitions.lock().served_by(shard).and_then(before) else { return false };
-        // Unlocked, because this may wait for an append. A failed log needs a new election anyway.
+        // Check without the lock, because this may wait for an append. A failed log needs a new election anyway.
         let has_only_grown = has_only_grown(shard.log(), &before).unwrap_or(true);
         if !has_only_grown && let Some(known) = self.partitions.lock().served_by(shard) {
             known.read = None;
@@ -97,18 +101,21 @@ impl TransactionStateManager {
         let Some((shard, replay)) = self.partitions.lock().partition(partition).and_then(served) else {
             return Ok(false);
         };
+
         if let Some(followed) = self.followed(shard.log()) {
             followed.advance(1)?;
             return Ok(followed.renew(&shard, now_ms));
         }
+
         let read = LoadedLog::new(shard.log(), &|| replay.clone(), &mut (), &Cancel::new())?;
-        // Order matters: acknowledged records are never truncated, so the second check stays true.
+        // Check in this order: acknowledged records are never truncated, so the second result then stays true.
         if !shard.has_acknowledged(&read.outcome)
             || !has_only_grown(shard.log(), &read.version)?
             || !shard.renew(&read.outcome, now_ms)
         {
             return Ok(false);
         }
+
         if let Some(known) = self.partitions.lock().served_by(&shard) {
             known.read = Some(read);
         }
@@ -122,7 +129,9 @@ pub struct PartitionLoad<'m> {
     manager: &'m TransactionStateManager,
     log: Arc<Log>,
     replay: Replay,
+    /// The previous shard, which must resign before the log is read.
     before: Weak<Shard>,
+    /// An earlier load of the log, which may be reused.
     read: Option<LoadedLog>,
     cancel: Cancel,
     now_ms: i64,
@@ -167,11 +176,14 @@ impl PartitionLoad<'_> {
         }
     }
 
+    /// Loads until the log and the epoch have stayed the same throughout, then serves the shard. Returns `None` if this
+    /// load was superseded.
     fn load(&mut self) -> Result<Option<Arc<Shard>>, Error> {
         if let Some(before) = self.before.upgrade() {
-            // This waits for its append in progress.
+            // Resigning waits for the shard's append in progress.
             before.resign();
         }
+
         let followed = self.manager.followed(&self.log);
         loop {
             let version = self.log.settled_view()?.version();
@@ -188,6 +200,7 @@ impl PartitionLoad<'_> {
                     LoadedLog::new(&self.log, &|| self.replay.clone(), &mut &*self, &self.cancel)?
                 }
             };
+
             let newest = self
                 .manager
                 .partitions
@@ -206,6 +219,8 @@ impl PartitionLoad<'_> {
                 shard.shorten_take_over(read.prepared.clone());
             }
             self.check_epochs(leadership.epoch)?;
+
+            // Serve the shard, unless the log was rewritten or a newer election arrived while it was installed.
             if has_only_grown(&self.log, &version)? {
                 let mut partitions = self.manager.partitions.lock();
                 let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
@@ -227,11 +242,12 @@ impl PartitionLoad<'_> {
                     return Ok(Some(shard));
                 }
             }
+
             self.read = Some(read);
         }
     }
 
-    /// Records from a later leader epoch mean that this election is stale.
+    /// Fails if the log has records of a later leader epoch, which means that this election is stale.
     fn check_epochs(&self, epoch: i32) -> Result<(), Error> {
         match self.log.leader_epochs().latest_epoch() {
             Some(written) if written > epoch => Err(Error::Config {

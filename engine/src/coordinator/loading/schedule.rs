@@ -1,14 +1,17 @@
-//! Tracks what an index checkpoint of a partition would save and cost.
+//! Decides when a checkpoint of a partition's index is worth writing.
+//!
+//! A checkpoint saves the next load from replaying the log bytes that it covers. To bound the extra writes, each
+//! checkpoint runs up a *debt* in proportion to its size, which appends to the log pay off before the next one.
 
 use crate::replay::CheckpointStatus;
 use crate::scheduler::{Occasion, Payoff};
 use crate::types::Offset;
 
-/// Log bytes that must be appended for each checkpoint byte.
+/// The debt for each byte of a checkpoint, in log bytes.
 const LOG_BYTES_PER_BYTE: u64 = 8;
 /// Writing a checkpoint reads the whole log, so it waits until the log has grown by one part in this many.
 const GROWTH_DIVISOR: u64 = 8;
-/// The same at shutdown.
+/// At shutdown, a checkpoint is written once the log has grown by one part in this many.
 const SHUTDOWN_GROWTH_DIVISOR: u64 = 128;
 
 /// A checkpoint file that matches the log.
@@ -16,9 +19,9 @@ const SHUTDOWN_GROWTH_DIVISOR: u64 = 128;
 struct Current {
     end_offset: Offset,
     covered_bytes: u64,
-    /// Whether the index was loaded from it.
+    /// Whether the index was loaded from this file.
     is_loaded: bool,
-    /// Whether every load must compare the whole log with it, because the segments were copied.
+    /// Whether every load must compare the whole log with this file, because the segments were copied.
     is_slow: bool,
 }
 
@@ -26,10 +29,11 @@ struct Current {
 #[derive(Debug, Default)]
 pub(super) struct CheckpointSchedule {
     current: Option<Current>,
-    /// The log bytes that pay for the latest checkpoint.
+    /// The debt that the latest checkpoint added.
     cost: u64,
     /// The log bytes still to be appended to pay for all checkpoints.
     debt: u64,
+    /// The log's size at the last call of `set_log_bytes`.
     log_bytes: u64,
     pub(super) bytes_written: u64,
 }
@@ -39,7 +43,7 @@ impl CheckpointSchedule {
         self.current.map(|current| current.end_offset)
     }
 
-    /// Credits the log's growth since the last call.
+    /// Pays off debt with the log's growth since the last call.
     pub(super) fn set_log_bytes(&mut self, bytes: u64) {
         self.debt = self.debt.saturating_sub(bytes.saturating_sub(self.log_bytes));
         self.log_bytes = bytes;
@@ -76,10 +80,11 @@ impl CheckpointSchedule {
     /// Whether to write a checkpoint that would cover `bytes` of the log.
     pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
         let Some(Current { covered_bytes, is_slow: false, .. }) = self.current else {
-            // A replacement is urgent, so it may be written one checkpoint ahead of the budget.
+            // There is no useful checkpoint, so one may be written while the debt of the last is still unpaid.
             let cost_bytes = if self.debt <= self.cost { 0 } else { u64::MAX };
             return Payoff { saved_bytes: bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min);
         };
+
         let saved_bytes = bytes.saturating_sub(covered_bytes);
         let cost_bytes =
             if self.debt == 0 { self.cost.max(covered_bytes / GROWTH_DIVISOR) } else { u64::MAX };

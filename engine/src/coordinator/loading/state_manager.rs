@@ -1,4 +1,6 @@
 //! Tracks the partitions that this broker leads (Kafka's TransactionStateManager).
+//!
+//! This file handles elections and resignations, and routes requests. `partition_load.rs` adds the loads.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,12 +59,15 @@ pub struct TransactionStateManager {
     pub(crate) followed: Mutex<BTreeMap<i32, Arc<FollowedLog>>>,
 }
 
+/// The manager's state under its lock.
 #[derive(Default)]
 pub(super) struct Partitions {
     led: BTreeMap<i32, Partition>,
-    /// The last shards of resigned partitions.
+    /// The last shard of each partition that was resigned. A later load must wait until that shard has stopped appending.
     ended: BTreeMap<i32, Weak<Shard>>,
+    /// The number of elections so far.
     elections: u64,
+    /// Whether `elections_known` has been called.
     are_known: bool,
     pub(super) windows: Windows,
 }
@@ -101,7 +106,7 @@ impl fmt::Debug for TransactionStateManager {
 }
 
 impl TransactionStateManager {
-    /// Creates a manager that leads no partitions. `partition_count` is that of `__transaction_state`.
+    /// Creates a manager that leads no partitions. `partition_count` is the number of partitions of `__transaction_state`.
     pub fn new(
         partition_count: NonZero<u32>,
         producer_ids: Arc<dyn ProducerIds>,
@@ -140,10 +145,12 @@ impl TransactionStateManager {
                 paths: vec![election.log.directory()],
             });
         }
+
         let mut partitions = self.partitions.lock();
         if partitions.led.get(&number).is_some_and(|known| known.knows(&election)) {
             return Ok(false);
         }
+
         tracing::info!(partition = number, epoch = election.leadership.epoch, "elected coordinator");
         partitions.elections += 1;
         let turn = partitions.elections;
@@ -155,6 +162,7 @@ impl TransactionStateManager {
                 None
             }
         };
+
         let mut result = Ok(true);
         if count != self.partition_count
             && let Some(partition) = partitions.led.get_mut(&number)
@@ -166,6 +174,8 @@ impl TransactionStateManager {
             partition.refuse(reason.clone(), None);
             result = Err(Error::Config { reason });
         }
+
+        // Callbacks must run without the lock.
         let released = result.is_err().then(|| self.hold_queue.release(number));
         drop(partitions);
         released
@@ -183,11 +193,13 @@ impl TransactionStateManager {
         if !partitions.led.get(&partition).is_some_and(is_over) {
             return;
         }
+
         let ended = partitions.led.remove(&partition);
         // Another thread may process the next election before this shard has resigned.
         partitions.ended.extend(ended.iter().map(|known| (partition, known.last_shard())));
         let released = self.hold_queue.release(partition);
         drop(partitions);
+
         tracing::info!(partition, epoch, "resigned as coordinator");
         released.deliver(&Err(CoordinatorError::NotCoordinator));
         ended.into_iter().for_each(Partition::end);
@@ -231,6 +243,7 @@ impl TransactionStateManager {
         known.before = known.last_shard();
         let shard = known.before.upgrade();
         known.refuse(error.to_string(), None);
+
         let released = self.hold_queue.release(log.topic_partition().partition);
         drop(partitions);
         released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable));

@@ -1,4 +1,8 @@
-//! Per-broker marker queues (Kafka's TransactionMarkerChannelManager).
+//! Sends the markers of decided transactions to the partitions' leaders (Kafka's TransactionMarkerChannelManager).
+//!
+//! A marker is the control record that commits or aborts a transaction in one partition. Each broker has a queue, or
+//! *channel*, with at most one request in flight. A marker that fails waits for a backoff and is then routed again,
+//! because its partition's leader may have changed. [`MarkerChannels::drive`] runs all of these steps.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -150,15 +154,18 @@ pub struct MarkerChannels {
     state: Mutex<Deliveries>,
 }
 
+/// All markers that are not written yet.
 #[derive(Default)]
 struct Deliveries {
+    /// The queue of each broker, by broker id.
     channels: BTreeMap<i32, Channel>,
-    /// Keyed by due time.
+    /// The markers that wait for a retry, by due time and sequence number.
     delayed: BTreeMap<(i64, u64), Markers>,
-    /// The confirmed leader epoch of each partition.
+    /// For each partition of `__transaction_state`, the epoch under which this broker is confirmed as its leader.
     confirmed: HashMap<i32, i32>,
     /// Shards whose partition has another leader.
     superseded: Vec<Arc<Shard>>,
+    /// The last sequence number that was given to a request or a delayed entry.
     number: u64,
     stats: MarkerStats,
 }
@@ -168,10 +175,13 @@ struct Deliveries {
 struct Channel {
     waiting: Vec<Markers>,
     sent: Option<Sent>,
+    /// The number of consecutive requests that got no response.
     failures: u32,
+    /// The end of the backoff after those failures.
     not_before_ms: i64,
 }
 
+/// A request in flight, which times out at `until_ms`.
 struct Sent {
     number: u64,
     until_ms: i64,
@@ -185,11 +195,13 @@ struct Markers {
     failures: u32,
 }
 
+/// A decided transaction, and the shard to tell when its markers are written.
 struct MarkedTransaction {
     shard: Arc<Shard>,
     decided: DecidedTransaction,
 }
 
+/// Identifies a request, so that a response that arrives after its timeout can be ignored.
 #[derive(Clone, Copy, Debug)]
 struct Request {
     broker: i32,
@@ -199,7 +211,7 @@ struct Request {
 /// Error codes by transaction and partition, or `None` if the broker was unreachable.
 type Codes = Option<Vec<Vec<i16>>>;
 
-/// Unprocessed responses.
+/// The responses that `drive` has not processed yet. Any thread may add one.
 struct Answers {
     new: SegQueue<(Request, Codes)>,
     wake: Notify,
@@ -245,6 +257,8 @@ impl MarkerChannels {
         while let Some((request, codes)) = self.answers.new.pop() {
             self.take_answer(&mut state, request, codes, now_ms);
         }
+
+        // Treat a request that has timed out as unanswered.
         let late = |(broker, channel): (&i32, &Channel)| {
             let sent = channel.sent.as_ref();
             let sent = sent.filter(|sent| is_due(sent.until_ms, self.config.request_timeout_ms, now_ms))?;
@@ -253,6 +267,8 @@ impl MarkerChannels {
         for request in state.channels.iter().filter_map(late).collect::<Vec<_>>() {
             self.take_answer(&mut state, request, None, now_ms);
         }
+
+        // Route the delayed markers whose backoff has ended.
         let mut later = state.delayed.split_off(&(now_ms.saturating_add(1), 0));
         // As in `is_due`: a deadline too far ahead means that the clock was set back.
         let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
@@ -262,6 +278,8 @@ impl MarkerChannels {
         {
             self.route(&mut state, markers, now_ms);
         }
+
+        // Collect new decisions. A shard that keeps some needs another call.
         let mut undecided_ms = Vec::new();
         for shard in shards.iter().filter(|shard| shard.has_decided()) {
             if !self.is_confirmed(&mut state, shard) {
@@ -275,6 +293,7 @@ impl MarkerChannels {
                 undecided_ms.push(now_ms);
             }
         }
+
         let requests = self.due_requests(&mut state, now_ms);
         let due = state.delayed.keys().next().map(|(due_ms, _)| *due_ms);
         let channel = |channel: &Channel| match &channel.sent {
@@ -284,13 +303,16 @@ impl MarkerChannels {
         let next_ms =
             undecided_ms.into_iter().chain(due).chain(state.channels.values().filter_map(channel)).min();
         drop(state);
+
+        // Send without the lock, because the sender may respond at once.
         for (request, transactions) in requests {
             let answers = AssertUnwindSafe(Arc::clone(&self.answers));
             let response = MarkerResponse { answers, request, is_answered: false };
             // A panic drops the response, which reports a failure.
             catch_panic("MarkerSender::send", || self.sender.send(request.broker, &transactions, response));
         }
-        // One at a time, because a reply callback may panic.
+
+        // Take the shards one at a time, so that the others stay listed if a reply callback panics.
         while let Some(shard) = self.superseded() {
             shard.resign();
         }
@@ -301,6 +323,7 @@ impl MarkerChannels {
         self.state.lock().superseded.pop()
     }
 
+    /// Whether this broker is confirmed as the leader of the shard's partition. Ends the shard if it is superseded.
     fn is_confirmed(&self, state: &mut Deliveries, shard: &Arc<Shard>) -> bool {
         let partition = shard.partition();
         let epoch = shard.leadership().epoch;
@@ -315,7 +338,7 @@ impl MarkerChannels {
             }
             Ownership::Unconfirmed => false,
             Ownership::Superseded => {
-                // Its requests are answered after the lock is released.
+                // Reject new requests now. `drive` answers the pending ones after it has released the lock.
                 shard.end();
                 state.superseded.push(Arc::clone(shard));
                 false
@@ -323,6 +346,7 @@ impl MarkerChannels {
         }
     }
 
+    /// Queues the markers of a newly decided transaction.
     fn begin(&self, state: &mut Deliveries, shard: &Arc<Shard>, decided: DecidedTransaction, now_ms: i64) {
         let mut partitions = Vec::new();
         let mut nameless = Vec::new();
@@ -337,6 +361,7 @@ impl MarkerChannels {
             state.stats.written += nameless.len() as u64;
             shard.markers_written(&decided, &nameless.into_iter().collect(), now_ms);
         }
+
         let transaction = Arc::new(MarkedTransaction { shard: Arc::clone(shard), decided });
         self.route(state, Markers { transaction, partitions, failures: 0 }, now_ms);
     }
@@ -349,6 +374,7 @@ impl MarkerChannels {
         if !self.is_confirmed(state, &markers.transaction.shard) {
             return self.delay(state, markers, now_ms, false);
         }
+
         let Markers { transaction, partitions, failures } = markers;
         let mut deleted = Vec::new();
         let mut waiting = Vec::new();
@@ -364,12 +390,14 @@ impl MarkerChannels {
                 PartitionLeader::Deleted => deleted.push(partition),
             }
         }
+
         self.written(state, &transaction, deleted, now_ms);
         for (broker, partitions) in by_broker {
             let transaction = Arc::clone(&transaction);
             let waiting = &mut state.channels.entry(broker).or_default().waiting;
             waiting.push(Markers { transaction, partitions, failures });
         }
+
         let failures = failures + 1;
         self.delay(state, Markers { transaction, partitions: waiting, failures }, now_ms, false);
     }
@@ -387,6 +415,7 @@ impl MarkerChannels {
         state.delayed.insert((now_ms.saturating_add(backoff_ms), state.number), markers);
     }
 
+    /// Tells the transaction's shard that the partitions in `done` need no more markers.
     fn written(
         &self,
         state: &mut Deliveries,
@@ -402,6 +431,7 @@ impl MarkerChannels {
         transaction.shard.markers_written(&transaction.decided, &done, now_ms);
     }
 
+    /// Applies the response to a request: each marker is either finished or scheduled for a retry.
     fn take_answer(
         &self,
         state: &mut Deliveries,
@@ -424,6 +454,7 @@ impl MarkerChannels {
             }
             return;
         };
+
         channel.failures = 0;
         let mut codes = codes.into_iter();
         for Markers { transaction, partitions, failures } in sent.markers {
@@ -447,6 +478,7 @@ impl MarkerChannels {
                     }
                 }
             }
+
             state.stats.retried += again.len() as u64;
             self.written(state, &transaction, done, now_ms);
             if is_fenced {
@@ -454,6 +486,7 @@ impl MarkerChannels {
                 state.confirmed.remove(&transaction.shard.partition());
                 self.is_confirmed(state, &transaction.shard);
             }
+
             let failures = failures + 1;
             for (partitions, is_slow) in [(again, false), (slowly, true)] {
                 let transaction = Arc::clone(&transaction);
@@ -474,6 +507,8 @@ impl MarkerChannels {
             if channel.sent.is_some() || !is_ready {
                 continue;
             }
+
+            // Take up to `markers_max` markers. The first transaction is taken even if it has more.
             let mut count = 0;
             let fits = |markers: &&Markers| {
                 count += markers.partitions.len();
@@ -486,6 +521,7 @@ impl MarkerChannels {
             if markers.is_empty() {
                 continue;
             }
+
             let transactions = markers.iter().map(|markers| EndedTransaction {
                 marker: markers.transaction.decided.marker,
                 transaction_version: markers.transaction.decided.transaction_version.level(),
@@ -497,6 +533,7 @@ impl MarkerChannels {
             let until_ms = now_ms.saturating_add(self.config.request_timeout_ms);
             channel.sent = Some(Sent { number: *number, until_ms, markers });
         }
+
         for markers in unconfirmed {
             self.delay(state, markers, now_ms, false);
         }
@@ -504,7 +541,7 @@ impl MarkerChannels {
     }
 }
 
-/// Whether a deadline has passed. One more than `wait_ms_max` ahead also counts, because the clock was set back.
+/// Whether a deadline has passed. A deadline more than `wait_ms_max` ahead also counts, because the clock was set back.
 fn is_due(at_ms: i64, wait_ms_max: i64, now_ms: i64) -> bool {
     !(1..=wait_ms_max).contains(&at_ms.saturating_sub(now_ms))
 }
@@ -522,7 +559,7 @@ enum Verdict {
 impl Verdict {
     fn of(code: Option<i16>) -> Self {
         match code {
-            // After either UNSUPPORTED error, the producer cannot have written there.
+            // After an UNSUPPORTED error, the producer cannot have written to the partition, so it needs no marker.
             Some(kafka::NONE | kafka::UNSUPPORTED_VERSION | kafka::UNSUPPORTED_FOR_MESSAGE_FORMAT) => {
                 Self::Written
             }

@@ -1,4 +1,4 @@
-//! Markers for logs of the same process.
+//! A marker transport without a network: it appends the markers directly to logs in this process.
 
 use std::fmt;
 use std::sync::Arc;
@@ -48,18 +48,20 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
             Ok(_) => kafka::NONE,
             Err(error) => error.code(),
         };
+
         let codes = results.iter().map(|ended| ended.partitions.iter().map(code).collect()).collect();
         let mut waiting = Waiting { left: results.len(), codes, response: Some(response) };
         if results.is_empty() {
             return waiting.answer();
         }
+
         let shared = Arc::new(Mutex::new(waiting));
         for (number, EndedResult { ticket, .. }) in results.into_iter().enumerate() {
             let shared = Arc::clone(&shared);
             ticket.on_done(move |result| {
                 let mut waiting = shared.lock();
                 if result.is_err() {
-                    // The failed partition is unknown, and rewriting a marker is harmless.
+                    // The ticket does not say which partition failed. Fail them all, since a repeated marker is harmless.
                     waiting.codes[number].fill(kafka::KAFKA_STORAGE_ERROR);
                 }
                 waiting.left -= 1;
@@ -71,8 +73,9 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
     }
 }
 
-/// A response that waits for syncs.
+/// A response that is sent once the markers of all its transactions are durable.
 struct Waiting {
+    /// The number of transactions whose markers are not durable yet.
     left: usize,
     codes: Vec<Vec<i16>>,
     response: Option<MarkerResponse>,

@@ -1,4 +1,7 @@
 //! Delivery of transaction markers to partition leaders.
+//!
+//! `channels.rs` batches and retries the markers, and defines the transport that the embedder supplies. `local.rs` is
+//! a transport for logs in this process.
 
 mod channels;
 mod local;

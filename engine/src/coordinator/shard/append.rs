@@ -1,4 +1,8 @@
 //! Appends a shard's queued records and applies them once they are replicated.
+//!
+//! A record passes through three steps: `enqueue`, `append_waiting` and `acknowledge`. Only the last one changes the
+//! id's state and responds, so no client sees a state that a failover could lose. `truncate_to` rolls back the
+//! records between the last two steps.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -32,6 +36,7 @@ pub enum Truncated {
 }
 
 impl Shard {
+    /// Queues the record of a change. If it cannot be encoded, rolls the change back and returns `false`.
     pub(super) fn enqueue(
         &self,
         inner: &mut Inner,
@@ -42,10 +47,12 @@ impl Shard {
         let version = self.leadership.transaction_version.value_version();
         let Some(id) = inner.ids.get(change.slot).map(|known| known.id.clone()) else { return false };
         inner.debug_assert_in_flight(&change);
+
         let state = change.transit.target().state();
         if state == Ongoing || state.is_pending_completion() {
             self.needs_timeout_check.store(true, Ordering::SeqCst);
         }
+
         let is_first = inner.waiting.is_empty();
         let refused = inner.waiting.push(&id, change, version, now_ms);
         let is_queued = refused.is_none();
@@ -66,6 +73,8 @@ impl Shard {
     pub fn append_waiting(&self, now_ms: i64) -> Option<Ticket> {
         let mut own = self.appending.lock();
         let mut replies = Replies::default();
+
+        // Swap the queue for an empty one, so that requests can keep queuing during the write.
         {
             let mut inner = self.inner.lock();
             if inner.has_ended {
@@ -73,6 +82,7 @@ impl Shard {
             }
             std::mem::swap(&mut *own, &mut inner.waiting);
         }
+
         let mut last = None;
         if !own.is_empty() {
             let mut outcomes = Vec::new();
@@ -87,6 +97,7 @@ impl Shard {
                     Err(failure) => outcomes.extend(piece.map(|_| Err(failure))),
                 }
             }
+
             let mut inner = self.inner.lock();
             for (change, outcome) in own.drain().zip(outcomes) {
                 match outcome {
@@ -103,13 +114,14 @@ impl Shard {
                 }
             }
         }
+
         drop(own);
         replies.send();
         self.acknowledge(now_ms);
         last
     }
 
-    /// Returns the offset of the first record.
+    /// Appends a range of the queued records, and returns the offset of the first. Stores the append's ticket in `last`.
     fn append(
         &self,
         waiting: &AppendQueue,
@@ -141,11 +153,15 @@ impl Shard {
                 return;
             }
             let high_watermark = self.log.high_watermark();
+
+            // Once the loaded records are replicated, the responses that depend on them are safe to send.
             if high_watermark >= self.elected_at {
                 for DeferredAnswer { reply, answer, .. } in std::mem::take(&mut inner.deferred) {
                     replies.push(Some(reply), Ok(answer));
                 }
             }
+
+            // Limit the work under the lock. Removing a decoded id costs as much as several changes.
             let mut count = 0;
             while count < ACKNOWLEDGED_AT_ONCE.get()
                 && inner.appended.front().is_some_and(|appended| appended.offset < high_watermark)
@@ -162,6 +178,7 @@ impl Shard {
             if count < ACKNOWLEDGED_AT_ONCE.get() {
                 self.answer_late(&mut inner, now_ms, &mut replies);
             }
+
             drop(inner);
             replies.send();
             if count < ACKNOWLEDGED_AT_ONCE.get() {
@@ -171,6 +188,7 @@ impl Shard {
         }
     }
 
+    /// Fails the requests that have waited longer than `request.timeout.ms`. Their records stay in flight.
     fn answer_late(&self, inner: &mut Inner, now_ms: i64, replies: &mut Replies) {
         let timeout_ms = self.leadership.config.request_timeout_ms.into();
         let is_late = |at_ms| has_passed(at_ms, timeout_ms, now_ms);
@@ -186,6 +204,7 @@ impl Shard {
         }
     }
 
+    /// Applies one acknowledged record to its id.
     fn complete(&self, inner: &mut Inner, appended: Appended, now_ms: i64, replies: &mut Replies) {
         let Appended { offset, record, .. } = appended;
         let Change { slot, transit, reply } = match record {
@@ -198,6 +217,7 @@ impl Shard {
                 return self.end_removal(inner, slot, expiry, Some(offset));
             }
         };
+
         let Some(known) = inner.ids.get_mut(slot) else { return };
         match known.transaction.complete(transit, now_ms) {
             Ok(Completed { answer, completion }) => {
@@ -222,6 +242,7 @@ impl Shard {
         let appending = self.appending.lock();
         let offset = self.inner.lock().batch_of(offset);
         self.log.truncate_to(offset, now_ms)?;
+
         let mut inner = self.inner.lock();
         let mut replies = Replies::default();
         if inner.has_ended {
@@ -233,6 +254,8 @@ impl Shard {
             self.resign();
             return Ok(Truncated::MustLoad);
         }
+
+        // Roll back the unacknowledged records that the truncation removed.
         let left = inner.appended.partition_point(|appended| appended.offset < offset);
         let gone = inner.appended.split_off(left);
         inner.late = inner.late.min(left);
@@ -250,6 +273,7 @@ impl Shard {
                 AppendedRecord::Tombstones(batch) => self.end_removals(&mut inner, batch, None),
             }
         }
+
         drop((inner, appending));
         replies.send();
         Ok(Truncated::Goes)
@@ -257,7 +281,7 @@ impl Shard {
 }
 
 impl Inner {
-    /// From queuing a record to acknowledging it, its id is pending on that change, which keeps any other out.
+    /// Checks that the id is pending on this change, as it must be from `enqueue` until the acknowledgement.
     fn debug_assert_in_flight(&self, change: &Change) {
         debug_assert_eq!(
             self.ids.get(change.slot).and_then(|known| known.transaction.pending_state()),

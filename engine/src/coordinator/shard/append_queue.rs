@@ -1,4 +1,4 @@
-//! The queue that batches a shard's appends.
+//! The queue in which a shard collects encoded records, so that it can append many with one write.
 
 use std::ops::Range;
 
@@ -9,6 +9,7 @@ use crate::transaction_log::{ValueVersion, encode_key};
 
 /// A transition whose record is in flight.
 pub(super) struct Change {
+    /// The index of the id among the shard's decoded ids.
     pub(super) slot: usize,
     pub(super) transit: TransitMetadata,
     /// `None` for changes that the coordinator initiates.
@@ -23,6 +24,7 @@ pub(super) struct AppendQueue {
     bytes: Vec<u8>,
 }
 
+/// The timestamp of a queued record, and the ranges of its key and value in `AppendQueue::bytes`.
 struct Record {
     timestamp_ms: i64,
     key: Range<usize>,
@@ -45,6 +47,7 @@ impl AppendQueue {
             self.bytes.truncate(start);
             return Some(change);
         }
+
         let timestamp_ms = now_ms.max(change.transit.target().last_update_timestamp_ms());
         self.records.push(Record { timestamp_ms, value: key.end..self.bytes.len(), key });
         self.changes.push(change);

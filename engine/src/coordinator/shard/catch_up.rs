@@ -1,4 +1,4 @@
-//! Reads the records appended since a load.
+//! Reads the records that were appended to a log after it was loaded, which is cheaper than loading it again.
 
 use std::ops::ControlFlow;
 
@@ -25,6 +25,7 @@ pub(super) fn read_from(
     let view = log.view();
     let first =
         view.pinned_segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+
     for segment in &view.pinned_segments()[first..] {
         segment.visit_from(from, |found| {
             let corrupt = |reason| segment.corrupt(found.position, found.frame.base_offset(), reason);
@@ -35,6 +36,7 @@ pub(super) fn read_from(
             if frame.is_control() {
                 return Ok(ControlFlow::Continue(()));
             }
+
             let records = batch.records(&mut decompressor, &limits);
             for record in records.map_err(|fault| corrupt(Reason::records(fault)))? {
                 let record = record.map_err(|fault| corrupt(fault.into()))?;

@@ -1,4 +1,7 @@
-//! Tracks the markers of decided transactions and queues their final records.
+//! Completes decided transactions: hands their markers to the sender, then queues their final records.
+//!
+//! A transaction is *decided* once its PrepareCommit or PrepareAbort record is acknowledged. Its final record,
+//! CompleteCommit or CompleteAbort, may be written only after every partition has its marker.
 
 use std::sync::Arc;
 
@@ -30,13 +33,14 @@ impl Shard {
         if inner.has_ended || self.log.high_watermark() < self.elected_at {
             return Vec::new();
         }
+
         let count = inner.decided.len().min(count_max);
         let decided: Vec<usize> = inner.decided.drain(..count).collect();
         let task = |slot: usize| {
             let known = inner.ids.get(slot)?;
             let completion = inner.completions.get(&slot)?;
             let marker = completion.marker(self.leadership.epoch);
-            // Also in release builds, because a wrong marker cannot be undone.
+            // Assert this in release builds too, because a wrong marker cannot be undone.
             let decision = if marker.end.committed { PrepareCommit } else { PrepareAbort };
             assert_eq!(
                 known.transaction.state(),
@@ -65,11 +69,13 @@ impl Shard {
         let mut inner = self.inner.lock();
         let slot = inner.ids.find(&decided.transactional_id).ok().flatten();
         let Some(slot) = slot.filter(|_| !inner.has_ended) else { return };
+
         // A late response may belong to an earlier transaction of the id.
         let is_same = |completion: &Completion| completion.marker(self.leadership.epoch) == decided.marker;
         if !inner.completions.get(&slot).is_some_and(is_same) {
             return;
         }
+
         let known = inner.ids.get_mut(slot);
         if known.is_some_and(|known| known.transaction.remove_partitions(partitions).is_ok()) {
             self.try_complete(&mut inner, slot, now_ms);
@@ -87,6 +93,7 @@ impl Shard {
         let earlier = inner.completions.insert(slot, completion);
         debug_assert!(earlier.is_none(), "an id has two transactions that await markers");
         self.try_complete(inner, slot, now_ms);
+        // A transaction without partitions has been completed already.
         if inner.completions.contains_key(&slot) {
             inner.decided.push_back(slot);
             // Any thread may acknowledge the decision, but only the serving one sends markers.

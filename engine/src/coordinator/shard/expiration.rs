@@ -1,4 +1,8 @@
 //! Expires idle ids with tombstones (Kafka's removeExpiredTransactionalIds).
+//!
+//! A shard has two kinds of ids. The *decoded* ones, which requests have used, are in memory, each in a slot. The
+//! others are only in the *loaded map*, the index that the partition's replay built. Expiration visits the decoded ids
+//! first and then the map, whose ids it expires without giving them slots. It holds the shard's lock only briefly.
 
 use std::sync::Arc;
 use std::thread;
@@ -36,18 +40,19 @@ pub(crate) struct Expired {
     pub(crate) next_ms: Option<i64>,
 }
 
-/// The result of the appends so far.
+/// The progress of one expiration.
 #[derive(Default)]
 struct Written {
+    /// The number of tombstones that were appended.
     count: usize,
-    /// The first rejection.
+    /// The first batch that the log rejected.
     refused: Option<AppendError>,
     /// The earliest time at which an id that was visited expires.
     next_ms: Option<i64>,
 }
 
 impl Written {
-    /// Counts one append. Only a rejection lets the others continue.
+    /// Counts one append. A rejected batch is only remembered, but any other error ends the expiration.
     fn add(&mut self, appended: Result<usize, AppendError>) -> Result<(), AppendError> {
         match appended {
             Ok(count) => self.count += count,
@@ -57,7 +62,7 @@ impl Written {
         Ok(())
     }
 
-    /// Notes when an id expires. For one that is removed now, that causes a later check, in case its tombstone is lost.
+    /// Notes when an id expires. An id that expires now thus causes another check, in case its tombstone is lost.
     fn visit(&mut self, transaction: &TransactionStateMachine, expiration_ms: i32) {
         // An unfinished transaction must change before its id can expire.
         if transaction.state() == Ongoing || transaction.state().is_pending_completion() {
@@ -70,7 +75,7 @@ impl Written {
         self.next_ms = Some(self.next_ms.unwrap_or(i64::MAX).min(due_ms));
     }
 
-    /// The result if ids are left to the next call.
+    /// The result of an expiration that stops early, so that another is due at once.
     fn interrupted(self, now_ms: i64) -> Result<Expired, AppendError> {
         Self { next_ms: Some(now_ms), ..self }.result()
     }
@@ -102,16 +107,20 @@ impl Shard {
         let _scanning = self.scanning.read_recursive();
         let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         let mut written = Written::default();
+
+        // Expire the decoded ids.
         for (inner, slots) in self.chunks() {
             drop(inner);
             interrupt();
             if !self.wait_for_replication() {
                 return written.interrupted(now_ms);
             }
+
             let mut inner = self.inner.lock();
             for known in slots.clone().filter_map(|slot| inner.ids.get(slot)) {
                 written.visit(&known.transaction, expiration_ms);
-                // A record in flight is in the log already, so no later append may cause another check.
+                // This id may be able to expire once its record is acknowledged, and nothing else would
+                // schedule a check then.
                 if known.transaction.pending_state().is_some() {
                     written.check_again_at(now_ms);
                 }
@@ -120,11 +129,14 @@ impl Shard {
             drop(inner);
             self.remove_decoded(&removals, now_ms, &mut written)?;
         }
+
+        // Expire the ids of the loaded map, a chunk at a time.
         let inner = self.inner.lock();
         let loaded = inner.ids.loaded().cloned();
         let hasher = inner.ids.hasher().clone();
         drop(inner);
         let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
+
         let mut idle = Vec::new();
         for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
             if number.is_multiple_of(ENTRIES_PER_CHUNK.get()) {
@@ -150,11 +162,13 @@ impl Shard {
                 self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
             }
         }
+
         self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
         written.result()
     }
 
-    /// Applies backpressure: each unreplicated tombstone uses memory and blocks its id.
+    /// Waits until few enough records are unreplicated, because each tombstone in flight uses memory and blocks its id.
+    /// Returns `false` after a timeout, or if the shard has resigned.
     fn wait_for_replication(&self) -> bool {
         let since = Instant::now();
         self.yield_to_requests();
@@ -169,13 +183,14 @@ impl Shard {
         true
     }
 
+    /// Marks a decoded id as pending removal, if it has been idle long enough.
     fn expire(&self, inner: &mut Inner, slot: usize, now_ms: i64) -> Option<Removal> {
         let known = inner.ids.get_mut(slot)?;
         let expiry = known.transaction.expire(&self.leadership.config, now_ms)?;
         Some(Removal { slot, id: Arc::clone(&known.id), expiry })
     }
 
-    /// Expires ids of the loaded map that have not been decoded since.
+    /// Appends tombstones for `idle`, which are entries of the loaded map, and clears it.
     fn remove_loaded(
         &self,
         loaded: &Arc<ReplayedPartition>,
@@ -191,12 +206,15 @@ impl Shard {
             let (entries, after) = rest.split_at(ids.len());
             rest = after;
             let mut records: Vec<_> = entries.iter().map(TransactionEntry::offset).collect();
+
             // Requests stall if this thread is preempted with the lock held, so as little as possible is done under it.
             let hashes: Vec<_> = ids.iter().map(|id| hasher.hash(id)).collect();
             let mut inner = self.inner.lock();
             if inner.has_ended || !inner.ids.is_newest(loaded) {
                 break;
             }
+
+            // Skip the ids that were decoded, deleted or expired after the load, because their entries are outdated.
             let may_be_expired = inner.ids.expired.reaches(records[0]);
             for (at, hash) in hashes.iter().enumerate().rev() {
                 if !inner.ids.is_untouched(&ids[at], *hash)
@@ -206,6 +224,7 @@ impl Shard {
                     ids.remove(at);
                 }
             }
+
             let Some(key) = inner.ids.expired.begin(records) else { continue };
             drop(inner);
             self.yield_to_requests();
@@ -217,6 +236,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Appends tombstones for decoded ids. An id whose tombstone is not written stops being pending.
     fn remove_decoded(
         &self,
         mut rest: &[Removal],
@@ -241,7 +261,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The number of ids of these lengths that fit in a batch. At least one: the log rejects it if it is too large.
+    /// The number of ids of these lengths that fit in a batch. It is at least one: the log rejects a batch that is too large.
     fn batch_len(&self, lens: impl Iterator<Item = usize>) -> usize {
         let config = self.log.config();
         let mut bytes = HEADER_LEN;
@@ -252,8 +272,8 @@ impl Shard {
         fitting.count().max(1)
     }
 
-    /// Appends tombstones, and tracks `records` at their indexes in the batch. Returns the number written: all, or none
-    /// if the shard has resigned.
+    /// Appends one batch of tombstones for `ids`. Each of `records` is acknowledged with the tombstone at its index in
+    /// the batch. Returns the number of tombstones written: all, or none if the shard has resigned.
     fn append_batch<'i>(
         &self,
         ids: impl ExactSizeIterator<Item = &'i [u8]>,
@@ -269,6 +289,7 @@ impl Shard {
             builder.push(&NewRecord { timestamp: now_ms, key: Some(&key), value: None, headers: &[] })?;
         }
         let mut batch = builder.build()?;
+
         let request = LeaderRequest {
             origin: AppendOrigin::Coordinator,
             leader_epoch: self.leadership.epoch,
@@ -276,12 +297,14 @@ impl Shard {
             verification_guard: None,
             transaction_version: 0,
         };
-        // Offsets must be recorded in log order.
+
+        // Hold this lock until the offsets are in `inner.appended`, which must stay in log order.
         let appending = self.appending.lock();
         if self.has_resigned() {
             return Ok(0);
         }
         let Some(appended) = self.log.append_as_leader(&mut batch, &request)? else { return Ok(0) };
+
         self.yield_to_requests();
         let mut inner = self.inner.lock();
         for (index, record) in records {
@@ -290,6 +313,7 @@ impl Shard {
             inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);
+
         // The serving thread checks replication now, and again when the tombstones are durable.
         self.notify();
         drop(appending);

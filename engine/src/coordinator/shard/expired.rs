@@ -1,14 +1,14 @@
-//! Ids of the loaded map that expire without being decoded.
+//! Tracks the expiring ids that a shard has not decoded, and knows only from its loaded map (the replayed index).
 //!
-//! Each is known by the offset of its latest record, and a whole batch of tombstones changes state at once. Expiry
-//! therefore needs 8 bytes per id, and holds the shard's lock only briefly.
+//! Such an id is identified by the offset of its latest record, and a whole batch of tombstones changes state at once.
+//! Expiration therefore needs 8 bytes per id, and holds the shard's lock only briefly.
 
 use std::collections::BTreeMap;
 
 use crate::coordinator::state_machine::Expiry;
 use crate::types::Offset;
 
-/// A batch's level and lowest record offset.
+/// Identifies a batch by its index in `ExpiredRecords::levels` and its lowest record offset.
 pub(super) type BatchKey = (usize, Offset);
 
 /// The ids of one batch of tombstones.
@@ -17,13 +17,15 @@ struct ExpiredBatch {
     records: Vec<Offset>,
     /// The offset of the last tombstone, once it is acknowledged.
     tombstone: Option<Offset>,
-    /// The slots of the ids that requests have decoded before that.
+    /// The slots of the ids that requests decoded while the batch was in flight.
     decoded: Vec<(usize, Expiry)>,
 }
 
+/// The batches of tombstones that the loaded map does not include yet.
 #[derive(Default)]
 pub(super) struct ExpiredRecords {
-    /// Batches by lowest record offset, without overlaps in a level. Ids expire roughly in log order, so levels are few.
+    /// The batches, by lowest record offset. The offset ranges within a level do not overlap, so one search per level
+    /// finds a record. Ids expire roughly in log order, so there are few levels.
     levels: Vec<BTreeMap<Offset, ExpiredBatch>>,
     /// The number of ids whose tombstone is in flight.
     pub(super) pending: usize,
@@ -46,6 +48,7 @@ impl ExpiredRecords {
         lasts.any(|(_, last)| Some(&record) <= last.records.last())
     }
 
+    /// Whether the id whose latest record is at this offset has an acknowledged tombstone.
     pub(super) fn is_deleted(&self, record: Offset) -> bool {
         self.find(record).is_some_and(|(level, first)| self.levels[level][&first].tombstone.is_some())
     }
@@ -54,11 +57,14 @@ impl ExpiredRecords {
     pub(super) fn begin(&mut self, records: Vec<Offset>) -> Option<BatchKey> {
         let first = *records.first()?;
         let last = *records.last()?;
+
+        // Use the first level in which the batch overlaps no other, or else a new level.
         let free = self.levels.iter().position(|batches| {
             batches.range(..=last).next_back().is_none_or(|(_, before)| before.records.last() < Some(&first))
         });
         let level = free.unwrap_or(self.levels.len());
         self.levels.extend(free.is_none().then(BTreeMap::new));
+
         self.pending += records.len();
         self.levels[level].insert(first, ExpiredBatch { records, tombstone: None, decoded: Vec::new() });
         Some((level, first))
@@ -86,7 +92,7 @@ impl ExpiredRecords {
         decoded
     }
 
-    /// Forgets the batches whose tombstones are below `end`.
+    /// Forgets the batches whose tombstones are below `end`, which a newer map covers.
     pub(super) fn prune(&mut self, end: Offset) {
         for batches in &mut self.levels {
             batches.retain(|_, batch| {

@@ -1,4 +1,8 @@
 //! The transactional ids of a partition.
+//!
+//! Most ids are idle, and exist only in the *loaded map*: the index that the partition's replay built, which points
+//! at their latest records. An id that a request uses is *decoded* into a numbered *slot*, which from then on
+//! overrides the map. When a newer map has caught up with an idle id, its slot is *evicted*.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -17,6 +21,7 @@ use crate::machine::cpu::CpuKind;
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::types::Offset;
 
+/// An id whose state is in memory.
 pub(super) struct DecodedId {
     /// Canonical UTF-8, as Kafka would write it.
     pub(super) id: Arc<[u8]>,
@@ -32,6 +37,7 @@ pub(super) struct TransactionalIds {
     hasher: SlotHasher,
     /// Indexes into `known`, with the hashes of their ids, so that growing the table reads no id.
     slots: HashTable<(u32, u32)>,
+    /// The decoded ids, by slot.
     known: Vec<Option<DecodedId>>,
     /// Unused slots.
     free: Vec<u32>,
@@ -40,7 +46,7 @@ pub(super) struct TransactionalIds {
     removed: BTreeMap<Arc<[u8]>, Offset>,
     /// The position at which [`prune_removed`](Self::prune_removed) resumes.
     removed_at: Option<Arc<[u8]>>,
-    /// Must be consulted for every entry of the loaded map.
+    /// The entries of the loaded map that have expired since. Every use of an entry must check this.
     pub(super) expired: ExpiredRecords,
     last_epochs: LastEpochs,
 }
@@ -157,6 +163,7 @@ impl TransactionalIds {
         if !removed.is_empty() {
             removed.remove(&*id);
         }
+
         let is_same =
             |(slot, _): &(u32, u32)| known[*slot as usize].as_ref().is_some_and(|known| *known.id == *id);
         let entry = slots.entry(spread(hash), is_same, |(_, hash)| spread(*hash));
@@ -176,6 +183,7 @@ impl TransactionalIds {
             }
             Entry::Vacant(entry) => entry,
         };
+
         let slot = free.pop().unwrap_or(known.len() as u32);
         entry.insert((slot, hash));
         let new = Some(DecodedId { id: Arc::from(&*id), transaction, offset });
@@ -227,10 +235,12 @@ impl TransactionalIds {
         self.known.get_mut(slot)?.as_mut()
     }
 
+    /// The number of decoded ids.
     pub(super) fn decoded(&self) -> usize {
         self.slots.len()
     }
 
+    /// The number of deleted ids that the loaded map still contains.
     pub(super) fn removed(&self) -> usize {
         self.removed.len() + self.expired.deleted
     }
@@ -257,6 +267,7 @@ impl TransactionalIds {
     pub(super) fn prune_removed(&mut self, count_max: usize) -> bool {
         let Some((_, loaded_to)) = self.loaded else { return false };
         let after = self.removed_at.take().map_or(Bound::Unbounded, Bound::Excluded);
+
         let some = self.removed.range((after, Bound::Unbounded)).take(count_max);
         let some: Vec<_> = some.map(|(id, tombstone)| (Arc::clone(id), *tombstone)).collect();
         for (id, _) in some.iter().filter(|(_, tombstone)| *tombstone < loaded_to) {
@@ -266,8 +277,8 @@ impl TransactionalIds {
         self.removed_at.is_some()
     }
 
-    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. Those that were updated at or after
-    /// `retries_since_ms` keep their last epoch.
+    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. The last epoch of an id is kept if the
+    /// id was updated at or after `retries_since_ms`, because its client may still retry.
     pub(super) fn evict(
         &mut self,
         slots: Range<usize>,
@@ -277,6 +288,7 @@ impl TransactionalIds {
         let Some((_, loaded_to)) = self.loaded else { return };
         let loaded = Offset(0)..loaded_to;
         self.last_epochs.prune(retries_since_ms);
+
         for slot in slots {
             let Some(DecodedId { transaction, offset, .. }) = &self.known[slot] else { continue };
             if !loaded.contains(offset) || !is_idle(transaction) {
@@ -292,7 +304,7 @@ impl TransactionalIds {
     }
 }
 
-/// The table uses both the lowest and the highest bits of a hash.
+/// Widens a stored hash to 64 bits. The table uses both the lowest and the highest bits, so both halves get it.
 fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }

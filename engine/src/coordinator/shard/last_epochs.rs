@@ -1,6 +1,7 @@
-//! The last producer epochs of ids that were evicted while their clients may still retry.
+//! Remembers the last producer epoch of ids that were evicted from memory while their clients may still retry.
 //!
-//! Records omit that epoch. It is nearly always absent or one below the current epoch, so a bit for each record suffices.
+//! The *last epoch* is the one before the latest bump, and it identifies a retried request. Records do not store it.
+//! It is nearly always absent or one below the current epoch, so one bit for each record is enough.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +9,13 @@ use crate::types::Offset;
 
 const OFFSETS_PER_BLOCK: i64 = u128::BITS as i64;
 
-/// The offsets of the records whose id has its previous epoch as its last epoch.
+/// A sparse bit set of record offsets. A set bit means that the record's last epoch is its epoch minus one.
 #[derive(Default)]
 pub(super) struct LastEpochs {
     blocks: BTreeMap<i64, Block>,
 }
 
+/// The bits of [`OFFSETS_PER_BLOCK`] consecutive offsets.
 #[derive(Default)]
 struct Block {
     bits: u128,

@@ -1,4 +1,7 @@
-//! ListTransactions.
+//! Answers ListTransactions for one partition, while requests continue.
+//!
+//! The listing combines the *loaded map*, the index that the partition's replay built, with the ids that requests have
+//! *decoded* into memory since. A decoded id has the newer state.
 
 use std::sync::Arc;
 
@@ -55,6 +58,8 @@ pub(crate) struct Selection<'f> {
 }
 
 impl<'f> Selection<'f> {
+    /// Parses a filter.
+    ///
     /// # Errors
     /// InvalidRegularExpression
     pub(crate) fn new(filter: &'f TransactionFilter, now_ms: i64) -> Result<Self, CoordinatorError> {
@@ -76,6 +81,7 @@ impl<'f> Selection<'f> {
         names.filter(|name| name.parse::<TransactionState>().is_err()).cloned().collect()
     }
 
+    /// Adds a row for a decoded id if it passes the filters.
     fn add(&self, DecodedId { id, transaction, .. }: &DecodedId, rows: &mut Vec<ListedTransaction>) {
         let producer_id = transaction.producer().producer_id;
         let state = transaction.state();
@@ -128,6 +134,7 @@ impl Shard {
                     selection.add(known, rows);
                 }
             }
+
             let inner = self.inner.lock();
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
@@ -137,7 +144,8 @@ impl Shard {
                 return Ok(());
             }
             drop(inner);
-            // Only retries hold off renewal, so that constant listing cannot prevent eviction.
+            // Block the next renewal of the map, so that the retry finishes. A first attempt does not block it,
+            // or constant listing could prevent eviction.
             scanning.get_or_insert_with(|| self.scanning.read_recursive());
         }
     }
@@ -161,6 +169,7 @@ impl Shard {
             })
         });
         let selected = selected.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+
         rows.reserve(selected.len());
         for start in (0..selected.len()).step_by(ENTRIES_PER_CHUNK.get()) {
             self.yield_to_requests();
@@ -169,6 +178,7 @@ impl Shard {
                 return Err(CoordinatorError::NotCoordinator);
             }
             for entry in selected.range(start..selected.len().min(start + ENTRIES_PER_CHUNK.get())) {
+                // `Ok` means that the id was decoded or deleted after the load, so its entry is outdated.
                 if let Ok(slot) = inner.ids.find(entry.stored_id()) {
                     if let Some(known) = slot.and_then(|slot| inner.ids.get(slot)) {
                         selection.add(known, rows);

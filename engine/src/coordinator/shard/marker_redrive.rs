@@ -1,7 +1,8 @@
 //! Marker re-drive: a new leader resumes the transactions that its predecessor left unfinished.
 //!
 //! Each transaction in PrepareCommit or PrepareAbort is queued for [`Shard::take_decided`] again, so that its markers are
-//! resent under the new coordinator epoch. Open transactions are decoded so that they can time out.
+//! resent under the new coordinator epoch. Open transactions are decoded from the loaded map (the replayed index)
+//! into memory, so that they can time out.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,8 @@ use crate::error::Error;
 use crate::transaction_log::TransactionState::{self, Ongoing};
 
 impl Shard {
-    /// Limits [`take_over`](Self::take_over) to the prepared transactions, and supplies them if they are known.
+    /// Makes [`take_over`](Self::take_over) resume only the prepared transactions, and leave the open ones to the first
+    /// timeout check. `prepared` saves reading them, if a standby has already done that.
     pub(crate) fn shorten_take_over(&self, prepared: Option<Arc<PreparedTransactions>>) {
         *self.prepared.lock() = prepared;
         self.defers_ongoing.store(true, Ordering::Relaxed);
@@ -32,6 +34,7 @@ impl Shard {
         if !self.is_left_over.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
+
         let prepared = self.prepared.lock().take();
         if !self.defers_ongoing.load(Ordering::Relaxed) {
             self.resume_loaded(|state| state == Ongoing || state.is_pending_completion())
@@ -42,7 +45,8 @@ impl Shard {
         }
     }
 
-    /// Returns `false` if the map was renewed, which outdates `prepared`.
+    /// Resumes the transactions that a standby found. Returns `false` if the shard's map ends at another offset than
+    /// `prepared`, which is then outdated.
     fn resume_prepared(&self, prepared: &PreparedTransactions) -> bool {
         let mut entries = prepared.by_id.iter();
         while entries.len() > 0 {
@@ -52,6 +56,7 @@ impl Shard {
                 return inner.has_ended;
             }
             for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK.get()) {
+                // Skip ids that a request or a later record has already decoded.
                 if inner.ids.find(id).is_err() {
                     let slot = inner.ids.set(id, transaction.clone(), *offset);
                     self.resume(&mut inner, slot, self.elected_ms);
@@ -61,16 +66,19 @@ impl Shard {
         true
     }
 
+    /// Decodes and resumes the ids of the loaded map whose state `is_wanted`.
     pub(super) fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
         let _scanning = self.scanning.read_recursive();
         let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
+
         let mut entries = map.entries(is_wanted);
         loop {
             let some = entries.by_ref().take(ENTRIES_PER_CHUNK.get()).collect::<Result<Vec<_>, _>>()?;
             if some.is_empty() {
                 return Ok(());
             }
+
             let mut inner = self.inner.lock();
             if inner.has_ended {
                 return Ok(());
@@ -80,6 +88,7 @@ impl Shard {
                 drop(inner);
                 return self.resume_loaded(is_wanted);
             }
+
             for entry in &some {
                 // Skip ids that a request or a later record has already decoded.
                 if inner.ids.find(entry.stored_id()).is_err() {

@@ -1,4 +1,10 @@
 //! Request handling for one loaded partition of `__transaction_state`.
+//!
+//! Start with `shard.rs`, which has the state and the request handlers, and `ids.rs`, which finds an id. A change then
+//! passes through `append_queue.rs`, `append.rs` and, for a commit or abort, `completion.rs`.
+//!
+//! `marker_redrive.rs` resumes unfinished transactions after an election. `timeouts.rs` and `expiration.rs` are the
+//! periodic tasks. `ordered.rs` is the shorter commit path of a `Store`.
 
 mod append;
 mod append_queue;

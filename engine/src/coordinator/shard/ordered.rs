@@ -1,4 +1,8 @@
-//! Transactions whose steps follow each other without waiting, because a journal keeps all logs' appends in order.
+//! The coordinator's part of a `Store` commit, whose steps follow each other without waiting for syncs.
+//!
+//! A transaction writes three records: Ongoing, PrepareCommit (or PrepareAbort) and the final record. Normally each
+//! must be durable before the next step. A store's journal keeps the appends of all logs in order, so here they can
+//! all be queued at once.
 //!
 //! The id stays pending from the first step to the last, so no request, timeout or expiration can touch it. The steps
 //! run on a copy of its state, which replaces the original once all three records are durable.
@@ -17,7 +21,7 @@ use crate::log::{AppendError, MarkerRequest};
 use crate::transaction_log::{TransactionState, encode_key};
 use crate::types::{Offset, ProducerId};
 
-/// More than a batch's framing, plus what a PrepareCommit record has over the Ongoing one.
+/// An upper bound for a batch's framing plus the bytes by which a PrepareCommit record exceeds the Ongoing record.
 const RECORD_OVERHEAD: usize = 128;
 
 /// A transaction between [`Shard::begin_ordered`] and [`Shard::finish_ordered`].
@@ -25,6 +29,7 @@ const RECORD_OVERHEAD: usize = 128;
 pub(crate) struct OrderedTransaction {
     pub(crate) shard: Arc<Shard>,
     slot: usize,
+    /// The copy of the id's state on which the steps run.
     state: TransactionStateMachine,
     /// The next producer id, if this transaction exhausts the epoch.
     fresh: Option<ProducerId>,
@@ -34,7 +39,7 @@ pub(crate) struct OrderedTransaction {
     key_bytes: usize,
     /// The offset of the last record that was queued.
     offset: Offset,
-    /// The state in that record.
+    /// The transaction state in the last record that was queued.
     queued: Option<TransactionState>,
 }
 
@@ -54,6 +59,7 @@ impl Shard {
             let mut state = known.transaction.clone();
             let transit = appended(state.add_partitions(producer, partitions, V2, now_ms)?)?;
             let pending = state.clone();
+
             let mut record = Vec::with_capacity(RECORD_OVERHEAD);
             let too_large = CoordinatorError::from(AppendFailure::new(kafka::MESSAGE_TOO_LARGE));
             encode_key(id, &mut record).map_err(|_| too_large)?;
@@ -69,7 +75,8 @@ impl Shard {
                 queued: None,
             };
             begun.advance(transit, now_ms)?;
-            // The later steps cannot be refused, so their size limit and producer id are settled now.
+
+            // The later steps must not fail, so check their size and allocate any new producer id now.
             if begun.record.len() + RECORD_OVERHEAD > bytes_max {
                 return Err(too_large);
             }
@@ -77,6 +84,7 @@ impl Shard {
                 begun.fresh =
                     Some(self.producer_ids.next().ok_or(CoordinatorError::CoordinatorNotAvailable)?);
             }
+
             known.transaction = pending;
             Ok(begun)
         })?
@@ -93,6 +101,7 @@ impl Shard {
         let _appending = self.appending.lock();
         let mut end = Offset(0);
         while !transactions.is_empty() {
+
             let mut bytes = 0;
             let fit = transactions.iter().take_while(|transaction| {
                 bytes += transaction.record.len() + RECORD_OVERHEAD;
@@ -100,6 +109,7 @@ impl Shard {
             });
             let count = fit.count().max(1);
             let piece = transactions.split_off_mut(..count).unwrap_or_default();
+
             let records = piece.iter().map(|transaction| {
                 let (key, value) = transaction.record.split_at(transaction.key_bytes);
                 let timestamp_ms = now_ms.max(transaction.state.last_update_timestamp_ms());
@@ -157,16 +167,17 @@ impl OrderedTransaction {
         self.advance(transit.ok_or(CoordinatorError::InvalidTxnState)?, now_ms)
     }
 
-    /// The state in its latest record in the journal.
+    /// The transaction state in the latest record that was queued in the journal.
     pub(crate) fn queued_state(&self) -> Option<TransactionState> {
         self.queued
     }
 
-    /// The current identity, which after completion is that of the next transaction.
+    /// The current producer id and epoch. After completion, they are the ones for the next transaction.
     pub(crate) fn producer(&self) -> ProducerIdAndEpoch {
         self.state.producer()
     }
 
+    /// Encodes the record of a transition and applies it to the copy, without waiting for an acknowledgement.
     fn advance(&mut self, transit: TransitMetadata, now_ms: i64) -> Result<(), CoordinatorError> {
         let version = self.shard.leadership.transaction_version.value_version();
         self.record.truncate(self.key_bytes);
@@ -177,6 +188,7 @@ impl OrderedTransaction {
     }
 }
 
+/// The transition of a step that must append a record.
 fn appended(step: Step) -> Result<TransitMetadata, CoordinatorError> {
     match step {
         Step::Append(transit) => Ok(transit),

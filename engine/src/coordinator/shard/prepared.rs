@@ -1,4 +1,4 @@
-//! The transactions that a new leader must complete, tracked ahead of its election.
+//! The transactions that a new leader must complete. A standby tracks them, so that its election need not read them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,12 @@ use crate::types::Offset;
 #[derive(Clone)]
 pub(crate) struct PreparedTransactions {
     pub(super) end: Offset,
+    /// Each id's state, and the offset of its latest record.
     pub(super) by_id: BTreeMap<Arc<[u8]>, (TransactionStateMachine, Offset)>,
 }
 
 impl PreparedTransactions {
-    /// Reads them through a map that ends at `end`.
+    /// Reads the prepared transactions of a loaded partition that ends at `end`.
     pub(crate) fn read(loaded: &ReplayedPartition, end: Offset) -> Result<Self, Error> {
         let mut by_id = BTreeMap::new();
         for entry in loaded.map().into_iter().flat_map(|map| map.pending_completion()) {
@@ -32,7 +33,7 @@ impl PreparedTransactions {
         Ok(Self { end, by_id })
     }
 
-    /// Applies the records up to `end`. The log must have had only appends.
+    /// Returns the set after applying the records up to `end`. The log must have had only appends since `self.end`.
     pub(crate) fn advanced(&self, log: &Log, end: Offset) -> Result<Self, Error> {
         let mut by_id = self.by_id.clone();
         read_from(log, self.end, |offset, id, metadata| match metadata {

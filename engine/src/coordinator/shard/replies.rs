@@ -1,4 +1,4 @@
-//! Delivery of responses.
+//! Delivers the results of requests. A request takes a callback, and [`PendingAnswer`] turns that into a future.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind, resume_unwind};
@@ -21,6 +21,7 @@ pub type Answer = Result<ProducerIdAndEpoch, CoordinatorError>;
 #[must_use = "the request's result is lost unless it is awaited"]
 pub struct PendingAnswer(Arc<Waited>);
 
+/// The state that a [`PendingAnswer`] shares with its callback.
 #[derive(Debug, Default)]
 struct Waited {
     answer: OnceLock<Answer>,

@@ -1,4 +1,8 @@
 //! A shard's state and request handlers.
+//!
+//! A shard serves one partition of `__transaction_state`. It starts with only the *loaded map*: the index from each id
+//! to its latest record, which the partition's replay built. The first request for an id *decodes* that record into a
+//! numbered *slot* in memory. [`Shard::renew`] later adopts a newer map, and frees the slots of idle ids.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -32,7 +36,7 @@ use crate::transaction_log::STRING_BYTES_MAX;
 use crate::transaction_log::TransactionState::Dead;
 use crate::types::{Offset, ProducerId};
 
-/// The storage of idle ids' values.
+/// Where the values of idle ids are kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IdleValues {
     /// In the log. An id needs at most 24 bytes of memory in a large map, and its first request may wait for a read.
@@ -48,10 +52,10 @@ const ACTIVE_MS: i64 = 1000;
 /// Ids scanned per lock acquisition.
 const SLOTS_PER_CHUNK: Threshold<usize> = Threshold::new(1024, &[1, 2]);
 
-/// Background work yields to requests in steps, and for a bounded time, because they may keep arriving.
+/// Background work yields to requests in steps, and for a bounded time, because requests may keep arriving.
 const YIELD_STEP: Duration = Duration::from_micros(50);
 const YIELD_STEPS_MAX: usize = 10;
-/// Attempts of a request to lock before it blocks: about 20 µs, which outlasts a chunk of background work.
+/// How often a request tries the lock before it blocks: about 20 µs, which outlasts a chunk of background work.
 const LOCK_SPINS: usize = 800;
 /// Entries of the loaded map processed per lock acquisition.
 pub(super) const ENTRIES_PER_CHUNK: Threshold<usize> = Threshold::new(256, &[1, 2]);
@@ -95,15 +99,15 @@ impl Leadership {
 pub struct Shard {
     pub(super) log: Arc<Log>,
     pub(super) leadership: Leadership,
-    /// The log end offset at election. Loaded state may be lost until this is replicated, so no response or marker may
-    /// depend on it.
+    /// The log end offset at the election. The loaded records can be lost until the high watermark reaches it, so no
+    /// response or marker may depend on them before that.
     pub(super) elected_at: Offset,
     pub(super) elected_ms: i64,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) inner: Mutex<Inner>,
-    /// Held during appends, so that they are recorded in log order.
+    /// Held during appends, so that they are recorded in log order. It holds the queue that is being written.
     pub(super) appending: Mutex<AppendQueue>,
-    /// Shared by scans of the loaded map, which a new map would interrupt. A standby renews it only between them.
+    /// Scans of the loaded map hold this for reading. A standby holds it for writing while it replaces the map.
     pub(crate) scanning: RwLock<()>,
     /// Wakes the serving thread, if there is one.
     wake: OnceLock<Notify>,
@@ -111,17 +115,19 @@ pub struct Shard {
     pub(super) is_left_over: AtomicBool,
     /// The transactions to complete, if a standby knew them.
     pub(super) prepared: Mutex<Option<Arc<PreparedTransactions>>>,
-    /// Whether open transactions are left to the first timeout check, which is all that needs them.
+    /// Whether open transactions are decoded only at the first timeout check. Nothing else needs them decoded.
     pub(super) defers_ongoing: AtomicBool,
     pub(super) needs_timeout_check: AtomicBool,
     /// The number of requests waiting for the lock.
     lock_waiters: AtomicUsize,
 }
 
+/// The part of a shard's state that is under its main lock.
 pub(super) struct Inner {
     pub(super) ids: TransactionalIds,
+    /// The records that are not appended yet.
     pub(super) waiting: AppendQueue,
-    /// In offset order.
+    /// The records that are appended but not acknowledged, in offset order.
     pub(super) appended: VecDeque<Appended>,
     /// The number of leading entries of `appended` whose requests timed out.
     pub(super) late: usize,
@@ -129,10 +135,11 @@ pub(super) struct Inner {
     pub(super) acknowledged_to: Offset,
     /// Responses that depend on loaded state.
     pub(super) deferred: Vec<DeferredAnswer>,
-    /// Transactions that wait for markers.
+    /// The transactions that wait for markers, by slot.
     pub(super) completions: HashMap<usize, Completion>,
-    /// Transactions not yet returned by `take_decided`.
+    /// The slots of the transactions that `take_decided` has not returned yet.
     pub(super) decided: VecDeque<usize>,
+    /// Whether the shard has stopped serving.
     pub(super) has_ended: bool,
 }
 
@@ -154,6 +161,7 @@ pub(super) struct Appended {
 
 pub(super) enum AppendedRecord {
     Change(Change),
+    /// The tombstone of a decoded id.
     Tombstone {
         slot: usize,
         expiry: Expiry,
@@ -209,6 +217,7 @@ impl Shard {
             let reason = format!("it was loaded up to offset {loaded_to}, but now ends at {elected_at}");
             return Err(Error::Changed { path: log.directory(), position: log.size(), reason });
         }
+
         loaded.pin(log.view().pinned_segments())?;
         let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);
         if loaded_to < elected_at {
@@ -220,6 +229,7 @@ impl Shard {
         if leadership.idle_values == IdleValues::Decoded {
             ids.decode_all()?;
         }
+
         let inner = Inner {
             ids,
             waiting: AppendQueue::default(),
@@ -247,6 +257,8 @@ impl Shard {
             needs_timeout_check: AtomicBool::new(elected_at > Offset(0)),
             lock_waiters: AtomicUsize::new(0),
         };
+
+        // Resume the prepared transactions that are already decoded. `take_over` finds those of the loaded map.
         let mut inner = shard.inner.lock();
         for slot in inner.ids.slots() {
             shard.resume(&mut inner, slot, now_ms);
@@ -262,7 +274,7 @@ impl Shard {
             && let Some(known) = inner.ids.get_mut(slot)
             && let Some(expiry) = known.transaction.expire(&self.leadership.config, i64::MAX)
         {
-            // Its tombstone is in flight.
+            // The id's tombstone is in flight, so it must be pending until that batch is acknowledged.
             inner.ids.expired.attach(batch, slot, expiry);
         }
         self.resume(inner, slot, self.elected_ms);
@@ -288,7 +300,7 @@ impl Shard {
         })
     }
 
-    /// Locks for a request, ahead of background work.
+    /// Takes the lock for a request. Background work sees that the request is waiting, and yields to it.
     fn lock_first(&self) -> MutexGuard<'_, Inner> {
         self.inner.try_lock().unwrap_or_else(|| {
             self.lock_waiters.fetch_add(1, Ordering::Relaxed);
@@ -302,8 +314,10 @@ impl Shard {
         })
     }
 
-    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up. It sleeps, because a
-    /// thread that only yields, or that the request wakes, may take the request's core for a whole time slice.
+    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up.
+    ///
+    /// It sleeps instead of yielding or waiting to be woken. With either of those, this thread could take the request's
+    /// core for a whole time slice.
     pub(super) fn yield_to_requests(&self) {
         for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.lock_waiters.load(Ordering::Relaxed) > 0) {
             std::thread::sleep(YIELD_STEP);
@@ -325,7 +339,7 @@ impl Shard {
         &self.leadership
     }
 
-    /// Whether it has [resigned](Self::resign).
+    /// Whether the shard has [resigned](Self::resign).
     pub fn has_resigned(&self) -> bool {
         self.inner.lock().has_ended
     }
@@ -425,7 +439,8 @@ impl Shard {
         Ok(transaction.filter(|transaction| transaction.state() != Dead))
     }
 
-    /// Calls `act` with the slot of an id. The lock is released while the log is read.
+    /// Calls `act` under the lock with the slot of an id, or with `None` if the id is unknown. An id that is only in
+    /// the loaded map is decoded first, and the lock is released while its record is read.
     pub(super) fn with_id<T>(
         &self,
         id: &[u8],
@@ -440,13 +455,16 @@ impl Shard {
                 Ok(slot) => return Ok(act(&mut inner, slot)),
                 Err(look_up) => look_up,
             };
+
             drop(inner);
             let found = look_up.find(id).map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
             inner = self.lock_first();
+
             // Another request may have decoded and changed the id.
             if inner.has_ended || !inner.ids.is_current(&look_up) || inner.ids.find(id).is_ok() {
                 continue;
             }
+
             let found = found.filter(|entry| !inner.ids.expired.is_deleted(entry.offset()));
             let slot = found.map(|entry| self.load(&mut inner, &entry)).transpose();
             let slot = slot.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
@@ -454,6 +472,8 @@ impl Shard {
         }
     }
 
+    /// Handles a request by running `decide` on the id's state. `new` creates the state of an unknown id, for a request
+    /// that may do that.
     fn request(
         &self,
         id: &[u8],
@@ -467,7 +487,7 @@ impl Shard {
         let done = transactional_id(Some(id)).and_then(|id| {
             self.with_id(id, |inner, slot| {
                 let slot = match (slot, new) {
-                    // Neither its record nor its tombstone could be written, so it would leak.
+                    // Neither a record nor a tombstone could be written for this id, so it would stay in memory.
                     (None, Some(_)) if canonical(id).len() > STRING_BYTES_MAX => {
                         return Err(CoordinatorError::InvalidRequest);
                     }
@@ -482,6 +502,7 @@ impl Shard {
                 Ok(())
             })?
         });
+
         if let Err(error) = done {
             replies.push(reply, Err(error));
         }
@@ -506,6 +527,7 @@ impl Shard {
                 None => Err(CoordinatorError::CoordinatorLoadInProgress),
             };
         }
+
         match step {
             Ok(Step::Append(transit)) => {
                 let change = Change { slot, transit, reply };
@@ -514,7 +536,7 @@ impl Shard {
             // The response depends on a record that may still be lost.
             Ok(Step::Answer(answer)) if self.log.high_watermark() < self.elected_at => {
                 inner.deferred.extend(reply.map(|reply| DeferredAnswer { reply, answer, at_ms: now_ms }));
-                // The serving thread learns of its timeout.
+                // Wake the serving thread, so that it schedules the request's timeout.
                 self.notify();
             }
             Ok(Step::Answer(answer)) => replies.push(reply, Ok(answer)),
@@ -543,8 +565,8 @@ impl Shard {
     }
 
     /// Adopts a newer load of the same log and evicts idle decoded ids, concurrently with requests. The log must have
-    /// had only appends since that load started. Ids changed within the last second stay decoded. The state that
-    /// retries need and records do not store is kept for at least `transaction.max.timeout.ms`.
+    /// had only appends since that load started. Ids changed within the last second stay decoded. Retried requests need
+    /// some state that records do not store; it is kept for at least `transaction.max.timeout.ms`.
     ///
     /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
     pub fn renew(&self, loaded: &Arc<ReplayedPartition>, now_ms: i64) -> bool {
@@ -554,6 +576,7 @@ impl Shard {
         if !self.has_acknowledged(loaded) || loaded.pin(self.log.view().pinned_segments()).is_err() {
             return false;
         }
+
         let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
         let active_since = now_ms.saturating_sub(ACTIVE_MS);
         let version = self.leadership.transaction_version.value_version();
@@ -563,12 +586,14 @@ impl Shard {
                 && is_valid_transition(transaction.state(), Dead)
                 && (updated_ms < since || updated_ms < active_since && transaction.is_restorable(version))
         };
+
         let outdated = self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
-        // Unmapping it is too slow to do under the lock.
+        // Free the old map outside the lock, because unmapping is slow.
         drop(outdated);
         while self.inner.lock().ids.prune_removed(DELETIONS_PER_CHUNK) {
             self.yield_to_requests();
         }
+
         self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, since, is_idle));
         true
     }
@@ -595,6 +620,7 @@ impl Shard {
         let appending = self.appending.lock();
         let mut inner = self.inner.lock();
         let mut replies = Replies::default();
+
         let Inner { waiting, appended, deferred, .. } = &mut *inner;
         let appended = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),
@@ -605,6 +631,7 @@ impl Shard {
             .filter_map(|change| change.reply)
             .chain(deferred.drain(..).map(|deferred| deferred.reply));
         waiting.for_each(|reply| replies.push(Some(reply), Err(CoordinatorError::NotCoordinator)));
+
         drop((inner, appending));
         replies.send();
     }

@@ -1,4 +1,4 @@
-//! The deadlines of a shard's transactions and requests.
+//! Aborts transactions that have timed out, and tells the coordinator when a shard's next timeout is due.
 
 use std::sync::atomic::Ordering;
 
@@ -20,9 +20,12 @@ impl Shard {
         self.check_timeouts(now_ms).aborted
     }
 
+    /// Like [`abort_timed_out`](Self::abort_timed_out), and also returns when the next check is due.
     pub(crate) fn check_timeouts(&self, now_ms: i64) -> Timeouts {
         // Cleared first, so that a transaction which begins during the scan sets it again.
         self.needs_timeout_check.store(false, Ordering::SeqCst);
+
+        // After a warm election, the open transactions are still only in the loaded map. The scan sees decoded ids.
         if self.defers_ongoing.swap(false, Ordering::Relaxed)
             && self.resume_loaded(|state| state == Ongoing).is_err()
         {
@@ -30,12 +33,14 @@ impl Shard {
             self.is_left_over.store(true, Ordering::Relaxed);
             self.needs_timeout_check.store(true, Ordering::SeqCst);
         }
+
         let server = self.leadership.transaction_version;
         let mut aborted = 0;
         let mut next_ms = None;
         for (mut inner, slots) in self.chunks() {
             let mut replies = Replies::default();
             for slot in slots {
+                // This starts the completion again if the log rejected the final record.
                 self.resume(&mut inner, slot, now_ms);
                 let Some(known) = inner.ids.get(slot) else { continue };
                 next_ms = next_ms.into_iter().chain(next_check_ms(&known.transaction, now_ms)).min();
@@ -49,6 +54,7 @@ impl Shard {
             drop(inner);
             replies.send();
         }
+
         if aborted > 0 {
             tracing::info!(partition = self.partition(), count = aborted, "aborting timed-out transactions");
         }
@@ -75,7 +81,7 @@ impl Shard {
     }
 }
 
-/// When a check may next have to act on a transaction.
+/// The Unix time in ms at which a check may next have to act on a transaction.
 fn next_check_ms(transaction: &TransactionStateMachine, now_ms: i64) -> Option<i64> {
     // A change in flight may fail, and a final record may be rejected.
     if transaction.pending_state().is_some() || transaction.state().is_pending_completion() {

@@ -1,4 +1,6 @@
-//! What follows an acknowledged record: the response, markers and the final record. Also id expiration.
+//! The steps after a record is acknowledged: responding and, for a commit or abort, the markers and the final record.
+//!
+//! The expiration of an idle id is here too. Like a completion, it is started by the coordinator and not by a client.
 
 use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
@@ -86,17 +88,20 @@ impl TransactionStateMachine {
             state => return Err(IllegalTransition::NoMarkers { state }),
         };
         let producer = self.producer();
-        // The clock may have been read before the prepare record was written, or be behind that of its writer. An
-        // earlier time in the final record would expire the id early.
+
+        // `now_ms` may predate the prepare record, or the clock of that record's writer may have been ahead.
+        // An earlier time in the final record would expire the id early.
         let updated_ms = now_ms.max(self.last_update_timestamp_ms);
         let mut target = Self {
             has_failed_epoch_fence: false,
             ..self.target(if committed { CompleteCommit } else { CompleteAbort }, updated_ms)
         };
+        // The epoch was exhausted, so the id moves to a new producer id. The markers still carry the old one.
         if self.client_transaction_version.raises_epoch() && self.next_producer_id.is_some() {
             target.producer_id = self.next_producer_id;
             target.producer_epoch = 0;
         }
+
         let transit = self.prepare(target, ProducerIdAndEpoch::NONE)?;
         self.has_failed_epoch_fence = false;
         let transaction_version = self.client_transaction_version;

@@ -1,4 +1,4 @@
-//! Settings of the state machine.
+//! The transaction protocol's versions, and the broker settings that the state machine applies.
 
 use crate::transaction_log::ValueVersion;
 

@@ -1,4 +1,7 @@
-//! EndTxn, and aborts initiated by the coordinator.
+//! Decides a transaction's outcome: a client's EndTxn request, or an abort that the coordinator initiates.
+//!
+//! The decision is a PrepareCommit or PrepareAbort record. From transaction version 2 on, it also bumps the producer
+//! epoch. When the epochs are exhausted, the transactional id *rotates* to a new producer id.
 
 use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{
@@ -12,7 +15,7 @@ use crate::types::ProducerId;
 
 impl TransactionStateMachine {
     /// Commits or aborts the transaction of `producer`. `client` is the [request's transaction
-    /// version](TransactionVersion::of_end_txn). `fresh` is the id requested by [`Step::AllocateProducerId`].
+    /// version](TransactionVersion::of_end_txn). `fresh` is the new producer id that [`Step::AllocateProducerId`] asked for.
     ///
     /// A version 2 client receives the producer id and epoch for its next transaction; others receive
     /// [`ProducerIdAndEpoch::NONE`]. The response means that the decision is final. Markers follow it.
@@ -46,6 +49,7 @@ impl TransactionStateMachine {
         if self.pending.is_some() {
             return Err(CoordinatorError::ConcurrentTransactions);
         }
+
         match (self.state, committed) {
             (Ongoing, _) => {
                 let target = self.ending(committed, now_ms);
@@ -72,13 +76,16 @@ impl TransactionStateMachine {
         if self.pending.is_some() {
             return Err(CoordinatorError::ConcurrentTransactions);
         }
+
         let ProducerIdAndEpoch { producer_id, producer_epoch: epoch } = producer;
+        // A retry of the request that rotated the producer id still carries the old id and its last epoch.
         let after_rotation = producer_id == self.previous_producer_id
             && epoch == EPOCH_EXHAUSTED.get()
             && self.producer_epoch == 0;
         if producer_id != self.producer_id && !after_rotation {
             return Err(CoordinatorError::InvalidProducerIdMapping);
         }
+
         let again = after_rotation || epoch.checked_add(1) == Some(self.producer_epoch);
         let current = epoch == self.producer_epoch;
         let acceptable = match self.state {
@@ -90,6 +97,7 @@ impl TransactionStateMachine {
         if !acceptable {
             return Err(CoordinatorError::ProducerFenced);
         }
+
         match (self.state, committed) {
             (Ongoing, _) => self.raise_epoch_and_end(committed, fresh, now_ms),
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
@@ -100,8 +108,9 @@ impl TransactionStateMachine {
             },
             // The coordinator aborted before the commit arrived, so the outcome is known.
             (CompleteAbort, true) if again => Err(CoordinatorError::ProducerFenced),
-            // The client may not know whether anything was added. A deposed coordinator may not know either, and its
-            // append fails with an error that the client retries, whereas InvalidTxnState is fatal (KAFKA-21181).
+            // No transaction is open, but end an empty one instead of failing. The client may not know whether it
+            // added any partition, and a deposed coordinator may have missed that. Its append then fails with an
+            // error that the client retries, whereas InvalidTxnState is fatal (KAFKA-21181).
             (Empty | CompleteCommit | CompleteAbort, _) if !again => {
                 self.raise_epoch_and_end(committed, fresh, now_ms)
             }
@@ -126,10 +135,13 @@ impl TransactionStateMachine {
         if self.state != Ongoing {
             return Err(IllegalTransition::State { from: self.state, to: PrepareEpochFence }.into());
         }
+
         if server.raises_epoch() {
             let step = self.raise_epoch_and_end(false, fresh, now_ms)?;
             return Ok(step.answering(Some(ProducerIdAndEpoch::NONE)));
         }
+
+        // An earlier attempt whose append failed has already bumped the epoch.
         let producer_epoch = match self.has_failed_epoch_fence {
             true => self.producer_epoch,
             false => self.producer_epoch.saturating_add(1),
@@ -164,6 +176,7 @@ impl TransactionStateMachine {
             Some(fresh) => fresh,
             None => return Ok(Step::AllocateProducerId),
         };
+
         let target = Self {
             producer_epoch: self.producer_epoch.saturating_add(1),
             last_producer_epoch: self.producer_epoch,
@@ -172,6 +185,7 @@ impl TransactionStateMachine {
             start_timestamp_ms: if self.state == Ongoing { self.start_timestamp_ms } else { now_ms },
             ..self.ending(committed, now_ms)
         };
+
         let answer = match next_producer_id {
             ProducerId::NONE => target.producer(),
             next => ProducerIdAndEpoch::first(next),
@@ -179,6 +193,7 @@ impl TransactionStateMachine {
         Ok(Step::Append(self.prepare(target, answer)?))
     }
 
+    /// The state that the PrepareCommit or PrepareAbort record stores, before any epoch bump.
     #[inline]
     fn ending(&self, committed: bool, now_ms: i64) -> Self {
         Self {
@@ -188,6 +203,7 @@ impl TransactionStateMachine {
         }
     }
 
+    /// The error for ending a transaction in a state that is never logged.
     fn no_end(&self, committed: bool) -> CoordinatorError {
         IllegalTransition::State { from: self.state, to: prepared(committed) }.into()
     }

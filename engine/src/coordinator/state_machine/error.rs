@@ -1,4 +1,4 @@
-//! Coordinator errors.
+//! The errors of coordinator requests, and the Kafka error codes that clients get for them.
 
 use crate::error::kafka;
 use crate::transaction_log::TransactionState;

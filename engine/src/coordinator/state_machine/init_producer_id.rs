@@ -67,11 +67,13 @@ impl InitProducerId {
         if request.keep_prepared_transaction {
             return Err(CoordinatorError::UnsupportedVersion);
         }
+
         let transaction_timeout_ms = match request.transaction_timeout_ms {
             _ if request.enable_two_phase_commit => NO_TIMEOUT,
             timeout if (1..=config.transaction_timeout_ms_max).contains(&timeout) => timeout,
             _ => return Err(CoordinatorError::InvalidTransactionTimeout),
         };
+
         let expected = (request.producer != ProducerIdAndEpoch::NONE).then_some(request.producer);
         Ok(Self { expected, transaction_timeout_ms })
     }
@@ -100,7 +102,7 @@ impl TransactionStateMachine {
     }
 
     /// Assigns the id to a producer, fencing older ones and first aborting any open transaction. `server` is the
-    /// cluster's transaction version. `fresh` is the id requested by [`Step::AllocateProducerId`].
+    /// cluster's transaction version. `fresh` is the new producer id that [`Step::AllocateProducerId`] asked for.
     ///
     /// # Errors
     /// ConcurrentTransactions while a transition is pending; ProducerFenced if the client is not the latest producer;
@@ -118,6 +120,7 @@ impl TransactionStateMachine {
         if request.expected.is_some_and(|expected| !self.may_be(expected)) {
             return Err(CoordinatorError::ProducerFenced);
         }
+
         match self.state {
             PrepareCommit | PrepareAbort => return Err(CoordinatorError::ConcurrentTransactions),
             // The client retries after the abort.
@@ -127,6 +130,8 @@ impl TransactionStateMachine {
             }
             Empty | CompleteCommit | CompleteAbort => {}
         }
+
+        // Bump the epoch, or rotate to a new producer id if the epochs are exhausted.
         let current = self.producer_epoch;
         let expected_epoch = request.expected.map(|expected| expected.producer_epoch);
         let (producer_id, producer_epoch, last_producer_epoch) = if current >= EPOCH_EXHAUSTED.get() {
@@ -148,6 +153,7 @@ impl TransactionStateMachine {
                 Some(_) => return Err(CoordinatorError::ProducerFenced),
             }
         };
+
         let target = Self {
             producer_id,
             producer_epoch,
@@ -160,7 +166,8 @@ impl TransactionStateMachine {
         Ok(Step::Append(self.prepare(target, answer)?))
     }
 
-    /// Whether `expected` has the current producer id, or the exhausted one before the last rotation.
+    /// Whether `expected` can be the id's latest producer: it has the current producer id, or the previous one with an
+    /// exhausted epoch. An id that has no epoch yet accepts any producer.
     fn may_be(&self, expected: ProducerIdAndEpoch) -> bool {
         self.producer_epoch == NO_EPOCH
             || expected.producer_id == self.producer_id

@@ -13,6 +13,9 @@
 //!
 //! While a record is in flight the transaction is *pending*, and requests get the retriable ConcurrentTransactions.
 //!
+//! Read `state_machine.rs` (the fields) and `transition.rs` first. Then follow a transaction through
+//! `init_producer_id.rs`, `add_partitions.rs`, `end_transaction.rs` and `completion.rs`. `record.rs` encodes the state.
+//!
 //! ```
 //! use redrive::coordinator::{
 //!     CoordinatorConfig, InitProducerId, InitProducerIdRequest, ProducerIdAndEpoch, Step, TransactionStateMachine,

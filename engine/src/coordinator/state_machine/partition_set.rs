@@ -1,4 +1,4 @@
-//! A compact set of topic partitions.
+//! The partitions of a transaction, stored compactly because a coordinator may hold millions of transactions.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -37,7 +37,7 @@ impl PartitionSet {
         self.stored().map(|(topic, ids)| (topic, ids.iter().map(|id| i32::from_be_bytes(*id))))
     }
 
-    /// Iterates over topics with their ids in the record encoding.
+    /// Iterates over the topics, each with its partition ids as big-endian bytes, which a record can copy as they are.
     pub(super) fn stored(&self) -> impl Iterator<Item = (&[u8], &[[u8; 4]])> {
         let mut rest = self.0.as_deref().unwrap_or_default();
         std::iter::from_fn(move || {
@@ -130,6 +130,7 @@ struct Writer {
     bytes: Vec<u8>,
     /// The range of the last topic's name. Its partition count follows.
     topic: Range<usize>,
+    /// The number of partitions of the last topic so far.
     count: u32,
 }
 
@@ -144,6 +145,7 @@ impl Writer {
             self.bytes.extend_from_slice(&[0; size_of::<u32>()]);
             self.count = 0;
         }
+
         self.count += 1;
         let count = self.topic.end..self.topic.end + size_of::<u32>();
         self.bytes[count].copy_from_slice(&self.count.to_be_bytes());

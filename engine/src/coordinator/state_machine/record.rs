@@ -1,4 +1,4 @@
-//! Conversion between a transaction and its record value.
+//! Converts between the state of a transactional id and the value of its record in `__transaction_state`.
 
 use super::state_machine::NO_EPOCH;
 use super::{PartitionSet, TransactionStateMachine, TransactionVersion};
@@ -9,7 +9,7 @@ use crate::transaction_log::{
 };
 use crate::types::ProducerId;
 
-/// Longest topic name on the fast path, which is Kafka's maximum.
+/// The longest topic name that `encode` writes directly. It is Kafka's maximum.
 const TOPIC_BYTES_MAX: usize = 249;
 
 impl TransactionStateMachine {
@@ -19,6 +19,7 @@ impl TransactionStateMachine {
     /// # Errors
     /// See [`TransactionMetadata::encode`]. `out` is unchanged on error.
     pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        // Only the usual value is written directly. The same loop counts its topics.
         let mut count = 0;
         let is_usual = version == ValueVersion::V1
             && self.partitions.stored().all(|(topic, _)| {
@@ -28,6 +29,8 @@ impl TransactionStateMachine {
         if !is_usual {
             return self.to_metadata(version).encode(version, out);
         }
+
+        // The fixed-size fields before the topics.
         let mut start = [0; 17];
         start[..2].copy_from_slice(&version.code().to_be_bytes());
         start[2..10].copy_from_slice(&self.producer_id.0.to_be_bytes());
@@ -35,19 +38,24 @@ impl TransactionStateMachine {
         start[12..16].copy_from_slice(&self.transaction_timeout_ms.to_be_bytes());
         start[16..].copy_from_slice(&self.state.code().to_be_bytes());
         out.extend_from_slice(&start);
-        // Null for Empty.
+
+        // The topics are a compact array, whose length is stored plus one. In the state Empty, the array is null.
         write_unsigned_varint(if self.state == Empty { 0 } else { count + 1 }, out);
         for (topic, ids) in self.partitions.stored() {
             write_unsigned_varint(topic.len() as u32 + 1, out);
             out.extend_from_slice(topic);
             write_unsigned_varint(ids.len() as u32 + 1, out);
             out.extend_from_slice(ids.as_flattened());
+            // The topic has no tagged fields.
             out.push(0);
         }
+
         let mut end = [0; 16];
         end[..8].copy_from_slice(&self.last_update_timestamp_ms.to_be_bytes());
         end[8..].copy_from_slice(&self.start_timestamp_ms.to_be_bytes());
         out.extend_from_slice(&end);
+
+        // The tagged fields follow their count, which is incremented as each one is written.
         let tags = out.len();
         out.push(0);
         let mut write = |tag: u8, is_set: bool, data: &[u8]| {
@@ -111,6 +119,7 @@ impl TransactionStateMachine {
             tag: TAG_LAST_PRODUCER_EPOCH,
             data: self.last_producer_epoch.to_be_bytes().to_vec(),
         });
+
         TransactionMetadata {
             producer_id: self.producer_id,
             producer_epoch: self.producer_epoch,
@@ -132,14 +141,15 @@ impl TransactionStateMachine {
 }
 
 impl From<&TransactionMetadata> for TransactionStateMachine {
-    /// Restores a transaction from its record. If that has no last producer epoch, a retried InitProducerId is
-    /// fenced. Other unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. A PrepareCommit or
-    /// PrepareAbort transaction must then be completed.
+    /// Restores a transaction from its record. If the record has no last producer epoch, a retried InitProducerId is
+    /// fenced. Unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. The caller must then
+    /// complete a PrepareCommit or PrepareAbort transaction.
     fn from(metadata: &TransactionMetadata) -> Self {
         let last_producer_epoch = metadata.last_producer_epoch();
         let topics = metadata.partitions.iter().flatten();
         let partitions =
             topics.flat_map(|topic| topic.partition_ids.iter().map(|id| (topic.topic.as_slice(), *id)));
+
         Self {
             producer_id: metadata.producer_id,
             previous_producer_id: metadata.previous_producer_id,

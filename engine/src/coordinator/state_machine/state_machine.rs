@@ -1,4 +1,4 @@
-//! The state of a transactional id.
+//! The fields of a transactional id's state, and their getters. The sibling files add the transitions.
 
 use super::{PartitionSet, TransactionVersion};
 use crate::threshold::Threshold;
@@ -40,7 +40,9 @@ impl ProducerIdAndEpoch {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionStateMachine {
     pub(super) producer_id: ProducerId,
+    /// The producer id before the last transition. It identifies a retry after the id has changed.
     pub(super) previous_producer_id: ProducerId,
+    /// The producer id that takes over when the transaction completes, if the epochs of the current one are exhausted.
     pub(super) next_producer_id: ProducerId,
     pub(super) start_timestamp_ms: i64,
     pub(super) last_update_timestamp_ms: i64,
@@ -52,7 +54,8 @@ pub struct TransactionStateMachine {
     pub(super) client_transaction_version: TransactionVersion,
     pub(super) pending: Option<TransactionState>,
     pub(super) has_failed_epoch_fence: bool,
-    /// Whether the id was loaded from a record with a last producer epoch. Other ids get the bytes that Kafka 4.4 writes.
+    /// Whether records store `last_producer_epoch`. They do only if the id's loaded record did, so that other ids get
+    /// exactly the bytes that Kafka 4.4 writes.
     pub(super) stores_last_epoch: bool,
 }
 

@@ -1,4 +1,7 @@
-//! Transitions in flight: which are valid, and how they are prepared, checked and rolled back.
+//! State transitions: which are valid, and how one is prepared, checked and rolled back.
+//!
+//! A transition takes effect only when its record is acknowledged. Until then the id is *pending*, and a
+//! [`TransitMetadata`] holds the state that it will get.
 
 use super::{
     AppendFailure, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
@@ -40,7 +43,7 @@ pub struct TransitMetadata {
     pub(super) target: TransactionStateMachine,
     /// The response, or `None` if the client must retry.
     pub(super) answer: Option<ProducerIdAndEpoch>,
-    /// Whether the epoch was bumped before the append.
+    /// Whether the epoch was bumped before the append, to fence the producer at once. A rollback keeps that bump.
     is_early_fence: bool,
 }
 
@@ -133,6 +136,7 @@ impl TransactionStateMachine {
         if self.pending != Some(appended) {
             return Err(IllegalTransition::NotPending { appended });
         }
+
         let same_producer = target.producer() == self.producer();
         let same_timeout = target.transaction_timeout_ms == self.transaction_timeout_ms;
         let raises_epoch = target.client_transaction_version.raises_epoch();
@@ -172,6 +176,7 @@ impl TransactionStateMachine {
             }
             Dead | PrepareEpochFence => false,
         };
+
         if follows { Ok(()) } else { Err(IllegalTransition::Diverged { appended }) }
     }
 }
