@@ -311,7 +311,10 @@ fn is_transient(error: &Error) -> bool {
 impl Partitions {
     /// Returns a load's partition, unless the load was superseded.
     fn claimed_by(&mut self, load: &PartitionLoad<'_>) -> Option<&mut Partition> {
-        self.partition(load.partition()).filter(|partition| {
-matches!(&partition.state, LoadState::Loading(cancel) if Arc::ptr_eq(&cancel.flag(), &load.cancel.flag()))})
+        let is_claimed = |partition: &Partition| match &partition.state {
+            LoadState::Loading(cancel) => Arc::ptr_eq(&cancel.flag(), &load.cancel.flag()),
+            _ => false,
+        };
+        self.partition(load.partition()).filter(|partition| is_claimed(partition))
     }
 }

@@ -12,6 +12,10 @@ use crate::types::ProducerId;
 /// The longest topic name that `encode` writes directly. It is Kafka's maximum.
 const TOPIC_BYTES_MAX: usize = 249;
 
+const TAG_PREVIOUS_PRODUCER_ID: u8 = 0;
+const TAG_NEXT_PRODUCER_ID: u8 = 1;
+const TAG_CLIENT_TRANSACTION_VERSION: u8 = 2;
+
 impl TransactionStateMachine {
     /// Appends the record value to `out`. This is a faster, allocation-free way to encode
     /// [`to_metadata`](Self::to_metadata).
@@ -65,11 +69,15 @@ impl TransactionStateMachine {
                 out.extend_from_slice(data);
             }
         };
-        for (tag, producer_id) in [(0, self.previous_producer_id), (1, self.next_producer_id)] {
+        let producer_ids = [
+            (TAG_PREVIOUS_PRODUCER_ID, self.previous_producer_id),
+            (TAG_NEXT_PRODUCER_ID, self.next_producer_id),
+        ];
+        for (tag, producer_id) in producer_ids {
             write(tag, producer_id != ProducerId::NONE, &producer_id.0.to_be_bytes());
         }
         let client = self.client_transaction_version;
-        write(2, client != TransactionVersion::V0, &client.level().to_be_bytes());
+        write(TAG_CLIENT_TRANSACTION_VERSION, client != TransactionVersion::V0, &client.level().to_be_bytes());
         write(
             TAG_LAST_PRODUCER_EPOCH as u8,
             self.has_last_epoch_to_store(),
