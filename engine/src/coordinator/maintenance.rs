@@ -50,7 +50,7 @@ impl TransactionCoordinator {
             }
             deadlines.extend(shard.check_timeouts(now_ms).next_ms);
             // The check could not read the open transactions. A worker will try again.
-            if shard.is_left_over() {
+            if shard.needs_take_over() {
                 self.working.notify();
             }
         }

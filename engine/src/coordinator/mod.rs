@@ -76,7 +76,7 @@ mod standby;
 pub(crate) mod state_machine;
 mod transaction_coordinator;
 
-pub(crate) use loading::{Attempt, Task as StandbyTask};
+pub(crate) use loading::{Attempt, StandbyTask};
 pub use loading::{
     Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StandbyConfig, StandbyStatus,
     StateManagerConfig, TransactionStateManager, Windows,

@@ -22,7 +22,7 @@ pub trait ProducerIdBlocks: Send + Sync {
 
 /// The completion handle of a request for producer ids.
 #[must_use = "dropping it reports a failed request"]
-pub struct BlockResponse(Option<Arc<Shared>>);
+pub struct BlockResponse(Option<Arc<BlockSupply>>);
 
 impl fmt::Debug for BlockResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,13 +49,13 @@ impl Drop for BlockResponse {
 }
 
 /// The state that the manager shares with its request in flight.
-struct Shared {
+struct BlockSupply {
     clock: Arc<dyn Clock>,
-    state: Mutex<Blocks>,
+    state: Mutex<GrantedBlocks>,
 }
 
 #[derive(Default)]
-struct Blocks {
+struct GrantedBlocks {
     /// The unused ids of the current block.
     current: Range<i64>,
     /// The full size of the current block.
@@ -71,7 +71,7 @@ struct Blocks {
 /// blocks: if no id is available, clients retry.
 pub struct ProducerIdManager {
     blocks: Arc<dyn ProducerIdBlocks>,
-    shared: Arc<Shared>,
+    shared: Arc<BlockSupply>,
 }
 
 impl fmt::Debug for ProducerIdManager {
@@ -85,7 +85,7 @@ impl fmt::Debug for ProducerIdManager {
 impl ProducerIdManager {
     /// Creates a manager and requests the first block.
     pub fn new(blocks: Arc<dyn ProducerIdBlocks>, clock: Arc<dyn Clock>) -> Self {
-        let manager = Self { blocks, shared: Arc::new(Shared { clock, state: Mutex::default() }) };
+        let manager = Self { blocks, shared: Arc::new(BlockSupply { clock, state: Mutex::default() }) };
         manager.request_if_due();
         manager
     }
@@ -127,7 +127,7 @@ impl ProducerIds for ProducerIdManager {
     }
 }
 
-impl Shared {
+impl BlockSupply {
     /// Records the controller's answer: the first id and the size of a block, or `None` for a failure.
     fn end_request(&self, block: Option<(i64, i32)>) {
         let now_ms = self.clock.now_ms();

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::loading::{Attempt, Election, FollowedLog, StandbyConfig, StandbyStatus, Task};
+use super::loading::{Attempt, Election, FollowedLog, StandbyConfig, StandbyStatus, StandbyTask};
 use super::services::catch_panic;
 use super::shard::Leadership;
 use super::state_machine::CoordinatorError;
@@ -64,7 +64,9 @@ impl TransactionCoordinator {
 
         let replaced = all.insert(partition, Arc::new(FollowedLog::new(log, config.clone(), replay)));
         drop(all);
-        replaced.inspect(|replaced| replaced.cancel.cancel());
+        if let Some(replaced) = replaced {
+            replaced.cancel.cancel();
+        }
         Ok(())
     }
 
@@ -72,7 +74,9 @@ impl TransactionCoordinator {
     pub fn unfollow(&self, partition: i32) {
         self.resign(partition, None);
         let removed = self.states().followed.lock().remove(&partition);
-        removed.inspect(|removed| removed.cancel.cancel());
+        if let Some(removed) = removed {
+            removed.cancel.cancel();
+        }
     }
 
     /// Like [`become_leader`](Self::become_leader), for a [followed](Self::follow) log. It does no I/O.
@@ -109,7 +113,7 @@ impl TransactionCoordinator {
     /// Advances every followed log's index to its high watermark, and rebuilds it after a compaction or truncation.
     /// The index of a served partition may lag by up to 1,024 offsets. This writes nothing.
     pub fn catch_up(&self) {
-        self.run_on_all(Task::CatchUp);
+        self.run_on_all(StandbyTask::CatchUp);
     }
 
     /// Runs [`catch_up`](Self::catch_up), checks the CRCs of segments that checkpoints let loads skip, and writes the
@@ -118,12 +122,12 @@ impl TransactionCoordinator {
     ///
     /// A corrupt partition is refused. Other failures are retried after 10 s; see [`StandbyStatus::error`].
     pub fn maintain_standby(&self) {
-        for task in [Task::CatchUp, Task::Verify, Task::Checkpoint] {
+        for task in [StandbyTask::CatchUp, StandbyTask::Verify, StandbyTask::Checkpoint] {
             self.run_on_all(task);
         }
     }
 
-    fn run_on_all(&self, task: Task) {
+    fn run_on_all(&self, task: StandbyTask) {
         let throttle = StandbyThrottle::new(Some(self));
         for followed in self.states().all_followed() {
             if !followed.is_backing_off(task, self.services.clock.now_ms())
@@ -135,7 +139,11 @@ impl TransactionCoordinator {
     }
 
     /// Runs one task of [`maintain_standby`](Self::maintain_standby), for a `Store`, which schedules the tasks itself.
-    pub(crate) fn run_standby_task(&self, followed: &FollowedLog, task: Task) -> Result<Attempt, Error> {
+    pub(crate) fn run_standby_task(
+        &self,
+        followed: &FollowedLog,
+        task: StandbyTask,
+    ) -> Result<Attempt, Error> {
         self.run_throttled(followed, task, &StandbyThrottle::new(None))
     }
 
@@ -143,19 +151,19 @@ impl TransactionCoordinator {
     fn run_throttled(
         &self,
         followed: &FollowedLog,
-        task: Task,
+        task: StandbyTask,
         throttle: &StandbyThrottle<'_>,
     ) -> Result<Attempt, Error> {
         let now_ms = self.services.clock.now_ms();
         let pace = |bytes| throttle.pace(followed, bytes);
         let result = match task {
-            Task::CatchUp => match self.states().shard_of(&followed.log) {
+            StandbyTask::CatchUp => match self.states().shard_of(&followed.log) {
                 // An election loads the index itself, on more threads.
                 Err(CoordinatorError::CoordinatorLoadInProgress) => return Ok(Attempt::Done),
                 shard => followed.attempt(task, now_ms, || followed.catch_up(shard.as_deref().ok(), now_ms)),
             },
-            Task::Verify => followed.attempt(task, now_ms, || followed.verify(&pace)),
-            Task::Checkpoint => followed.attempt(task, now_ms, || followed.checkpoint(&pace)),
+            StandbyTask::Verify => followed.attempt(task, now_ms, || followed.verify(&pace)),
+            StandbyTask::Checkpoint => followed.attempt(task, now_ms, || followed.checkpoint(&pace)),
         };
 
         if let Err(error @ Error::Corrupt(_)) = &result {

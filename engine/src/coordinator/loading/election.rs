@@ -66,7 +66,7 @@ impl Election {
 }
 
 /// A partition that this broker leads.
-pub(super) struct Partition {
+pub(super) struct LedPartition {
     /// The latest election.
     pub(super) election: Election,
     pub(super) state: LoadState,
@@ -100,7 +100,7 @@ pub(super) enum LoadState {
     },
 }
 
-impl Partition {
+impl LedPartition {
     pub(super) fn new(election: Election, turn: u64, before: Weak<Shard>) -> Self {
         Self {
             election,

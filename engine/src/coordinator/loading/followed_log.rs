@@ -82,7 +82,7 @@ pub struct StandbyStatus {
 
 /// Background tasks, which back off independently.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Task {
+pub(crate) enum StandbyTask {
     CatchUp,
     Verify,
     Checkpoint,
@@ -316,7 +316,7 @@ impl FollowedLog {
     // ---- background tasks ----
 
     /// Whether a task has failed so recently that the standby's own loop leaves it alone.
-    pub(crate) fn is_backing_off(&self, task: Task, now_ms: i64) -> bool {
+    pub(crate) fn is_backing_off(&self, task: StandbyTask, now_ms: i64) -> bool {
         let state = self.state.lock();
         state.failures[task as usize]
             .as_ref()
@@ -326,7 +326,7 @@ impl FollowedLog {
     /// Runs a task and records its result. If it finds the log corrupt, the index is discarded.
     pub(crate) fn attempt(
         &self,
-        task: Task,
+        task: StandbyTask,
         now_ms: i64,
         run: impl FnOnce() -> Result<Attempt, Error>,
     ) -> Result<Attempt, Error> {
@@ -359,15 +359,15 @@ impl FollowedLog {
     }
 
     /// Whether a task has work. Catching up counts only if it takes a load, or has failed.
-    pub(crate) fn is_due(&self, task: Task) -> bool {
+    pub(crate) fn is_due(&self, task: StandbyTask) -> bool {
         match task {
-            Task::CatchUp => {
+            StandbyTask::CatchUp => {
                 let has_failed = self.state.lock().failures[task as usize].is_some();
                 has_failed || !self.index().is_some_and(|index| index.is_extensible(&self.log))
             }
-            Task::Verify => self.index().is_some_and(|index| !index.outcome.checkpoint().is_verified),
+            StandbyTask::Verify => self.index().is_some_and(|index| !index.outcome.checkpoint().is_verified),
             // After an error, run the task so that it reports the error.
-            Task::Checkpoint => {
+            StandbyTask::Checkpoint => {
                 self.may_have_useless_file() || self.is_checkpoint_due(Occasion::Running).unwrap_or(true)
             }
         }

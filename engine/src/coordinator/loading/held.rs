@@ -15,22 +15,22 @@ use std::time::{Duration, Instant};
 
 use super::{CoordinatorError, Durations, Mutex, Shard, bounded, catch_panic, has_passed};
 
-type Answer = Result<Arc<Shard>, CoordinatorError>;
-type Callback = Box<dyn FnOnce(Answer) + Send>;
+type HoldResult = Result<Arc<Shard>, CoordinatorError>;
+type Callback = Box<dyn FnOnce(HoldResult) + Send>;
 
 /// The held requests. The thread that removes a request must answer it.
 pub(super) struct HoldQueue {
     hold_ms_max: u32,
     held_max: usize,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<WaitingRequests>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct WaitingRequests {
     /// The arrival number of the next request.
     next: u64,
     /// Ordered by partition, then by arrival.
-    slots: BTreeMap<SlotKey, Arc<Slot>>,
+    slots: BTreeMap<SlotKey, Arc<AnswerSlot>>,
     /// Wait times of the answered requests.
     waited: Durations,
 }
@@ -39,7 +39,7 @@ struct Waiting {
 type SlotKey = (i32, u64);
 
 /// The state shared by a request and the thread that answers it.
-struct Slot {
+struct AnswerSlot {
     /// The arrival by the monotonic clock, for metrics and for `wait`.
     since: Instant,
     /// The arrival by the coordinator's clock, for the timeout.
@@ -49,13 +49,13 @@ struct Slot {
 
 #[derive(Default)]
 struct Delivery {
-    answer: Option<Answer>,
+    answer: Option<HoldResult>,
     callback: Option<Callback>,
 }
 
-impl Slot {
+impl AnswerSlot {
     /// Stores the callback. If the request is already answered, returns the answer and the callback instead.
-    fn register(&self, callback: Callback) -> Result<(), (Answer, Callback)> {
+    fn register(&self, callback: Callback) -> Result<(), (HoldResult, Callback)> {
         let mut delivery = self.delivery.lock();
         if let Some(answer) = &delivery.answer {
             return Err((answer.clone(), callback));
@@ -67,7 +67,7 @@ impl Slot {
         Ok(())
     }
 
-    fn deliver(&self, answer: &Answer) {
+    fn deliver(&self, answer: &HoldResult) {
         let mut delivery = self.delivery.lock();
         delivery.answer = Some(answer.clone());
         let callback = delivery.callback.take();
@@ -81,10 +81,10 @@ impl Slot {
 
 /// Requests to answer after all locks are released.
 #[must_use = "requests are waiting for these responses"]
-pub(super) struct Released(Vec<Arc<Slot>>);
+pub(super) struct Released(Vec<Arc<AnswerSlot>>);
 
 impl Released {
-    pub(super) fn deliver(self, answer: &Answer) {
+    pub(super) fn deliver(self, answer: &HoldResult) {
         self.0.iter().for_each(|slot| slot.deliver(answer));
     }
 }
@@ -100,7 +100,8 @@ impl HoldQueue {
         if waiting.slots.len() >= self.held_max {
             return HeldRequest::answered(Err(CoordinatorError::CoordinatorLoadInProgress));
         }
-        let slot = Arc::new(Slot { since: Instant::now(), held_ms: now_ms, delivery: Mutex::default() });
+        let slot =
+            Arc::new(AnswerSlot { since: Instant::now(), held_ms: now_ms, delivery: Mutex::default() });
         let key = (partition, waiting.next);
         waiting.next += 1;
         waiting.slots.insert(key, Arc::clone(&slot));
@@ -117,12 +118,12 @@ impl HoldQueue {
         self.take(|_, slot| self.is_overdue(slot, now_ms))
     }
 
-    fn is_overdue(&self, slot: &Slot, now_ms: i64) -> bool {
+    fn is_overdue(&self, slot: &AnswerSlot, now_ms: i64) -> bool {
         has_passed(slot.held_ms, self.hold_ms_max.into(), now_ms)
     }
 
-    fn take(&self, is_taken: impl Fn(&SlotKey, &Slot) -> bool) -> Released {
-        let Waiting { slots, waited, .. } = &mut *self.waiting.lock();
+    fn take(&self, is_taken: impl Fn(&SlotKey, &AnswerSlot) -> bool) -> Released {
+        let WaitingRequests { slots, waited, .. } = &mut *self.waiting.lock();
         let mut taken = Vec::new();
         slots.retain(|key, slot| {
             let stays = !is_taken(key, slot);
@@ -166,8 +167,8 @@ impl HoldQueue {
 pub struct HeldRequest(Held);
 
 enum Held {
-    Answered(Answer),
-    Waiting { hold_queue: Arc<HoldQueue>, key: SlotKey, slot: Arc<Slot> },
+    Answered(HoldResult),
+    Waiting { hold_queue: Arc<HoldQueue>, key: SlotKey, slot: Arc<AnswerSlot> },
 }
 
 impl fmt::Debug for HeldRequest {
@@ -181,7 +182,7 @@ impl fmt::Debug for HeldRequest {
 }
 
 impl HeldRequest {
-    pub(crate) fn answered(answer: Answer) -> Self {
+    pub(crate) fn answered(answer: HoldResult) -> Self {
         Self(Held::Answered(answer))
     }
 

@@ -30,20 +30,20 @@ pub(super) struct IdOffsetsUpkeep {
     step_bytes: Option<u64>,
     /// Held during a step. It is `None` before the first step, and after a step that has failed.
     writer: Mutex<Option<IdOffsetsWriter>>,
-    progress: Mutex<Progress>,
+    progress: Mutex<IdOffsetsProgress>,
 }
 
 /// A copy of the writer's position, so that `is_due` need not wait for a running step.
-enum Progress {
+enum IdOffsetsProgress {
     /// No step has succeeded yet. `log_bytes` is the log's smallest size since the wait began.
     Waiting {
         log_bytes: u64,
     },
-    Written(Written),
+    Extended(WrittenIdOffsets),
 }
 
 /// The state of the file after the last step.
-struct Written {
+struct WrittenIdOffsets {
     anchor: Anchor,
     log_start_offset: Offset,
     end_offset: Offset,
@@ -59,7 +59,7 @@ impl IdOffsetsUpkeep {
         Self {
             step_bytes: (*checkpoints == Checkpoints::Auto).then_some(step_bytes),
             writer: Mutex::default(),
-            progress: Mutex::new(Progress::Waiting { log_bytes: log.appended_size() }),
+            progress: Mutex::new(IdOffsetsProgress::Waiting { log_bytes: log.appended_size() }),
         }
     }
 
@@ -70,7 +70,7 @@ impl IdOffsetsUpkeep {
 
     /// Whether a load could use the file, and it is being extended.
     pub(super) fn are_current(&self, log: &Log, index: &LoadedLog) -> bool {
-        let Progress::Written(written) = &*self.progress.lock() else { return false };
+        let IdOffsetsProgress::Extended(written) = &*self.progress.lock() else { return false };
         self.is_worthwhile(log)
             && has_every_record(index)
             && written.log_start_offset == log.log_start_offset()
@@ -88,14 +88,14 @@ impl IdOffsetsUpkeep {
         match &mut *self.progress.lock() {
             // The first step may read the whole log, so it waits for enough appends. A provisional index was loaded
             // from the file, so then the file exists and any append is enough.
-            Progress::Waiting { log_bytes } => {
+            IdOffsetsProgress::Waiting { log_bytes } => {
                 let size = log.appended_size();
                 *log_bytes = size.min(*log_bytes);
                 let grown_bytes = size - *log_bytes;
                 can_extend && (grown_bytes >= step_bytes || grown_bytes > 0 && index.outcome.is_provisional())
             }
-            Progress::Written(written) if is_mostly_deleted(written.ids, index) => true,
-            Progress::Written(Written { anchor, end_offset, step_bytes, .. }) => {
+            IdOffsetsProgress::Extended(written) if is_mostly_deleted(written.ids, index) => true,
+            IdOffsetsProgress::Extended(WrittenIdOffsets { anchor, end_offset, step_bytes, .. }) => {
                 let until = index.end().min(log.high_watermark());
                 // After a segment roll, move the anchor at once, before the cleaner can replace the anchor's segment.
                 let is_behind =
@@ -114,14 +114,14 @@ impl IdOffsetsUpkeep {
         let stepped = self.step(held.take(), log, index, pace);
         let written = stepped.as_ref().ok().and_then(Option::as_ref);
         *self.progress.lock() = match written.and_then(|writer| Some((writer, writer.anchor()?.clone()))) {
-            Some((writer, anchor)) => Progress::Written(Written {
+            Some((writer, anchor)) => IdOffsetsProgress::Extended(WrittenIdOffsets {
                 anchor,
                 log_start_offset: writer.log_start_offset(),
                 end_offset: writer.end_offset(),
                 ids: writer.oldest_run_entries(),
                 step_bytes: step_bytes.max(LOG_BYTES_PER_BYTE * writer.header_bytes()),
             }),
-            None => Progress::Waiting { log_bytes: log.appended_size() },
+            None => IdOffsetsProgress::Waiting { log_bytes: log.appended_size() },
         };
 
         *held = stepped?;

@@ -16,7 +16,7 @@ mod schedule;
 mod state_manager;
 
 pub use election::{Election, StateManagerConfig};
-pub(crate) use followed_log::{Attempt, FollowedLog, Task};
+pub(crate) use followed_log::{Attempt, FollowedLog, StandbyTask};
 pub use followed_log::{StandbyConfig, StandbyStatus};
 pub use held::HeldRequest;
 pub(super) use loaded_log::LoadedLog;

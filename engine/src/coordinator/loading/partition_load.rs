@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use std::{fmt, thread};
 
-use super::election::{LoadState, Partition};
+use super::election::{LedPartition, LoadState};
 use super::loaded_log::{LoadedLog, has_only_grown};
-use super::state_manager::{Partitions, TransactionStateManager};
+use super::state_manager::{LedPartitions, TransactionStateManager};
 use crate::coordinator::shard::{IdleValues, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::error::{Error, Reason};
@@ -55,7 +55,8 @@ impl TransactionStateManager {
         loop {
             let shard = {
                 let mut partitions = self.partitions.lock();
-                let is_left = |known: &mut Partition| known.shard().ok().filter(|shard| shard.is_left_over());
+                let is_left =
+                    |known: &mut LedPartition| known.shard().ok().filter(|shard| shard.needs_take_over());
                 let is_waiting = partitions.all().any(|known| known.is_due(now_ms));
                 if is_waiting { None } else { partitions.all().find_map(is_left) }
             };
@@ -76,7 +77,7 @@ impl TransactionStateManager {
     /// Whether a served log has had only appends since its load. If not, drops the cached load, which cannot be reused
     /// and pins the disk space of compacted segments.
     pub(crate) fn has_only_grown(&self, shard: &Arc<Shard>) -> bool {
-        let before = |known: &mut Partition| Some(known.read.as_ref()?.version.clone());
+        let before = |known: &mut LedPartition| Some(known.read.as_ref()?.version.clone());
         let Some(before) = self.partitions.lock().served_by(shard).and_then(before) else { return false };
         // Check without the lock, because this may wait for an append. A failed log needs a new election anyway.
         let has_only_grown = has_only_grown(shard.log(), &before).unwrap_or(true);
@@ -94,7 +95,7 @@ impl TransactionStateManager {
     /// # Errors
     /// Any load error. The partition is still served.
     pub fn renew(&self, partition: i32, now_ms: i64) -> Result<bool, Error> {
-        let served = |known: &mut Partition| {
+        let served = |known: &mut LedPartition| {
             let shard = known.shard().ok()?;
             (shard.leadership().idle_values == IdleValues::InLog).then(|| (shard, known.replay()))
         };
@@ -230,11 +231,15 @@ impl PartitionLoad<'_> {
                     let elected = partition.elected;
                     let asked = partition.asked;
                     let released = self.manager.hold_queue.release(self.partition());
+
                     let windows = &mut partitions.windows;
-                    asked.into_iter().for_each(|asked| windows.asked.record(asked.elapsed()));
+                    if let Some(asked) = asked {
+                        windows.asked.record(asked.elapsed());
+                    }
                     windows.queued.record(self.claimed_at.duration_since(elected));
                     windows.elected.record(elected.elapsed());
                     drop(partitions);
+
                     let partition = self.partition();
                     let elapsed = elected.elapsed();
                     tracing::info!(partition, epoch = leadership.epoch, ?elapsed, "loaded and serving");
@@ -308,10 +313,10 @@ fn is_transient(error: &Error) -> bool {
     }
 }
 
-impl Partitions {
+impl LedPartitions {
     /// Returns a load's partition, unless the load was superseded.
-    fn claimed_by(&mut self, load: &PartitionLoad<'_>) -> Option<&mut Partition> {
-        let is_claimed = |partition: &Partition| match &partition.state {
+    fn claimed_by(&mut self, load: &PartitionLoad<'_>) -> Option<&mut LedPartition> {
+        let is_claimed = |partition: &LedPartition| match &partition.state {
             LoadState::Loading(cancel) => Arc::ptr_eq(&cancel.flag(), &load.cancel.flag()),
             _ => false,
         };

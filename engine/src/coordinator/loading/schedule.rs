@@ -16,7 +16,7 @@ const SHUTDOWN_GROWTH_DIVISOR: u64 = 128;
 
 /// A checkpoint file that matches the log.
 #[derive(Clone, Copy, Debug)]
-struct Current {
+struct CurrentCheckpoint {
     end_offset: Offset,
     covered_bytes: u64,
     /// Whether the index was loaded from this file.
@@ -28,7 +28,7 @@ struct Current {
 /// One partition's checkpoint and write budget.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointSchedule {
-    current: Option<Current>,
+    current: Option<CurrentCheckpoint>,
     /// The debt that the latest checkpoint added.
     cost: u64,
     /// The log bytes still to be appended to pay for all checkpoints.
@@ -52,8 +52,12 @@ impl CheckpointSchedule {
     /// Records what a load found on disk.
     pub(super) fn loaded(&mut self, status: &CheckpointStatus) {
         let CheckpointStatus { end_offset, covered_bytes, is_verified: is_slow, .. } = *status;
-        self.current =
-            status.is_used.then_some(Current { end_offset, covered_bytes, is_loaded: true, is_slow });
+        self.current = status.is_used.then_some(CurrentCheckpoint {
+            end_offset,
+            covered_bytes,
+            is_loaded: true,
+            is_slow,
+        });
         if status.is_used {
             self.cost = LOG_BYTES_PER_BYTE * status.bytes;
         }
@@ -66,7 +70,7 @@ impl CheckpointSchedule {
 
     /// Records a write. `covered` is its end offset and log bytes, unless it is already outdated.
     pub(super) fn wrote(&mut self, bytes: u64, covered: Option<(Offset, u64)>) {
-        self.current = covered.map(|(end_offset, covered_bytes)| Current {
+        self.current = covered.map(|(end_offset, covered_bytes)| CurrentCheckpoint {
             end_offset,
             covered_bytes,
             is_loaded: false,
@@ -79,7 +83,7 @@ impl CheckpointSchedule {
 
     /// Whether to write a checkpoint that would cover `bytes` of the log.
     pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
-        let Some(Current { covered_bytes, is_slow: false, .. }) = self.current else {
+        let Some(CurrentCheckpoint { covered_bytes, is_slow: false, .. }) = self.current else {
             // There is no useful checkpoint, so one may be written while the debt of the last is still unpaid.
             let cost_bytes = if self.debt <= self.cost { 0 } else { u64::MAX };
             return Payoff { saved_bytes: bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min);

@@ -7,7 +7,7 @@ use std::fmt;
 use std::num::NonZero;
 use std::sync::{Arc, Weak};
 
-use super::election::{Election, LoadState, Partition, StateManagerConfig};
+use super::election::{Election, LedPartition, LoadState, StateManagerConfig};
 use super::followed_log::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
@@ -55,14 +55,14 @@ pub struct TransactionStateManager {
     /// Accessed with `partitions` locked, so that no request misses its wake-up.
     pub(super) hold_queue: Arc<HoldQueue>,
     /// Never held while a callback runs.
-    pub(super) partitions: Mutex<Partitions>,
+    pub(super) partitions: Mutex<LedPartitions>,
     pub(crate) followed: Mutex<BTreeMap<i32, Arc<FollowedLog>>>,
 }
 
 /// The manager's state under its lock.
 #[derive(Default)]
-pub(super) struct Partitions {
-    led: BTreeMap<i32, Partition>,
+pub(super) struct LedPartitions {
+    led: BTreeMap<i32, LedPartition>,
     /// The last shard of each partition that was resigned. A later load must wait until that shard has stopped appending.
     ended: BTreeMap<i32, Weak<Shard>>,
     /// The number of elections so far.
@@ -72,27 +72,27 @@ pub(super) struct Partitions {
     pub(super) windows: Windows,
 }
 
-impl Partitions {
-    pub(super) fn all(&mut self) -> impl Iterator<Item = &mut Partition> {
+impl LedPartitions {
+    pub(super) fn all(&mut self) -> impl Iterator<Item = &mut LedPartition> {
         self.led.values_mut()
     }
 
     /// Returns a shard's partition, unless the shard was superseded.
-    pub(super) fn served_by(&mut self, shard: &Arc<Shard>) -> Option<&mut Partition> {
-        let is_its = |known: &&mut Partition| matches!(&known.state, LoadState::Served(other) if Arc::ptr_eq(other, shard));
+    pub(super) fn served_by(&mut self, shard: &Arc<Shard>) -> Option<&mut LedPartition> {
+        let is_its = |known: &&mut LedPartition| matches!(&known.state, LoadState::Served(other) if Arc::ptr_eq(other, shard));
         self.led.get_mut(&shard.partition()).filter(is_its)
     }
 
-    pub(super) fn partition(&mut self, number: i32) -> Option<&mut Partition> {
+    pub(super) fn partition(&mut self, number: i32) -> Option<&mut LedPartition> {
         self.led.get_mut(&number)
     }
 
-    fn of_log(&mut self, log: &Arc<Log>) -> Option<&mut Partition> {
+    fn of_log(&mut self, log: &Arc<Log>) -> Option<&mut LedPartition> {
         self.partition(log.topic_partition().partition).filter(|known| Arc::ptr_eq(&known.election.log, log))
     }
 
     fn ask(&mut self, partition: i32) -> Result<Arc<Shard>, CoordinatorError> {
-        self.led.get_mut(&partition).map_or(Err(CoordinatorError::NotCoordinator), Partition::ask)
+        self.led.get_mut(&partition).map_or(Err(CoordinatorError::NotCoordinator), LedPartition::ask)
     }
 }
 
@@ -158,7 +158,7 @@ impl TransactionStateManager {
             Some(known) => known.elect(election, turn),
             None => {
                 let before = partitions.ended.remove(&number).unwrap_or_default();
-                partitions.led.insert(number, Partition::new(election, turn, before));
+                partitions.led.insert(number, LedPartition::new(election, turn, before));
                 None
             }
         };
@@ -178,10 +178,12 @@ impl TransactionStateManager {
         // Callbacks must run without the lock.
         let released = result.is_err().then(|| self.hold_queue.release(number));
         drop(partitions);
-        released
-            .into_iter()
-            .for_each(|released| released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable)));
-        ended.into_iter().for_each(|ended| ended.resign());
+        if let Some(released) = released {
+            released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable));
+        }
+        if let Some(ended) = ended {
+            ended.resign();
+        }
         result
     }
 
@@ -189,7 +191,8 @@ impl TransactionStateManager {
     /// that arrives after a newer election is ignored (KAFKA-18137).
     pub fn resign(&self, partition: i32, epoch: Option<i32>) {
         let mut partitions = self.partitions.lock();
-        let is_over = |known: &Partition| epoch.is_none_or(|epoch| known.election.leadership.epoch < epoch);
+        let is_over =
+            |known: &LedPartition| epoch.is_none_or(|epoch| known.election.leadership.epoch < epoch);
         if !partitions.led.get(&partition).is_some_and(is_over) {
             return;
         }
@@ -202,7 +205,9 @@ impl TransactionStateManager {
 
         tracing::info!(partition, epoch, "resigned as coordinator");
         released.deliver(&Err(CoordinatorError::NotCoordinator));
-        ended.into_iter().for_each(Partition::end);
+        if let Some(ended) = ended {
+            ended.end();
+        }
     }
 
     /// Resigns from all partitions and cancels their loads.
@@ -247,7 +252,9 @@ impl TransactionStateManager {
         let released = self.hold_queue.release(log.topic_partition().partition);
         drop(partitions);
         released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable));
-        shard.inspect(|shard| shard.resign());
+        if let Some(shard) = shard {
+            shard.resign();
+        }
     }
 
     // ---- requests ----
@@ -296,7 +303,7 @@ impl TransactionStateManager {
     /// ListTransactions then fails with CoordinatorLoadInProgress.
     pub fn is_loading(&self) -> bool {
         let partitions = self.partitions.lock();
-        !partitions.are_known || partitions.led.values().any(Partition::is_loading)
+        !partitions.are_known || partitions.led.values().any(LedPartition::is_loading)
     }
 
     /// Returns the shard or error of every partition that this broker leads.
@@ -311,7 +318,7 @@ impl TransactionStateManager {
 
     /// The partitions that are served, by number.
     pub fn served(&self) -> BTreeMap<i32, Arc<Shard>> {
-        let shard = |(number, partition): (&i32, &Partition)| match &partition.state {
+        let shard = |(number, partition): (&i32, &LedPartition)| match &partition.state {
             LoadState::Served(shard) => Some((*number, Arc::clone(shard))),
             _ => None,
         };

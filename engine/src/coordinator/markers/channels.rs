@@ -63,7 +63,7 @@ pub trait MarkerSender: Send + Sync {
 pub struct MarkerResponse {
     /// A queue and a wake-up have no state that a panic could leave inconsistent.
     answers: AssertUnwindSafe<Arc<Answers>>,
-    request: Request,
+    request: MarkerRequestId,
     is_answered: bool,
 }
 
@@ -170,11 +170,23 @@ struct Deliveries {
     stats: MarkerStats,
 }
 
+impl Deliveries {
+    /// The Unix time in ms at which the next backoff ends or the next request times out.
+    fn next_deadline_ms(&self) -> Option<i64> {
+        let delayed_ms = self.delayed.keys().next().map(|(due_ms, _)| *due_ms);
+        let channel_ms = |channel: &Channel| match &channel.sent {
+            Some(sent) => Some(sent.until_ms),
+            None => (!channel.waiting.is_empty()).then_some(channel.not_before_ms),
+        };
+        self.channels.values().filter_map(channel_ms).chain(delayed_ms).min()
+    }
+}
+
 /// The queue of one broker.
 #[derive(Default)]
 struct Channel {
     waiting: Vec<Markers>,
-    sent: Option<Sent>,
+    sent: Option<SentRequest>,
     /// The number of consecutive requests that got no response.
     failures: u32,
     /// The end of the backoff after those failures.
@@ -182,7 +194,7 @@ struct Channel {
 }
 
 /// A request in flight, which times out at `until_ms`.
-struct Sent {
+struct SentRequest {
     number: u64,
     until_ms: i64,
     markers: Vec<Markers>,
@@ -203,7 +215,7 @@ struct MarkedTransaction {
 
 /// Identifies a request, so that a response that arrives after its timeout can be ignored.
 #[derive(Clone, Copy, Debug)]
-struct Request {
+struct MarkerRequestId {
     broker: i32,
     number: u64,
 }
@@ -213,12 +225,12 @@ type Codes = Option<Vec<Vec<i16>>>;
 
 /// The responses that `drive` has not processed yet. Any thread may add one.
 struct Answers {
-    new: SegQueue<(Request, Codes)>,
+    new: SegQueue<(MarkerRequestId, Codes)>,
     wake: Notify,
 }
 
 impl Answers {
-    fn push(&self, request: Request, codes: Codes) {
+    fn push(&self, request: MarkerRequestId, codes: Codes) {
         self.new.push((request, codes));
         self.wake.notify();
     }
@@ -254,54 +266,11 @@ impl MarkerChannels {
     /// next deadline as Unix time in ms. Call it earlier after a response or a new decision.
     pub fn drive(&self, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut state = self.state.lock();
-        while let Some((request, codes)) = self.answers.new.pop() {
-            self.take_answer(&mut state, request, codes, now_ms);
-        }
-
-        // Treat a request that has timed out as unanswered.
-        let late = |(broker, channel): (&i32, &Channel)| {
-            let sent = channel.sent.as_ref();
-            let sent = sent.filter(|sent| is_due(sent.until_ms, self.config.request_timeout_ms, now_ms))?;
-            Some(Request { broker: *broker, number: sent.number })
-        };
-        for request in state.channels.iter().filter_map(late).collect::<Vec<_>>() {
-            self.take_answer(&mut state, request, None, now_ms);
-        }
-
-        // Route the delayed markers whose backoff has ended.
-        let mut later = state.delayed.split_off(&(now_ms.saturating_add(1), 0));
-        // As in `is_due`: a deadline too far ahead means that the clock was set back.
-        let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
-        let too_late = later.split_off(&(farthest_ms.saturating_add(1), 0));
-        for markers in
-            std::mem::replace(&mut state.delayed, later).into_values().chain(too_late.into_values())
-        {
-            self.route(&mut state, markers, now_ms);
-        }
-
-        // Collect new decisions. A shard that keeps some needs another call.
-        let mut undecided_ms = Vec::new();
-        for shard in shards.iter().filter(|shard| shard.has_decided()) {
-            if !self.is_confirmed(&mut state, shard) {
-                undecided_ms.push(now_ms.saturating_add(self.config.retry_backoff_ms));
-                continue;
-            }
-            for decided in shard.take_decided(self.config.markers_max.get()) {
-                self.begin(&mut state, shard, decided, now_ms);
-            }
-            if shard.has_decided() {
-                undecided_ms.push(now_ms);
-            }
-        }
-
+        self.take_answers(&mut state, now_ms);
+        self.route_delayed(&mut state, now_ms);
+        let collect_ms = self.collect_decided(&mut state, shards, now_ms);
         let requests = self.due_requests(&mut state, now_ms);
-        let due = state.delayed.keys().next().map(|(due_ms, _)| *due_ms);
-        let channel = |channel: &Channel| match &channel.sent {
-            Some(sent) => Some(sent.until_ms),
-            None => (!channel.waiting.is_empty()).then_some(channel.not_before_ms),
-        };
-        let next_ms =
-            undecided_ms.into_iter().chain(due).chain(state.channels.values().filter_map(channel)).min();
+        let next_ms = collect_ms.into_iter().chain(state.next_deadline_ms()).min();
         drop(state);
 
         // Send without the lock, because the sender may respond at once.
@@ -317,6 +286,57 @@ impl MarkerChannels {
             shard.resign();
         }
         next_ms
+    }
+
+    /// Processes the new responses, and treats each request that has timed out as unanswered.
+    fn take_answers(&self, state: &mut Deliveries, now_ms: i64) {
+        while let Some((request, codes)) = self.answers.new.pop() {
+            self.take_answer(state, request, codes, now_ms);
+        }
+
+        let mut timed_out = Vec::new();
+        for (broker, channel) in &state.channels {
+            if let Some(sent) = &channel.sent
+                && is_due(sent.until_ms, self.config.request_timeout_ms, now_ms)
+            {
+                timed_out.push(MarkerRequestId { broker: *broker, number: sent.number });
+            }
+        }
+        for request in timed_out {
+            self.take_answer(state, request, None, now_ms);
+        }
+    }
+
+    /// Routes the delayed markers whose backoff has ended.
+    fn route_delayed(&self, state: &mut Deliveries, now_ms: i64) {
+        let mut later = state.delayed.split_off(&(now_ms.saturating_add(1), 0));
+        // A deadline beyond the longest backoff means that the clock was set back, so it counts as due.
+        let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
+        let too_far = later.split_off(&(farthest_ms.saturating_add(1), 0));
+
+        let due = std::mem::replace(&mut state.delayed, later);
+        for markers in due.into_values().chain(too_far.into_values()) {
+            self.route(state, markers, now_ms);
+        }
+    }
+
+    /// Queues the markers of the shards' newly decided transactions. If a shard still has some afterwards, returns the
+    /// Unix time in ms at which to collect again.
+    fn collect_decided(&self, state: &mut Deliveries, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
+        let mut again_ms = Vec::new();
+        for shard in shards.iter().filter(|shard| shard.has_decided()) {
+            if !self.is_confirmed(state, shard) {
+                again_ms.push(now_ms.saturating_add(self.config.retry_backoff_ms));
+                continue;
+            }
+            for decided in shard.take_decided(self.config.markers_max.get()) {
+                self.begin(state, shard, decided, now_ms);
+            }
+            if shard.has_decided() {
+                again_ms.push(now_ms);
+            }
+        }
+        again_ms.into_iter().min()
     }
 
     fn superseded(&self) -> Option<Arc<Shard>> {
@@ -435,7 +455,7 @@ impl MarkerChannels {
     fn take_answer(
         &self,
         state: &mut Deliveries,
-        Request { broker, number }: Request,
+        MarkerRequestId { broker, number }: MarkerRequestId,
         codes: Codes,
         now_ms: i64,
     ) {
@@ -464,14 +484,14 @@ impl MarkerChannels {
             let mut slowly = Vec::new();
             let mut is_fenced = false;
             for partition in partitions {
-                match Verdict::of(codes.next()) {
-                    Verdict::Written => done.push(partition),
-                    Verdict::Retry => again.push(partition),
+                match MarkerOutcome::of(codes.next()) {
+                    MarkerOutcome::Written => done.push(partition),
+                    MarkerOutcome::Retry => again.push(partition),
                     refused => {
-                        is_fenced |= refused == Verdict::CoordinatorFenced;
+                        is_fenced |= refused == MarkerOutcome::CoordinatorFenced;
                         match refused {
-                            Verdict::InvalidProducerEpoch => state.stats.invalid_producer_epoch += 1,
-                            Verdict::CoordinatorFenced => state.stats.coordinator_fenced += 1,
+                            MarkerOutcome::InvalidProducerEpoch => state.stats.invalid_producer_epoch += 1,
+                            MarkerOutcome::CoordinatorFenced => state.stats.coordinator_fenced += 1,
                             _ => state.stats.unexpected += 1,
                         }
                         slowly.push(partition);
@@ -496,7 +516,11 @@ impl MarkerChannels {
     }
 
     /// Builds a request for each ready broker.
-    fn due_requests(&self, state: &mut Deliveries, now_ms: i64) -> Vec<(Request, Vec<EndedTransaction>)> {
+    fn due_requests(
+        &self,
+        state: &mut Deliveries,
+        now_ms: i64,
+    ) -> Vec<(MarkerRequestId, Vec<EndedTransaction>)> {
         let Deliveries { channels, confirmed, number, stats, .. } = state;
         let mut requests = Vec::new();
         let mut unconfirmed = Vec::new();
@@ -529,9 +553,9 @@ impl MarkerChannels {
             });
             *number += 1;
             stats.requests += 1;
-            requests.push((Request { broker: *broker, number: *number }, transactions.collect()));
+            requests.push((MarkerRequestId { broker: *broker, number: *number }, transactions.collect()));
             let until_ms = now_ms.saturating_add(self.config.request_timeout_ms);
-            channel.sent = Some(Sent { number: *number, until_ms, markers });
+            channel.sent = Some(SentRequest { number: *number, until_ms, markers });
         }
 
         for markers in unconfirmed {
@@ -548,7 +572,7 @@ fn is_due(at_ms: i64, wait_ms_max: i64, now_ms: i64) -> bool {
 
 /// The meaning of a marker's error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum MarkerOutcome {
     Written,
     Retry,
     InvalidProducerEpoch,
@@ -556,7 +580,7 @@ enum Verdict {
     Unexpected,
 }
 
-impl Verdict {
+impl MarkerOutcome {
     fn of(code: Option<i16>) -> Self {
         match code {
             // After an UNSUPPORTED error, the producer cannot have written to the partition, so it needs no marker.

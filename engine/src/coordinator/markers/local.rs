@@ -50,7 +50,7 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
         };
 
         let codes = results.iter().map(|ended| ended.partitions.iter().map(code).collect()).collect();
-        let mut waiting = Waiting { left: results.len(), codes, response: Some(response) };
+        let mut waiting = UnsyncedResponse { left: results.len(), codes, response: Some(response) };
         if results.is_empty() {
             return waiting.answer();
         }
@@ -74,14 +74,14 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
 }
 
 /// A response that is sent once the markers of all its transactions are durable.
-struct Waiting {
+struct UnsyncedResponse {
     /// The number of transactions whose markers are not durable yet.
     left: usize,
     codes: Vec<Vec<i16>>,
     response: Option<MarkerResponse>,
 }
 
-impl Waiting {
+impl UnsyncedResponse {
     fn answer(&mut self) {
         if let Some(response) = self.response.take() {
             response.answer(std::mem::take(&mut self.codes));

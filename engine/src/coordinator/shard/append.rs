@@ -7,9 +7,11 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use super::append_queue::{AppendQueue, Change};
+use super::append_queue::{AppendQueue, IdChange};
 use super::replies::Replies;
-use super::shard::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, DeferredAnswer, Inner, Shard};
+use super::shard::{
+    AppendedRecord, DELETIONS_PER_CHUNK, DeferredAnswer, Shard, ShardState, UnacknowledgedRecord,
+};
 use crate::coordinator::services::has_passed;
 use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
 use crate::durability::Ticket;
@@ -39,8 +41,8 @@ impl Shard {
     /// Queues the record of a change. If it cannot be encoded, rolls the change back and returns `false`.
     pub(super) fn enqueue(
         &self,
-        inner: &mut Inner,
-        change: Change,
+        inner: &mut ShardState,
+        change: IdChange,
         now_ms: i64,
         replies: &mut Replies,
     ) -> bool {
@@ -103,7 +105,12 @@ impl Shard {
                 match outcome {
                     Ok(offset) => {
                         let record = AppendedRecord::Change(change);
-                        inner.appended.push_back(Appended { offset, batch: offset, at_ms: now_ms, record });
+                        inner.appended.push_back(UnacknowledgedRecord {
+                            offset,
+                            batch: offset,
+                            at_ms: now_ms,
+                            record,
+                        });
                     }
                     Err(failure) => {
                         if let Some(change) = inner.fail(change, failure, &mut replies) {
@@ -189,10 +196,10 @@ impl Shard {
     }
 
     /// Fails the requests that have waited longer than `request.timeout.ms`. Their records stay in flight.
-    fn answer_late(&self, inner: &mut Inner, now_ms: i64, replies: &mut Replies) {
+    fn answer_late(&self, inner: &mut ShardState, now_ms: i64, replies: &mut Replies) {
         let timeout_ms = self.leadership.config.request_timeout_ms.into();
         let is_late = |at_ms| has_passed(at_ms, timeout_ms, now_ms);
-        let Inner { appended, late, deferred, .. } = inner;
+        let ShardState { appended, late, deferred, .. } = inner;
         for DeferredAnswer { reply, .. } in deferred.extract_if(.., |deferred| is_late(deferred.at_ms)) {
             replies.push(Some(reply), Err(CoordinatorError::CoordinatorNotAvailable));
         }
@@ -205,9 +212,15 @@ impl Shard {
     }
 
     /// Applies one acknowledged record to its id.
-    fn complete(&self, inner: &mut Inner, appended: Appended, now_ms: i64, replies: &mut Replies) {
-        let Appended { offset, record, .. } = appended;
-        let Change { slot, transit, reply } = match record {
+    fn complete(
+        &self,
+        inner: &mut ShardState,
+        appended: UnacknowledgedRecord,
+        now_ms: i64,
+        replies: &mut Replies,
+    ) {
+        let UnacknowledgedRecord { offset, record, .. } = appended;
+        let IdChange { slot, transit, reply } = match record {
             AppendedRecord::Change(change) => {
                 inner.debug_assert_in_flight(&change);
                 change
@@ -259,7 +272,7 @@ impl Shard {
         let left = inner.appended.partition_point(|appended| appended.offset < offset);
         let gone = inner.appended.split_off(left);
         inner.late = inner.late.min(left);
-        for Appended { record, .. } in gone {
+        for UnacknowledgedRecord { record, .. } in gone {
             match record {
                 AppendedRecord::Change(change) => {
                     let failure = AppendFailure::new(kafka::NOT_ENOUGH_REPLICAS_AFTER_APPEND);
@@ -280,9 +293,9 @@ impl Shard {
     }
 }
 
-impl Inner {
+impl ShardState {
     /// Checks that the id is pending on this change, as it must be from `enqueue` until the acknowledgement.
-    fn debug_assert_in_flight(&self, change: &Change) {
+    fn debug_assert_in_flight(&self, change: &IdChange) {
         debug_assert_eq!(
             self.ids.get(change.slot).and_then(|known| known.transaction.pending_state()),
             Some(change.transit.target().state()),

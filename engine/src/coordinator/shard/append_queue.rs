@@ -8,7 +8,7 @@ use crate::log::append::CoordinatorRecord;
 use crate::transaction_log::{ValueVersion, encode_key};
 
 /// A transition whose record is in flight.
-pub(super) struct Change {
+pub(super) struct IdChange {
     /// The index of the id among the shard's decoded ids.
     pub(super) slot: usize,
     pub(super) transit: TransitMetadata,
@@ -19,13 +19,13 @@ pub(super) struct Change {
 /// Changes with their encoded records, in log order.
 #[derive(Default)]
 pub(super) struct AppendQueue {
-    changes: Vec<Change>,
-    records: Vec<Record>,
+    changes: Vec<IdChange>,
+    records: Vec<QueuedRecord>,
     bytes: Vec<u8>,
 }
 
 /// The timestamp of a queued record, and the ranges of its key and value in `AppendQueue::bytes`.
-struct Record {
+struct QueuedRecord {
     timestamp_ms: i64,
     key: Range<usize>,
     value: Range<usize>,
@@ -36,10 +36,10 @@ impl AppendQueue {
     pub(super) fn push(
         &mut self,
         id: &[u8],
-        change: Change,
+        change: IdChange,
         version: ValueVersion,
         now_ms: i64,
-    ) -> Option<Change> {
+    ) -> Option<IdChange> {
         let start = self.bytes.len();
         let keyed = encode_key(id, &mut self.bytes).is_ok();
         let key = start..self.bytes.len();
@@ -49,7 +49,7 @@ impl AppendQueue {
         }
 
         let timestamp_ms = now_ms.max(change.transit.target().last_update_timestamp_ms());
-        self.records.push(Record { timestamp_ms, value: key.end..self.bytes.len(), key });
+        self.records.push(QueuedRecord { timestamp_ms, value: key.end..self.bytes.len(), key });
         self.changes.push(change);
         None
     }
@@ -83,7 +83,7 @@ impl AppendQueue {
     }
 
     /// Removes all changes and keeps the capacity.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Change> {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = IdChange> {
         self.records.clear();
         self.bytes.clear();
         self.changes.drain(..)

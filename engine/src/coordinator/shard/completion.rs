@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use super::append_queue::Change;
+use super::append_queue::IdChange;
+use super::ids::IdStatus;
 use super::replies::Replies;
-use super::shard::{Inner, Shard};
+use super::shard::{Shard, ShardState};
 use crate::batch::TransactionMarker;
 use crate::coordinator::state_machine::{Completion, PartitionSet, TransactionVersion};
 use crate::transaction_log::TransactionState::{PrepareAbort, PrepareCommit};
@@ -67,8 +68,10 @@ impl Shard {
     /// partition remains.
     pub fn markers_written(&self, decided: &DecidedTransaction, partitions: &PartitionSet, now_ms: i64) {
         let mut inner = self.inner.lock();
-        let slot = inner.ids.find(&decided.transactional_id).ok().flatten();
-        let Some(slot) = slot.filter(|_| !inner.has_ended) else { return };
+        let IdStatus::Decoded(slot) = inner.ids.find(&decided.transactional_id) else { return };
+        if inner.has_ended {
+            return;
+        }
 
         // A late response may belong to an earlier transaction of the id.
         let is_same = |completion: &Completion| completion.marker(self.leadership.epoch) == decided.marker;
@@ -85,7 +88,7 @@ impl Shard {
     /// Schedules the markers of a decided transaction, if it has any partitions.
     pub(super) fn begin_completion(
         &self,
-        inner: &mut Inner,
+        inner: &mut ShardState,
         slot: usize,
         completion: Completion,
         now_ms: i64,
@@ -104,14 +107,14 @@ impl Shard {
     }
 
     /// Queues the final record if all markers are written.
-    fn try_complete(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
+    fn try_complete(&self, inner: &mut ShardState, slot: usize, now_ms: i64) {
         let completion = inner.completions.get(&slot);
         let known = inner.ids.get(slot);
         let transit =
             completion.zip(known).and_then(|(completion, known)| completion.transit(&known.transaction));
         if let Some(transit) = transit {
             inner.completions.remove(&slot);
-            let change = Change { slot, transit, reply: None };
+            let change = IdChange { slot, transit, reply: None };
             // No request waits for this record.
             self.enqueue(inner, change, now_ms, &mut Replies::default());
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::expired::BatchKey;
 use super::ids::SlotHasher;
-use super::shard::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
+use super::shard::{AppendedRecord, ENTRIES_PER_CHUNK, Shard, ShardState, UnacknowledgedRecord};
 use crate::batch::{BatchBuilder, BuildError, HEADER_LEN, NewRecord};
 use crate::coordinator::state_machine::{Expiry, TransactionStateMachine};
 use crate::log::validate::AppendOrigin;
@@ -42,7 +42,7 @@ pub(crate) struct Expired {
 
 /// The progress of one expiration.
 #[derive(Default)]
-struct Written {
+struct ExpirationProgress {
     /// The number of tombstones that were appended.
     count: usize,
     /// The first batch that the log rejected.
@@ -51,7 +51,7 @@ struct Written {
     next_ms: Option<i64>,
 }
 
-impl Written {
+impl ExpirationProgress {
     /// Counts one append. A rejected batch is only remembered, but any other error ends the expiration.
     fn add(&mut self, appended: Result<usize, AppendError>) -> Result<(), AppendError> {
         match appended {
@@ -106,28 +106,28 @@ impl Shard {
     ) -> Result<Expired, AppendError> {
         let _scanning = self.scanning.read_recursive();
         let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
-        let mut written = Written::default();
+        let mut progress = ExpirationProgress::default();
 
         // Expire the decoded ids.
         for (inner, slots) in self.chunks() {
             drop(inner);
             interrupt();
             if !self.wait_for_replication() {
-                return written.interrupted(now_ms);
+                return progress.interrupted(now_ms);
             }
 
             let mut inner = self.inner.lock();
             for known in slots.clone().filter_map(|slot| inner.ids.get(slot)) {
-                written.visit(&known.transaction, expiration_ms);
+                progress.visit(&known.transaction, expiration_ms);
                 // This id may be able to expire once its record is acknowledged, and nothing else would
                 // schedule a check then.
                 if known.transaction.pending_state().is_some() {
-                    written.check_again_at(now_ms);
+                    progress.check_again_at(now_ms);
                 }
             }
             let removals: Vec<_> = slots.filter_map(|slot| self.expire(&mut inner, slot, now_ms)).collect();
             drop(inner);
-            self.remove_decoded(&removals, now_ms, &mut written)?;
+            self.remove_decoded(&removals, now_ms, &mut progress)?;
         }
 
         // Expire the ids of the loaded map, a chunk at a time.
@@ -135,14 +135,14 @@ impl Shard {
         let loaded = inner.ids.loaded().cloned();
         let hasher = inner.ids.hasher().clone();
         drop(inner);
-        let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
+        let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return progress.result() };
 
         let mut idle = Vec::new();
         for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
             if number.is_multiple_of(ENTRIES_PER_CHUNK.get()) {
                 interrupt();
                 if self.has_resigned() {
-                    return written.result();
+                    return progress.result();
                 }
             }
             self.yield_to_requests();
@@ -150,21 +150,21 @@ impl Shard {
             if let Ok(mut transaction) =
                 entry.metadata().map(|metadata| TransactionStateMachine::from(&metadata))
             {
-                written.visit(&transaction, expiration_ms);
+                progress.visit(&transaction, expiration_ms);
                 if transaction.expire(&self.leadership.config, now_ms).is_some() {
                     idle.push(entry);
                 }
             }
             if idle.len() == ENTRIES_PER_CHUNK.get() {
                 if !self.wait_for_replication() {
-                    return written.interrupted(now_ms);
+                    return progress.interrupted(now_ms);
                 }
-                self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
+                self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut progress)?;
             }
         }
 
-        self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
-        written.result()
+        self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut progress)?;
+        progress.result()
     }
 
     /// Waits until few enough records are unreplicated, because each tombstone in flight uses memory and blocks its id.
@@ -173,7 +173,7 @@ impl Shard {
         let since = Instant::now();
         self.yield_to_requests();
         let at_most = Duration::from_millis(self.leadership.config.request_timeout_ms.unsigned_abs().into());
-        let unacknowledged = |inner: &Inner| inner.appended.len() + inner.ids.expired.pending;
+        let unacknowledged = |inner: &ShardState| inner.appended.len() + inner.ids.expired.pending;
         while unacknowledged(&self.inner.lock()) > UNACKNOWLEDGED_MAX.get() {
             if since.elapsed() > at_most || self.has_resigned() {
                 return false;
@@ -184,7 +184,7 @@ impl Shard {
     }
 
     /// Marks a decoded id as pending removal, if it has been idle long enough.
-    fn expire(&self, inner: &mut Inner, slot: usize, now_ms: i64) -> Option<Removal> {
+    fn expire(&self, inner: &mut ShardState, slot: usize, now_ms: i64) -> Option<Removal> {
         let known = inner.ids.get_mut(slot)?;
         let expiry = known.transaction.expire(&self.leadership.config, now_ms)?;
         Some(Removal { slot, id: Arc::clone(&known.id), expiry })
@@ -197,7 +197,7 @@ impl Shard {
         hasher: &SlotHasher,
         idle: &mut Vec<TransactionEntry>,
         now_ms: i64,
-        written: &mut Written,
+        progress: &mut ExpirationProgress,
     ) -> Result<(), AppendError> {
         let mut rest = &idle[..];
         while !rest.is_empty() {
@@ -230,7 +230,7 @@ impl Shard {
             self.yield_to_requests();
             let last = [(ids.len() - 1, AppendedRecord::Tombstones(key))];
             let appended = self.append_batch(ids.iter().map(|id| &**id), last, now_ms);
-            written.add(appended.inspect_err(|_| self.end_removals(&mut self.inner.lock(), key, None)))?;
+            progress.add(appended.inspect_err(|_| self.end_removals(&mut self.inner.lock(), key, None)))?;
         }
         idle.clear();
         Ok(())
@@ -241,7 +241,7 @@ impl Shard {
         &self,
         mut rest: &[Removal],
         now_ms: i64,
-        written: &mut Written,
+        progress: &mut ExpirationProgress,
     ) -> Result<(), AppendError> {
         let roll_back = |removals: &[Removal]| {
             let mut inner = self.inner.lock();
@@ -255,7 +255,7 @@ impl Shard {
                 batch.iter().map(|&Removal { slot, expiry, .. }| AppendedRecord::Tombstone { slot, expiry });
             let appended =
                 self.append_batch(batch.iter().map(|removal| &*removal.id), records.enumerate(), now_ms);
-            written.add(appended.inspect_err(|_| roll_back(batch))).inspect_err(|_| roll_back(after))?;
+            progress.add(appended.inspect_err(|_| roll_back(batch))).inspect_err(|_| roll_back(after))?;
             rest = after;
         }
         Ok(())
@@ -310,7 +310,7 @@ impl Shard {
         for (index, record) in records {
             let offset = Offset(appended.first_offset.0 + index as i64);
             let batch = appended.first_offset;
-            inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
+            inner.appended.push_back(UnacknowledgedRecord { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);
 
@@ -322,7 +322,7 @@ impl Shard {
     }
 
     /// Like [`end_removal`](Self::end_removal), for a batch of ids of the loaded map.
-    pub(super) fn end_removals(&self, inner: &mut Inner, batch: BatchKey, tombstone: Option<Offset>) {
+    pub(super) fn end_removals(&self, inner: &mut ShardState, batch: BatchKey, tombstone: Option<Offset>) {
         for (slot, expiry) in inner.ids.expired.end(batch, tombstone) {
             self.end_removal(inner, slot, expiry, tombstone);
         }
@@ -331,7 +331,7 @@ impl Shard {
     /// Ends an expiration. `tombstone` is the acknowledged offset, or `None` if the append failed.
     pub(super) fn end_removal(
         &self,
-        inner: &mut Inner,
+        inner: &mut ShardState,
         slot: usize,
         expiry: Expiry,
         tombstone: Option<Offset>,

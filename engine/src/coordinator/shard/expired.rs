@@ -63,7 +63,9 @@ impl ExpiredRecords {
             batches.range(..=last).next_back().is_none_or(|(_, before)| before.records.last() < Some(&first))
         });
         let level = free.unwrap_or(self.levels.len());
-        self.levels.extend(free.is_none().then(BTreeMap::new));
+        if free.is_none() {
+            self.levels.push(BTreeMap::new());
+        }
 
         self.pending += records.len();
         self.levels[level].insert(first, ExpiredBatch { records, tombstone: None, decoded: Vec::new() });

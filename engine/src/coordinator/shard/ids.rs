@@ -61,6 +61,23 @@ impl SlotHasher {
     }
 }
 
+/// What a shard knows about an id without reading the log.
+pub(super) enum IdStatus {
+    /// The id is in this slot.
+    Decoded(usize),
+    /// The id was deleted, or there is no loaded map that could have it.
+    Absent,
+    /// Only the loaded map can tell whether the id exists.
+    AskMap(LookUp),
+}
+
+impl IdStatus {
+    /// Whether the id's entry in the loaded map, if it has one, is still its state.
+    pub(super) fn is_left_to_map(&self) -> bool {
+        matches!(self, Self::AskMap(_))
+    }
+}
+
 /// A lookup in the loaded map. It may block on I/O, so it runs without the lock.
 pub(super) struct LookUp(Arc<ReplayedPartition>);
 
@@ -93,7 +110,7 @@ impl TransactionalIds {
         self.slots.reserve(map.len(), |(_, hash)| spread(*hash));
         for entry in map.iter() {
             let entry = entry?;
-            let is_known = matches!(self.find(entry.stored_id()), Ok(Some(_)));
+            let is_known = matches!(self.find(entry.stored_id()), IdStatus::Decoded(_));
             if !is_known && !self.removed.contains_key(&*canonical(entry.stored_id())) {
                 self.load(&entry)?;
             }
@@ -116,15 +133,17 @@ impl TransactionalIds {
         self.loaded().is_some_and(|newest| Arc::ptr_eq(newest, loaded))
     }
 
-    /// Returns the slot of an id, or `Err` if the loaded map must be consulted.
-    pub(super) fn find(&self, id: &[u8]) -> Result<Option<usize>, LookUp> {
+    /// Finds an id among those that were decoded or deleted since the load.
+    pub(super) fn find(&self, id: &[u8]) -> IdStatus {
         let id = &*canonical(id);
         if let Some(slot) = self.slot(id) {
-            return Ok(Some(slot));
+            return IdStatus::Decoded(slot);
         }
         match &self.loaded {
-            Some((loaded, _)) if !self.removed.contains_key(id) => Err(LookUp(Arc::clone(loaded))),
-            _ => Ok(None),
+            Some((loaded, _)) if !self.removed.contains_key(id) => {
+                IdStatus::AskMap(LookUp(Arc::clone(loaded)))
+            }
+            _ => IdStatus::Absent,
         }
     }
 

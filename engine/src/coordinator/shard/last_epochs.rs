@@ -12,12 +12,12 @@ const OFFSETS_PER_BLOCK: i64 = u128::BITS as i64;
 /// A sparse bit set of record offsets. A set bit means that the record's last epoch is its epoch minus one.
 #[derive(Default)]
 pub(super) struct LastEpochs {
-    blocks: BTreeMap<i64, Block>,
+    blocks: BTreeMap<i64, EpochBits>,
 }
 
 /// The bits of [`OFFSETS_PER_BLOCK`] consecutive offsets.
 #[derive(Default)]
-struct Block {
+struct EpochBits {
     bits: u128,
     /// The latest update of any of its ids, as Unix time in ms.
     updated_ms: i64,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::ids::DecodedId;
+use super::ids::{DecodedId, IdStatus};
 use super::shard::{ENTRIES_PER_CHUNK, Shard};
 use crate::coordinator::pattern::IdPattern;
 use crate::coordinator::state_machine::CoordinatorError;
@@ -178,12 +178,15 @@ impl Shard {
                 return Err(CoordinatorError::NotCoordinator);
             }
             for entry in selected.range(start..selected.len().min(start + ENTRIES_PER_CHUNK.get())) {
-                // `Ok` means that the id was decoded or deleted after the load, so its entry is outdated.
-                if let Ok(slot) = inner.ids.find(entry.stored_id()) {
-                    if let Some(known) = slot.and_then(|slot| inner.ids.get(slot)) {
-                        selection.add(known, rows);
+                match inner.ids.find(entry.stored_id()) {
+                    IdStatus::Decoded(slot) => {
+                        if let Some(known) = inner.ids.get(slot) {
+                            selection.add(known, rows);
+                        }
+                        continue;
                     }
-                    continue;
+                    IdStatus::Absent => continue,
+                    IdStatus::AskMap(_) => {}
                 }
                 if inner.ids.expired.is_deleted(entry.offset()) {
                     continue;

@@ -21,8 +21,8 @@ impl Shard {
     }
 
     /// Whether [`take_over`](Self::take_over) is still to be called.
-    pub(crate) fn is_left_over(&self) -> bool {
-        self.is_left_over.load(Ordering::Relaxed)
+    pub(crate) fn needs_take_over(&self) -> bool {
+        self.needs_take_over.load(Ordering::Relaxed)
     }
 
     /// Resumes open and prepared transactions, with one read each, concurrently with requests. Only the first call has
@@ -31,7 +31,7 @@ impl Shard {
     /// # Errors
     /// Any read error. The partition must then be reloaded.
     pub(crate) fn take_over(&self) -> Result<(), Error> {
-        if !self.is_left_over.swap(false, Ordering::Relaxed) {
+        if !self.needs_take_over.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
 
@@ -57,7 +57,7 @@ impl Shard {
             }
             for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK.get()) {
                 // Skip ids that a request or a later record has already decoded.
-                if inner.ids.find(id).is_err() {
+                if inner.ids.find(id).is_left_to_map() {
                     let slot = inner.ids.set(id, transaction.clone(), *offset);
                     self.resume(&mut inner, slot, self.elected_ms);
                 }
@@ -91,7 +91,7 @@ impl Shard {
 
             for entry in &some {
                 // Skip ids that a request or a later record has already decoded.
-                if inner.ids.find(entry.stored_id()).is_err() {
+                if inner.ids.find(entry.stored_id()).is_left_to_map() {
                     self.load(&mut inner, entry)?;
                 }
             }

@@ -101,7 +101,6 @@ impl Shard {
         let _appending = self.appending.lock();
         let mut end = Offset(0);
         while !transactions.is_empty() {
-
             let mut bytes = 0;
             let fit = transactions.iter().take_while(|transaction| {
                 bytes += transaction.record.len() + RECORD_OVERHEAD;

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::append_queue::{AppendQueue, Change};
+use super::append_queue::{AppendQueue, IdChange};
 use super::catch_up::read_from;
 use super::expired::BatchKey;
-use super::ids::{DecodedId, TransactionalIds};
+use super::ids::{DecodedId, IdStatus, TransactionalIds};
 use super::prepared::PreparedTransactions;
 use super::replies::{Replies, Reply};
 use crate::coordinator::notify::Notify;
@@ -104,7 +104,7 @@ pub struct Shard {
     pub(super) elected_at: Offset,
     pub(super) elected_ms: i64,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
-    pub(super) inner: Mutex<Inner>,
+    pub(super) inner: Mutex<ShardState>,
     /// Held during appends, so that they are recorded in log order. It holds the queue that is being written.
     pub(super) appending: Mutex<AppendQueue>,
     /// Scans of the loaded map hold this for reading. A standby holds it for writing while it replaces the map.
@@ -112,7 +112,7 @@ pub struct Shard {
     /// Wakes the serving thread, if there is one.
     wake: OnceLock<Notify>,
     /// Whether unfinished transactions still have to be resumed.
-    pub(super) is_left_over: AtomicBool,
+    pub(super) needs_take_over: AtomicBool,
     /// The transactions to complete, if a standby knew them.
     pub(super) prepared: Mutex<Option<Arc<PreparedTransactions>>>,
     /// Whether open transactions are decoded only at the first timeout check. Nothing else needs them decoded.
@@ -123,12 +123,12 @@ pub struct Shard {
 }
 
 /// The part of a shard's state that is under its main lock.
-pub(super) struct Inner {
+pub(super) struct ShardState {
     pub(super) ids: TransactionalIds,
     /// The records that are not appended yet.
     pub(super) waiting: AppendQueue,
     /// The records that are appended but not acknowledged, in offset order.
-    pub(super) appended: VecDeque<Appended>,
+    pub(super) appended: VecDeque<UnacknowledgedRecord>,
     /// The number of leading entries of `appended` whose requests timed out.
     pub(super) late: usize,
     /// Clients may have observed any record below this offset.
@@ -151,7 +151,7 @@ pub(super) struct DeferredAnswer {
 }
 
 /// A record that is not acknowledged yet.
-pub(super) struct Appended {
+pub(super) struct UnacknowledgedRecord {
     pub(super) offset: Offset,
     /// The batch's base offset: truncation removes whole batches.
     pub(super) batch: Offset,
@@ -160,7 +160,7 @@ pub(super) struct Appended {
 }
 
 pub(super) enum AppendedRecord {
-    Change(Change),
+    Change(IdChange),
     /// The tombstone of a decoded id.
     Tombstone {
         slot: usize,
@@ -230,7 +230,7 @@ impl Shard {
             ids.decode_all()?;
         }
 
-        let inner = Inner {
+        let inner = ShardState {
             ids,
             waiting: AppendQueue::default(),
             appended: VecDeque::new(),
@@ -251,7 +251,7 @@ impl Shard {
             appending: Mutex::default(),
             scanning: RwLock::default(),
             wake: OnceLock::new(),
-            is_left_over: AtomicBool::new(true),
+            needs_take_over: AtomicBool::new(true),
             prepared: Mutex::default(),
             defers_ongoing: AtomicBool::new(false),
             needs_timeout_check: AtomicBool::new(elected_at > Offset(0)),
@@ -268,7 +268,7 @@ impl Shard {
     }
 
     /// Decodes an id of the loaded map.
-    pub(super) fn load(&self, inner: &mut Inner, entry: &TransactionEntry) -> Result<usize, Error> {
+    pub(super) fn load(&self, inner: &mut ShardState, entry: &TransactionEntry) -> Result<usize, Error> {
         let slot = inner.ids.load(entry)?;
         if let Some(batch) = inner.ids.expired.find(entry.offset())
             && let Some(known) = inner.ids.get_mut(slot)
@@ -282,7 +282,7 @@ impl Shard {
     }
 
     /// Starts completing a prepared transaction that was loaded, or whose final record was rejected.
-    pub(super) fn resume(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
+    pub(super) fn resume(&self, inner: &mut ShardState, slot: usize, now_ms: i64) {
         let begun = inner.ids.get_mut(slot).map(|known| known.transaction.begin_completion(now_ms));
         if let Some(Ok(completion)) = begun {
             self.begin_completion(inner, slot, completion, now_ms);
@@ -291,7 +291,7 @@ impl Shard {
     }
 
     /// Yields the slots of the decoded ids in chunks, each with the lock held, until the shard resigns.
-    pub(super) fn chunks(&self) -> impl Iterator<Item = (MutexGuard<'_, Inner>, Range<usize>)> {
+    pub(super) fn chunks(&self) -> impl Iterator<Item = (MutexGuard<'_, ShardState>, Range<usize>)> {
         (0..).step_by(SLOTS_PER_CHUNK.get()).map_while(|start| {
             self.yield_to_requests();
             let inner = self.inner.lock();
@@ -301,7 +301,7 @@ impl Shard {
     }
 
     /// Takes the lock for a request. Background work sees that the request is waiting, and yields to it.
-    fn lock_first(&self) -> MutexGuard<'_, Inner> {
+    fn lock_first(&self) -> MutexGuard<'_, ShardState> {
         self.inner.try_lock().unwrap_or_else(|| {
             self.lock_waiters.fetch_add(1, Ordering::Relaxed);
             let inner = (0..LOCK_SPINS).find_map(|_| {
@@ -444,7 +444,7 @@ impl Shard {
     pub(super) fn with_id<T>(
         &self,
         id: &[u8],
-        act: impl FnOnce(&mut Inner, Option<usize>) -> T,
+        act: impl FnOnce(&mut ShardState, Option<usize>) -> T,
     ) -> Result<T, CoordinatorError> {
         let mut inner = self.lock_first();
         loop {
@@ -452,8 +452,9 @@ impl Shard {
                 return Err(CoordinatorError::NotCoordinator);
             }
             let look_up = match inner.ids.find(id) {
-                Ok(slot) => return Ok(act(&mut inner, slot)),
-                Err(look_up) => look_up,
+                IdStatus::Decoded(slot) => return Ok(act(&mut inner, Some(slot))),
+                IdStatus::Absent => return Ok(act(&mut inner, None)),
+                IdStatus::AskMap(look_up) => look_up,
             };
 
             drop(inner);
@@ -461,7 +462,7 @@ impl Shard {
             inner = self.lock_first();
 
             // Another request may have decoded and changed the id.
-            if inner.has_ended || !inner.ids.is_current(&look_up) || inner.ids.find(id).is_ok() {
+            if inner.has_ended || !inner.ids.is_current(&look_up) || !inner.ids.find(id).is_left_to_map() {
                 continue;
             }
 
@@ -512,7 +513,7 @@ impl Shard {
     /// Runs a state machine step, and returns whether it queued a record.
     pub(super) fn step(
         &self,
-        inner: &mut Inner,
+        inner: &mut ShardState,
         slot: usize,
         mut decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
         now_ms: i64,
@@ -530,7 +531,7 @@ impl Shard {
 
         match step {
             Ok(Step::Append(transit)) => {
-                let change = Change { slot, transit, reply };
+                let change = IdChange { slot, transit, reply };
                 return self.enqueue(inner, change, now_ms, replies);
             }
             // The response depends on a record that may still be lost.
@@ -621,7 +622,7 @@ impl Shard {
         let mut inner = self.inner.lock();
         let mut replies = Replies::default();
 
-        let Inner { waiting, appended, deferred, .. } = &mut *inner;
+        let ShardState { waiting, appended, deferred, .. } = &mut *inner;
         let appended = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),
             AppendedRecord::Tombstone { .. } | AppendedRecord::Tombstones(_) => None,
@@ -637,7 +638,7 @@ impl Shard {
     }
 }
 
-impl Inner {
+impl ShardState {
     /// Returns the base offset of the unacknowledged batch that contains `offset`, or else `offset`.
     pub(super) fn batch_of(&self, offset: Offset) -> Offset {
         let slot = self.appended.partition_point(|appended| appended.offset < offset);
@@ -648,10 +649,10 @@ impl Inner {
     /// Rolls back a change whose append failed, or returns it if it must be retried.
     pub(super) fn fail(
         &mut self,
-        change: Change,
+        change: IdChange,
         failure: AppendFailure,
         replies: &mut Replies,
-    ) -> Option<Change> {
+    ) -> Option<IdChange> {
         let known = self.ids.get_mut(change.slot)?;
         let error = known.transaction.fail(&change.transit, failure);
         if known.transaction.pending_state().is_some() {

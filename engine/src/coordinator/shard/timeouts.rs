@@ -30,7 +30,7 @@ impl Shard {
             && self.resume_loaded(|state| state == Ongoing).is_err()
         {
             // The state manager tries again, and refuses the partition if that fails.
-            self.is_left_over.store(true, Ordering::Relaxed);
+            self.needs_take_over.store(true, Ordering::Relaxed);
             self.needs_timeout_check.store(true, Ordering::SeqCst);
         }
 

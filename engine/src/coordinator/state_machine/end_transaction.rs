@@ -86,12 +86,12 @@ impl TransactionStateMachine {
             return Err(CoordinatorError::InvalidProducerIdMapping);
         }
 
-        let again = after_rotation || epoch.checked_add(1) == Some(self.producer_epoch);
-        let current = epoch == self.producer_epoch;
+        let is_retry = after_rotation || epoch.checked_add(1) == Some(self.producer_epoch);
+        let is_current_epoch = epoch == self.producer_epoch;
         let acceptable = match self.state {
-            Empty | Ongoing => current,
-            PrepareCommit | PrepareAbort => again && !after_rotation,
-            CompleteCommit | CompleteAbort => again || current,
+            Empty | Ongoing => is_current_epoch,
+            PrepareCommit | PrepareAbort => is_retry && !after_rotation,
+            CompleteCommit | CompleteAbort => is_retry || is_current_epoch,
             Dead | PrepareEpochFence => return Err(self.no_end(committed)),
         };
         if !acceptable {
@@ -101,17 +101,17 @@ impl TransactionStateMachine {
         match (self.state, committed) {
             (Ongoing, _) => self.raise_epoch_and_end(committed, fresh, now_ms),
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
-            (CompleteCommit, true) | (CompleteAbort, false) if again => match self.producer_epoch {
+            (CompleteCommit, true) | (CompleteAbort, false) if is_retry => match self.producer_epoch {
                 // The coordinator fenced the client with the reserved epoch.
                 epoch if epoch > EPOCH_EXHAUSTED.get() => Err(CoordinatorError::ProducerFenced),
                 _ => Ok(Step::Answer(self.producer())),
             },
             // The coordinator aborted before the commit arrived, so the outcome is known.
-            (CompleteAbort, true) if again => Err(CoordinatorError::ProducerFenced),
+            (CompleteAbort, true) if is_retry => Err(CoordinatorError::ProducerFenced),
             // No transaction is open, but end an empty one instead of failing. The client may not know whether it
             // added any partition, and a deposed coordinator may have missed that. Its append then fails with an
             // error that the client retries, whereas InvalidTxnState is fatal (KAFKA-21181).
-            (Empty | CompleteCommit | CompleteAbort, _) if !again => {
+            (Empty | CompleteCommit | CompleteAbort, _) if !is_retry => {
                 self.raise_epoch_and_end(committed, fresh, now_ms)
             }
             _ => Err(CoordinatorError::InvalidTxnState),

@@ -117,7 +117,7 @@ impl TransactionStateMachine {
         if self.pending.is_some() {
             return Err(CoordinatorError::ConcurrentTransactions);
         }
-        if request.expected.is_some_and(|expected| !self.may_be(expected)) {
+        if request.expected.is_some_and(|expected| !self.may_be_latest_producer(expected)) {
             return Err(CoordinatorError::ProducerFenced);
         }
 
@@ -168,7 +168,7 @@ impl TransactionStateMachine {
 
     /// Whether `expected` can be the id's latest producer: it has the current producer id, or the previous one with an
     /// exhausted epoch. An id that has no epoch yet accepts any producer.
-    fn may_be(&self, expected: ProducerIdAndEpoch) -> bool {
+    fn may_be_latest_producer(&self, expected: ProducerIdAndEpoch) -> bool {
         self.producer_epoch == NO_EPOCH
             || expected.producer_id == self.producer_id
             || (expected.producer_id == self.previous_producer_id

@@ -74,7 +74,7 @@ impl PartitionSet {
 
     /// Merges both sets. `keep` receives whether a partition is in `self` and in `other`.
     fn merged(&self, other: &Self, keep: impl Fn(bool, bool) -> bool) -> Self {
-        let mut writer = Writer::default();
+        let mut builder = PartitionSetBuilder::default();
         let mut own = self.iter().peekable();
         let mut others = other.iter().peekable();
         loop {
@@ -82,14 +82,14 @@ impl PartitionSet {
                 (Some(own), Some(other)) => own.cmp(other),
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
-                (None, None) => return writer.finish(),
+                (None, None) => return builder.finish(),
             };
             let here = if order.is_le() { own.next() } else { None };
             let there = if order.is_ge() { others.next() } else { None };
             if let Some((topic, id)) = here.or(there)
                 && keep(here.is_some(), there.is_some())
             {
-                writer.push(topic, id);
+                builder.push(topic, id);
             }
         }
     }
@@ -101,11 +101,11 @@ impl<T: AsRef<[u8]>> FromIterator<(T, i32)> for PartitionSet {
         let mut partitions: Vec<(T, i32)> = partitions.into_iter().collect();
         partitions.sort_unstable_by(|a, b| (a.0.as_ref(), a.1).cmp(&(b.0.as_ref(), b.1)));
         partitions.dedup_by(|a, b| (a.0.as_ref(), a.1) == (b.0.as_ref(), b.1));
-        let mut writer = Writer::default();
+        let mut builder = PartitionSetBuilder::default();
         for (topic, id) in &partitions {
-            writer.push(topic.as_ref(), *id);
+            builder.push(topic.as_ref(), *id);
         }
-        writer.finish()
+        builder.finish()
     }
 }
 
@@ -126,7 +126,7 @@ fn take_counted<'a>(rest: &mut &'a [u8], size: usize) -> Option<&'a [u8]> {
 
 /// Encodes sorted partitions.
 #[derive(Default)]
-struct Writer {
+struct PartitionSetBuilder {
     bytes: Vec<u8>,
     /// The range of the last topic's name. Its partition count follows.
     topic: Range<usize>,
@@ -134,7 +134,7 @@ struct Writer {
     count: u32,
 }
 
-impl Writer {
+impl PartitionSetBuilder {
     fn push(&mut self, topic: &[u8], id: i32) {
         if self.count == 0 || self.bytes[self.topic.clone()] != *topic {
             // Enough for the common single-partition transaction.

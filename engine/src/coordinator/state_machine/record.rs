@@ -24,10 +24,10 @@ impl TransactionStateMachine {
     /// See [`TransactionMetadata::encode`]. `out` is unchanged on error.
     pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         // Only the usual value is written directly. The same loop counts its topics.
-        let mut count = 0;
+        let mut topic_count = 0;
         let is_usual = version == ValueVersion::V1
             && self.partitions.stored().all(|(topic, _)| {
-                count += 1;
+                topic_count += 1;
                 topic.len() <= TOPIC_BYTES_MAX
             });
         if !is_usual {
@@ -44,7 +44,7 @@ impl TransactionStateMachine {
         out.extend_from_slice(&start);
 
         // The topics are a compact array, whose length is stored plus one. In the state Empty, the array is null.
-        write_unsigned_varint(if self.state == Empty { 0 } else { count + 1 }, out);
+        write_unsigned_varint(if self.state == Empty { 0 } else { topic_count + 1 }, out);
         for (topic, ids) in self.partitions.stored() {
             write_unsigned_varint(topic.len() as u32 + 1, out);
             out.extend_from_slice(topic);
@@ -77,7 +77,11 @@ impl TransactionStateMachine {
             write(tag, producer_id != ProducerId::NONE, &producer_id.0.to_be_bytes());
         }
         let client = self.client_transaction_version;
-        write(TAG_CLIENT_TRANSACTION_VERSION, client != TransactionVersion::V0, &client.level().to_be_bytes());
+        write(
+            TAG_CLIENT_TRANSACTION_VERSION,
+            client != TransactionVersion::V0,
+            &client.level().to_be_bytes(),
+        );
         write(
             TAG_LAST_PRODUCER_EPOCH as u8,
             self.has_last_epoch_to_store(),
