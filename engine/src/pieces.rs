@@ -1,4 +1,7 @@
-//! Spreading the work on a large table, such as growing it, over the threads that would otherwise wait for it.
+//! Spreads the work on a large hash table, such as growing it, over the threads that would otherwise wait for it.
+//!
+//! The thread that holds the table's write lock splits the work into *pieces* with [`Threads::all`]. The others run those
+//! pieces from [`read_while_helping`] until they get the read lock.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,12 +16,12 @@ use crate::pool::is_pool_thread;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Threads {
     One,
-    /// Those of the current rayon pool, which must belong to the load.
+    /// The threads of the current rayon pool, which must belong to the load.
     Pool,
 }
 
 impl Threads {
-    /// Calls `work` with ranges of `piece` numbers that cover `0..len`, and returns whether all calls returned true.
+    /// Splits `0..len` into ranges of length `piece`, calls `work` with each, and returns whether all calls returned true.
     /// `work` must take no lock, since any waiting thread may run it.
     pub(crate) fn all(self, len: usize, piece: usize, work: &(dyn Fn(Range<usize>) -> bool + Sync)) -> bool {
         if self == Self::One || len <= piece {
@@ -36,7 +39,7 @@ impl Threads {
     }
 }
 
-/// Takes a read lock, and until then runs the pieces that its writer hands out.
+/// Takes a read lock. While it waits, it runs the pieces of work that the lock's writer hands out.
 pub(crate) fn read_while_helping<T>(lock: &RwLock<T>, threads: Threads) -> RwLockReadGuard<'_, T> {
     if threads == Threads::One {
         return lock.read();

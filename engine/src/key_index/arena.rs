@@ -1,7 +1,10 @@
-//! Copies of ids, for loads that do not keep the log mapped.
+//! An arena with copies of ids, so that the index can compare ids without reading the log.
 //!
-//! An entry is an id, padded to 8-byte words, and immutable once it is published. Its *note* has the index of its
-//! first word and the length of the id.
+//! An entry is an id, padded to 8-byte words, and immutable once it is published. The index refers to it by a *note*: one
+//! word with the position of the entry's first word and the length of the id. Each thread reserves an *extent* of the arena
+//! and fills it alone.
+//!
+//! Ids are copied and compared in whole *blocks* of 64 bytes, so callers pass slices that are padded to that size.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,9 +18,9 @@ pub(crate) const LEN_BITS: u32 = 20;
 /// The longest id that an arena can hold.
 pub(crate) const ID_BYTES_MAX: usize = (1 << LEN_BITS) - 2;
 
-/// The first size: 256 KiB.
+/// The arena's first size, in cache lines: 256 KiB.
 const FIRST_LINES: usize = if cfg!(test) { 1 << 8 } else { 1 << 12 };
-/// Words that a worker takes at once.
+/// The words in an extent.
 const EXTENT_WORDS: usize = 1 << 10;
 
 /// Copies of ids.
@@ -98,8 +101,8 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Adds an entry for the first `len` bytes of `id`, which has whole blocks, and returns its note. `None` if the arena
-    /// must grow.
+    /// Adds an entry for the first `len` bytes of `id`, and returns its note. `id` must be padded to whole blocks. Returns
+    /// `None` if the arena must grow.
     #[inline(always)]
     pub(crate) fn add(&mut self, id: &[u8], len: usize) -> Option<u64> {
         // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.
@@ -113,14 +116,14 @@ impl<'a> Writer<'a> {
         Some(note(at, len))
     }
 
-    /// The words from the entry of a note on: at least eight.
+    /// The words from the start of a note's entry on. There are at least eight, so a whole block can be loaded.
     #[inline(always)]
     pub(crate) fn entry(&self, note: u64) -> &'a [AtomicU64] {
         &self.words[(note >> LEN_BITS) as usize..]
     }
 }
 
-/// Writes the blocks with the first `len` bytes of `id` from word `at` on.
+/// Copies the first `len` bytes of `id` to word `at`, rounded up to whole blocks.
 #[inline(always)]
 #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
 pub(crate) fn copy_id(words: &[AtomicU64], at: usize, id: &[u8], len: usize) {
@@ -142,7 +145,7 @@ pub(crate) fn note(at: usize, len: usize) -> u64 {
     (at as u64) << LEN_BITS | (len as u64 + 1)
 }
 
-/// Whether an entry's id is the first `len` bytes of `id`, which has whole blocks.
+/// Whether an entry's id equals the first `len` bytes of `id`, which must be padded to whole blocks.
 #[inline(always)]
 pub(crate) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
     if !has_len(note, len) {
@@ -160,6 +163,7 @@ pub(crate) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], l
     true
 }
 
+/// Whether the id of a note has this length.
 #[inline(always)]
 pub(crate) fn has_len(note: u64, len: usize) -> bool {
     note % (1 << LEN_BITS) == len as u64 + 1

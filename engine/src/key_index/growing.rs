@@ -1,7 +1,7 @@
 //! Grows an index while several threads fill it.
 //!
-//! They insert under a read lock, with atomics. A thread that finds the index full takes the write lock to grow it, and the others
-//! help with that instead of queueing for the lock. A thread that is alone inserts under the write lock, without atomics.
+//! The threads insert under a read lock, with atomics. A thread that finds the index full takes the write lock to grow it, and
+//! the others help with that instead of queueing for the lock. A thread that is alone inserts under the write lock, without atomics.
 
 use parking_lot::RwLockReadGuard;
 
@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::machine::sync::{Mutex, RwLock};
 use crate::pieces::{Threads, read_while_helping};
 
+/// An index that can grow.
 pub(crate) trait Growable {
     /// A number that changes whenever the table or the arena grows.
     fn size(&self) -> usize;
@@ -20,6 +21,7 @@ pub(crate) enum Access<'a, I> {
     Shared(&'a I),
 }
 
+/// An index behind the lock that growing it needs.
 #[derive(Debug)]
 pub(crate) struct Growing<I> {
     index: RwLock<I>,
@@ -37,8 +39,8 @@ impl<I: Growable> Growing<I> {
         read_while_helping(&self.index, self.threads)
     }
 
-    /// Calls `apply`, which returns how many of its candidates it has applied, and `grow` for as long as some are left.
-    /// `is_alone` is only a hint.
+    /// Applies all candidates. `apply` returns how many it has applied before the index was full; `grow` then makes space for
+    /// the rest. `is_alone` is a hint that no other thread is inserting.
     pub(crate) fn apply_all<C>(
         &self,
         mut candidates: &[C],
@@ -54,6 +56,7 @@ impl<I: Growable> Growing<I> {
                 let index = self.read();
                 (apply(Access::Shared(&index), candidates)?, index.size())
             };
+
             candidates = &candidates[applied..];
             if !candidates.is_empty() {
                 // Another thread may have grown it already.
@@ -63,7 +66,7 @@ impl<I: Growable> Growing<I> {
         Ok(())
     }
 
-    /// Changes the index, unless another thread is about to.
+    /// Changes the index under the write lock. Does nothing if another thread is about to change it, so callers must check again.
     pub(crate) fn change(&self, change: impl FnOnce(&mut I) -> Result<(), Error>) -> Result<(), Error> {
         let Some(_changing) = self.changing.try_lock() else {
             std::thread::yield_now();

@@ -1,7 +1,7 @@
-//! Sorts the entries of an index into log order.
+//! A radix sort that puts the entries of an index into log order, so that their records can be read sequentially.
 //!
-//! One pass distributes them by their highest digit. Each of those buckets fits in the cache, and is sorted there from its lowest
-//! digit. So a large index crosses the memory bus once, and not once for each digit.
+//! One pass distributes the entries by their highest digit. Each of the resulting buckets fits in the CPU cache, and is sorted
+//! there from its lowest digit up. So a large index crosses the memory bus once, and not once for each digit.
 
 use crate::threshold::Threshold;
 
@@ -12,11 +12,13 @@ const DIGIT_BITS_MAX: u32 = 11;
 /// Fewer entries are faster to sort by comparisons.
 const RADIX_FROM: Threshold<usize> = Threshold::new(1024, &[2]);
 
-/// Sorts by `key`, which must agree with the order of the entries. It takes at most as much memory again.
+/// Sorts by `key`, which must agree with the order of the entries. It needs a temporary copy of the entries.
 pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) -> u64 + Copy) {
     if entries.len() < RADIX_FROM.get() {
         return entries.sort_unstable();
     }
+
+    // The highest digit starts at the highest bit in which any keys differ.
     let first = key(entries[0]);
     let different = entries.iter().fold(0, |bits, entry| bits | (key(*entry) ^ first));
     let low_bits = (u64::BITS - different.leading_zeros()).saturating_sub(TOP_BITS);
@@ -24,7 +26,7 @@ pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) ->
     let mut ends = [0; 1 << TOP_BITS];
     distribute(entries, &mut sorted, &mut ends, |entry| key(entry) >> low_bits);
 
-    // An even number of passes, so that each bucket ends where it has started.
+    // Sort each bucket in pairs of passes: one to the spare memory, and one back.
     let pairs = low_bits.div_ceil(2 * DIGIT_BITS_MAX).max(1);
     let digit_bits = low_bits.div_ceil(2 * pairs);
     let mut counts = vec![0; 1 << digit_bits];
@@ -47,7 +49,8 @@ pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) ->
     *entries = sorted;
 }
 
-/// A stable counting sort by the low bits of `digit`. `ends` has a power of two of elements, and gets the end of each bucket.
+/// A stable counting sort by the low bits of `digit`. The length of `ends` must be a power of two. It receives the end of
+/// each bucket.
 #[inline(always)]
 fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl Fn(T) -> u64) {
     let mask = ends.len() - 1;
@@ -55,10 +58,12 @@ fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl
     for entry in from {
         ends[digit(*entry) as usize & mask] += 1;
     }
+
     let mut total = 0;
     for end in ends.iter_mut() {
         total += std::mem::replace(end, total);
     }
+
     for entry in from {
         let end = &mut ends[digit(*entry) as usize & mask];
         to[*end] = *entry;

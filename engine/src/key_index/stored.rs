@@ -1,4 +1,6 @@
-//! A [`Table`] as it is stored in a file, and searched in place: the same lines, with big-endian words.
+//! A [`Table`] as it is stored in a checkpoint file: the same lines of eight slots, with big-endian words.
+//!
+//! It is searched in place, so a store can answer lookups without first reading the whole index.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -82,7 +84,7 @@ impl StoredTable {
     }
 }
 
-/// The lines that one search reads. A damaged one reads as empty, which ends the search.
+/// Reads the lines for one search. A line in a damaged block reads as empty, which ends the search.
 struct LineReader<'a> {
     contents: &'a CheckedBlocks,
     current: &'a StoredLine,
@@ -111,6 +113,7 @@ impl ReadWords for LineReader<'_> {
     }
 }
 
+/// One search, in the form that [`CpuKind::run`] compiles for each CPU path.
 struct Find<'a> {
     shape: Shape,
     lines: LineReader<'a>,

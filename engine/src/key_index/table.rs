@@ -5,13 +5,17 @@
 //! slot: │ content 44 bits │ displacement 5 │ tag 15 │   0 = empty; content is never 0
 //! ```
 //!
-//! An entry is in its home line, which the hash selects, or is displaced to one of the next 31. Lines fill from slot 0
-//! and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same id race for that
+//! A *line* is one cache line of eight slots. A slot's *content* is the caller's value, such as a record's address. Its *tag* is
+//! 15 bits of the key's hash. The table stores no keys, so the caller compares the key whenever a tag matches.
+//!
+//! An entry is in its *home* line, which the hash selects, or is *displaced* to one of the next 31. Lines fill from slot 0
+//! and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same key race for that
 //! slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low 12 bits
 //! of a content must not all be 0.
 //!
-//! A table of 2^b lines takes the home from b hash bits. The bits that the initial table used follow from an entry's
-//! position and displacement. Each doubling takes one more from the tag, so growth is one sequential scan of the table.
+//! A table of 2^b lines takes the home from the low b bits of the hash. Growing needs more bits, but not the key: an entry's
+//! position and displacement give the bits that the initial table used, and its tag has the next 15. So growth is one
+//! sequential scan of the table.
 //!
 //! The same probe runs on plain words for a single thread ([`Exclusive`]) and on atomics for several ([`Shared`]).
 
@@ -49,7 +53,7 @@ const FULL_SIXTEENTHS: usize = 13;
 #[derive(Debug)]
 pub(crate) struct Table {
     lines: Lines,
-    /// A word for each slot, which moves with its entry. Empty unless the index uses notes.
+    /// An optional extra word for each slot, which moves with its entry. The caller uses it to find a copy or digest of the key.
     notes: Lines,
     shape: Shape,
     entries: AtomicUsize,
@@ -290,12 +294,13 @@ impl Shape {
         ((1usize << self.bits) * WORDS / 16) * FULL_SIXTEENTHS
     }
 
-    /// The line where the search for a key begins. The tag is the bits after the first ones, and a table never outgrows it.
+    /// The line where the search for a key begins.
     #[inline(always)]
     pub(crate) fn home(self, hash: u64) -> usize {
         (hash & mask(self.bits)) as usize
     }
 
+    /// The hash bits above those that the initial table used for the home. Each doubling uses one of them for the home too.
     #[inline(always)]
     fn tag(self, hash: u64) -> u64 {
         hash >> self.first_bits & TAG_MASK
@@ -311,10 +316,11 @@ impl Shape {
         mut is_key: impl FnMut(Found) -> bool,
     ) -> Probe {
         let mut line = self.home(hash);
+        // The displacement and tag that the key's slot would have in this line.
         let mut probe = self.tag(hash);
         loop {
             let (equal, empty) = cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32);
-            // An empty slot looks like tag 0 in its home.
+            // Exclude the empty slots, which look like tag 0 with no displacement.
             let mut matches = equal & !empty;
             while matches != 0 {
                 let slot = matches.trailing_zeros() as usize % WORDS;
@@ -325,18 +331,20 @@ impl Shape {
                     if is_key(found) {
                         return Probe::Found(found);
                     }
-                    // Another thread may have superseded the content and released its key.
+                    // Another thread may have replaced the content and freed the old key. If so, compare again.
                     if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
                         break;
                     }
                 }
             }
+
             if empty != 0 {
                 return Probe::Vacant(Found {
                     at: line * WORDS + empty.trailing_zeros() as usize % WORDS,
                     word: probe,
                 });
             }
+
             line = (line + 1) & mask(self.bits) as usize;
             probe += 1 << TAG_BITS;
             if probe > PROBE_MASK {
@@ -352,6 +360,7 @@ impl Shape {
     }
 }
 
+/// A search for a hash with a key comparison, in the form that [`CpuKind::run`] compiles for each CPU path.
 struct Find<'t, F>(&'t Table, u64, F);
 
 impl<F: FnMut(Found) -> bool> Work for Find<'_, F> {
@@ -375,7 +384,7 @@ impl Table {
         Self::with_shape(Shape { bits, first_bits: bits }, 0, allocate)
     }
 
-    /// A table with empty lines, into which the caller copies those of another table with this shape and so many entries.
+    /// A table with empty lines. The caller copies into them the lines of another table, which has this shape and `entries` entries.
     pub(crate) fn with_shape(
         shape: Shape,
         entries: usize,
@@ -394,7 +403,7 @@ impl Table {
         self.entries.load(Ordering::Relaxed)
     }
 
-    /// Lines.
+    /// The table's memory.
     pub(crate) fn lines(&self) -> &Lines {
         &self.lines
     }
@@ -404,7 +413,7 @@ impl Table {
         self.lines.bytes() + self.notes.bytes()
     }
 
-    /// Replaces the notes, with no lines or with as many zeroed ones as the table has. Returns the old ones.
+    /// Replaces the notes, and returns the old ones. `notes` is either empty or as many zeroed lines as the table has.
     pub(crate) fn replace_notes(&mut self, notes: Lines) -> Lines {
         std::mem::replace(&mut self.notes, notes)
     }
@@ -487,7 +496,7 @@ impl Table {
         Err(GrowError::Exhausted(self.shape.bits - self.shape.first_bits))
     }
 
-    /// The same entries in 2^bits lines; `None` if one exceeds the maximum displacement.
+    /// A copy of the table with 2^bits lines, or `None` if an entry would exceed the maximum displacement.
     fn resized(
         &self,
         bits: u32,
@@ -497,6 +506,7 @@ impl Table {
         let shape = Shape { bits, ..self.shape };
         let notes = if self.notes.is_empty() { Lines::default() } else { lines(bits, &mut *allocate)? };
         let mut resized = Self { lines: lines(bits, allocate)?, notes, shape, entries: self.len().into() };
+
         let count = self.lines.len();
         let fits = match threads {
             Threads::Pool if count > 4 * PIECE_LINES => {
@@ -507,7 +517,7 @@ impl Table {
         Ok(fits.then_some(resized))
     }
 
-    /// Copies the entries of some lines to a table of another shape.
+    /// Copies the entries of some lines to a table of another shape. Returns `false` if one does not fit.
     fn move_lines(
         &self,
         numbers: Range<usize>,
@@ -518,6 +528,7 @@ impl Table {
         let (mut words, old_notes) = self.shared();
         for number in numbers {
             for (slot, word) in words.line(number).into_iter().take_while(|word| *word != 0).enumerate() {
+                // Recover the hash bits: the low ones from the entry's home line, and the others from its tag.
                 let old_home = (number as u64).wrapping_sub(word >> TAG_BITS & DISPLACEMENT_MAX) & mask(bits);
                 let hash = old_home & mask(first_bits) | (word & TAG_MASK) << first_bits;
                 let Some(at) = reinsert(&mut into, to, hash, word) else { return false };

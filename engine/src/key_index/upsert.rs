@@ -1,16 +1,22 @@
-//! The loop that applies candidates to a table.
+//! The loop that applies *candidates*, the records that a scan has found, to a table: it inserts each new key, and keeps the
+//! newer record of each known key.
 //!
-//! A plain upsert waits for two cache misses in a row: the table line, then the older key. Order does not matter here,
-//! so a run of candidates takes short loops, each of which prefetches for itself or the next: probe the lines and insert the
-//! new keys; compare the keys of the matching tags, and update the slots. A slot never changes its key, so the comparison
-//! is valid even if the slot was updated in between. Each loop is a function, and so has all registers.
+//! A plain upsert waits for two cache misses in a row: the table line, and then the older key. But the order of the candidates
+//! does not matter. So a *run* of them passes through three loops, of which the first two prefetch far ahead:
+//!
+//! 1. `probe_all` searches each candidate's line. It inserts the new keys, and lists the slots whose tag matches.
+//! 2. `update_all` compares the keys of those slots, and updates them.
+//! 3. `upsert_all` handles the few candidates that are left, with plain upserts.
+//!
+//! A slot never changes its key, so the comparison is valid even if the slot was updated in between. Each of the first two loops
+//! is compiled as a function of its own, so that it has all registers to itself.
 
 use super::table::{Found, Probe, Shape, Words};
 use crate::machine::cpu::{Cpu, Work, cold_path, loops};
 
 /// The prefetch distance, in candidates.
 const AHEAD: usize = 32;
-/// Candidates between updates of the number of entries, which all threads share.
+/// The candidates in a run. The number of entries, which all threads share, is updated once per run.
 const RUN: usize = 256;
 
 /// How the records of one kind of log compare their keys, and which of two is newer.
@@ -28,7 +34,7 @@ pub(crate) trait Entries {
     /// Locates the key of a slot and prefetches it.
     fn locate(&self, slot: Found, candidate: &Self::Candidate) -> Self::Located;
 
-    /// A fast comparison. True means that the keys are equal; false decides nothing.
+    /// A fast comparison for usual keys. True means that the keys are equal. After false, [`is_key`](Self::is_key) decides.
     fn is_common_key(
         &self,
         cpu: impl Cpu,
@@ -59,8 +65,8 @@ pub(crate) trait Entries {
     }
 }
 
-/// Returns how many candidates were applied before the index had to change. Some later ones may have been applied too;
-/// applying a candidate twice changes nothing.
+/// The work of applying candidates. Running it returns how many were applied before the index had to change. Some later ones
+/// may have been applied too, but applying a candidate twice changes nothing.
 pub(crate) struct Upsert<'a, W, E: Entries> {
     pub(crate) shape: Shape,
     pub(crate) words: W,
@@ -68,7 +74,7 @@ pub(crate) struct Upsert<'a, W, E: Entries> {
     pub(crate) entries: E,
 }
 
-/// Candidates of a run, each with a slot.
+/// The candidates of a run whose tag matched, each with its slot.
 struct Probed<'a, C> {
     items: [(&'a C, Found); RUN],
     len: usize,
@@ -86,13 +92,16 @@ impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
         let mut left = Vec::new();
         let mut done = 0;
         candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
+
         while done < candidates.len() && !self.entries.must_stop() {
+            // Stop for the table to grow if it has no space for a run of a useful length.
             let rest = &candidates[done..];
             let space = shape.capacity().saturating_sub(self.words.len());
             if space < rest.len().min(RUN / 4) {
                 break;
             }
             let len = rest.len().min(space).min(RUN);
+
             // Moving the state in and out lets a loop keep it in registers.
             self = cpu.call(
                 loops::ProbeIndex,
@@ -115,7 +124,8 @@ impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
 }
 
 impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
-    /// Probes for the first `len` candidates, and inserts the new keys.
+    /// Probes for the first `len` candidates, and inserts the new keys. A candidate whose tag matches goes to `matches`, and
+    /// one that could not be inserted goes to `left`.
     #[inline(always)]
     fn probe_all(
         mut self,
@@ -147,6 +157,7 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
         self
     }
 
+    /// Updates the slots whose key is the candidate's. Any other candidate goes to `left`.
     #[inline(always)]
     fn update_all(
         mut self,
@@ -154,10 +165,12 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
         matches: &[(&'a E::Candidate, Found)],
         left: &mut Vec<&'a E::Candidate>,
     ) -> Self {
+        // A ring of the key locations of the next `AHEAD` matches. Locating a key also prefetches it.
         let mut locations = [E::Located::default(); AHEAD];
         for (location, (candidate, slot)) in locations.iter_mut().zip(matches) {
             *location = self.entries.locate(*slot, candidate);
         }
+
         for (number, &(candidate, slot)) in matches.iter().enumerate() {
             let location = locations[number % AHEAD];
             if let Some((candidate, slot)) = matches.get(number + AHEAD) {
@@ -192,7 +205,8 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
         )
     }
 
-    /// Plain upserts, for keys that are long or not at hand, tag collisions and lost races. `None` if the table or the arena must grow.
+    /// Plain upserts, for keys that are long or not in memory, tag collisions and lost races. Returns `None` if the table or the
+    /// arena must grow.
     #[inline(always)]
     fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&E::Candidate>) -> Option<()> {
         while let Some(&candidate) = candidates.last() {

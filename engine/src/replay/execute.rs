@@ -1,4 +1,7 @@
-//! The second step of a load: running the scheduler on the plan's threads, and collecting its outcomes on the calling thread.
+//! The second step of a load: running the scheduler on the plan's threads.
+//!
+//! The workers send each partition's *outcome*, which is its map or the reason for refusing it, to the calling thread.
+//! That thread collects the outcomes and reports the progress, so the observer never runs on a worker.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
@@ -19,7 +22,8 @@ use crate::hash::IdHasher;
 use crate::pool::{for_each_on_threads, run_on_pool};
 use crate::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
 
-/// A second look at an outcome, with the mapped log of its scan if that is still the loaded one.
+/// Work on an outcome after it is published, such as counting its live bytes. It gets the scan's mappings of the log,
+/// unless the partition was reloaded.
 type Revisit<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);
 
 /// What the caller does with the outcomes during the load.
@@ -34,14 +38,14 @@ pub(super) struct Callbacks<'a, O> {
 
 /// The result of [`execute`].
 pub(super) struct Executed<O> {
-    /// One for each job, by partition number.
+    /// The outcome of each job, by partition number.
     pub(super) outcomes: Vec<O>,
-    /// Time from the start of the load until the last was published.
+    /// Time from the start of the load until the last outcome was published.
     pub(super) elapsed: Duration,
     pub(super) peak_map_bytes: u64,
 }
 
-/// Loads or refuses every partition of a plan. `preparing` is ended when the threads have work.
+/// Loads or refuses every partition of a plan. The span `preparing` ends when the threads have work.
 ///
 /// # Errors
 /// [`Error::Cancelled`].
@@ -53,7 +57,7 @@ pub(super) fn execute<K: LogKind>(
     preparing: EnteredSpan,
 ) -> Result<Executed<K::Outcome>, Error> {
     match execute_on(Workers::Planned { preparing }, kind, plan, &mut callbacks, cancel) {
-        // A pool that cannot start has taken no job.
+        // A pool that failed to start has taken no job, so the plan can be run again.
         Err(error @ Error::Threads { .. }) => {
             tracing::warn!(%error, "loading on the calling thread");
             execute_on(Workers::Caller, kind, plan, &mut callbacks, cancel)
@@ -79,6 +83,7 @@ fn execute_on<K: LogKind>(
         Workers::Planned { .. } => plan.threads,
         Workers::Caller => 1,
     };
+
     let settings = plan.settings;
     let bytes_total = plan.bytes();
     let budget = &Budget::new(settings.memory_budget);
@@ -110,6 +115,7 @@ fn execute_on<K: LogKind>(
         let partitions = plan.jobs.len();
         tracing::info!(partitions, bytes = bytes_total, threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
     }
+
     // Starting a pool takes longer than scanning a short tail.
     let is_short = plan.threads == 1 && (is_open_log || plan.is_covered) && callbacks.revisit.is_none();
     let mut collector = Collector {
@@ -118,7 +124,7 @@ fn execute_on<K: LogKind>(
         scheduler: &scheduler,
         callbacks,
         bytes_total,
-        // A standby loads the tail of its log again and again.
+        // A standby loads the tail of its log again and again, which would flood the log output.
         logs_outcomes: !(is_short && is_open_log),
         published: Vec::with_capacity(plan.jobs.len()),
         elapsed: Duration::ZERO,
@@ -159,14 +165,17 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         // The channel closes when the last worker is done.
         let (sender, receiver) = channel::unbounded();
         let load = move || {
-            // A thread that helps with a table must not start a second loop. A broadcast cannot be stolen, and the barrier
-            // lets each thread take its own before there is anything to help with.
+
+            // Each thread must run exactly one scheduler loop. A thread that helps to grow a table runs the pool's pending
+            // tasks, and must not find a loop among them. So the loops are broadcast, which rules out stealing, and the
+            // barrier holds them back until every thread has started its own.
             let all_running = Barrier::new(threads);
             rayon::broadcast(|_| {
                 all_running.wait();
                 scheduler.load(&sender);
             });
         };
+
         let mut preparing = Some(preparing);
         run_on_pool(threads, Box::new(load), &mut || {
             // If the observer panics, the workers stop early.
@@ -174,11 +183,13 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
             drop(preparing.take());
             self.receive_until_closed(&receiver);
         })?;
+
         self.check_not_cancelled()?;
         self.report_progress();
         Ok(())
     }
 
+    /// Runs the `revisit` callback, if there is one, for every outcome.
     fn revisit(&self) -> Result<(), Error> {
         if let Some(revisit) = self.callbacks.revisit {
             let scheduler = self.scheduler;
@@ -197,16 +208,18 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
     fn run_without_pool(&mut self) -> Result<(), Error> {
         let scheduler = self.scheduler;
         let (sender, receiver) = channel::unbounded();
-        // With nothing to scan, the work for a partition is like that of listing it.
+        // With nothing to scan, a partition is about as much work as listing it, so use as many threads as that did.
         let loops =
             if self.plan.is_covered { self.plan.settings.listing_threads(self.plan.jobs.len()) } else { 1 };
         for_each_on_threads(loops, loops, &|_| scheduler.load(&sender));
+
         receiver.try_iter().for_each(|published| self.receive(published));
         self.check_not_cancelled()?;
         self.report_progress();
         Ok(())
     }
 
+    /// Receives outcomes until all workers are done, and reports the progress at its interval.
     fn receive_until_closed(&mut self, receiver: &Receiver<Published<K::Outcome>>) {
         let interval = self.plan.settings.progress_interval;
         let mut reported = Instant::now();
@@ -224,7 +237,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
 
     fn receive(&mut self, published: Published<K::Outcome>) {
         self.elapsed = self.plan.started.elapsed();
-        // After a cancellation, a refusal says nothing about its partition.
+        // After a cancellation, partitions are refused only because of it. Do not report those refusals.
         if !self.context.cancel.is_cancelled() {
             if self.logs_outcomes {
                 log_outcome(K::summary(&published.outcome));

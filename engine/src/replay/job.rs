@@ -1,4 +1,6 @@
-//! One partition to load: its replica and its listed segments.
+//! A *job* is one partition to load: the chosen replica, its listed segments, and the part that need not be scanned.
+//!
+//! The segments are listed once, with their sizes. The scan reads exactly that listing, even if the log keeps growing.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use crate::types::{Offset, TopicPartition};
 /// Where a partition's segments come from.
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
+    /// The files in a log directory.
     Directory {
         log_dir: &'a LogDir,
         /// Whether this process has the log open.
@@ -25,6 +28,7 @@ pub(super) enum Origin<'a> {
         durable_only: bool,
         until: Option<Offset>,
     },
+    /// The segments of a log that this process has open.
     Open(&'a OpenLog),
 }
 
@@ -33,13 +37,13 @@ pub(super) trait Covered: Default + Send + Sync {
     /// Where the scan continues.
     fn end(&self) -> &Start;
 
-    /// The replacement for this value when the partition is scanned again from its start, for `reason`. It covers nothing.
+    /// A value that covers nothing, for when the partition must be scanned again from its start. It may record `reason`.
     fn rejected(&self, _reason: &str) -> Self {
         Self::default()
     }
 }
 
-/// For a kind of log that keeps no state from before its scan.
+/// A kind of log that is always scanned whole needs only the default [`Start`].
 impl Covered for Start {
     fn end(&self) -> &Start {
         self
@@ -57,8 +61,9 @@ pub(super) struct Job<'a, C> {
     pub(super) notices: Vec<Notice>,
     /// The segments, unless the partition was refused before the scan.
     pub(super) snapshot: Option<Arc<LogListing>>,
+    /// Converts between positions in the segments and addresses, which count bytes from the start of the listing.
     pub(super) addresses: Addresses,
-    /// Taken when it is reported.
+    /// The reason for refusing the partition before its scan. It is taken out when it is reported.
     pub(super) refusal: Mutex<Option<Error>>,
     /// Time spent listing the directory and sampling the page cache.
     pub(super) open: Duration,
@@ -74,7 +79,8 @@ impl Origin<'_> {
 }
 
 impl<'a, C: Covered> Job<'a, C> {
-    /// Lists the segments of the chosen replica, unless choosing one failed.
+    /// Lists the segments of the chosen replica. `notices` is an error if no replica could be chosen. Any error is kept as the
+    /// job's refusal, so that it affects only this partition.
     pub(super) fn list(
         origin: Origin<'a>,
         partition: &PartitionDir,
@@ -98,6 +104,7 @@ impl<'a, C: Covered> Job<'a, C> {
                 Ok((log.wanted()?, notices))
             }
         });
+
         let addressed = listed.and_then(|(snapshot, notices)| {
             let addresses = Addresses::of(&snapshot)?;
             Ok((Arc::new(snapshot), addresses, notices))
@@ -106,6 +113,7 @@ impl<'a, C: Covered> Job<'a, C> {
             Ok((snapshot, addresses, notices)) => (Some(snapshot), addresses, notices, None),
             Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
         };
+
         Self {
             origin,
             storage,
@@ -125,13 +133,14 @@ impl<'a, C: Covered> Job<'a, C> {
         self.snapshot.as_ref().map_or(0, |log| self.covered.end().remaining(log))
     }
 
+    /// The load's shared context, with this partition's storage and I/O mode.
     pub(super) fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {
         // Mapping and direct I/O pay off only for whole segments.
         let io = if self.covered.end().is_resumed() { IoUsed::Pread } else { shared.io };
         Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
     }
 
-    /// What is to be scanned.
+    /// The range of the log that is to be scanned.
     ///
     /// # Errors
     /// The reason for refusing the partition before its scan. Only the first call gets it.
@@ -175,9 +184,11 @@ impl<'a, C: Covered> Job<'a, C> {
         else {
             return Ok(());
         };
+
         if !lenient {
             return Err(Error::MissingRecords(Box::new(missing)));
         }
+
         let offset = missing.offsets.start;
         let reason = missing.to_string();
         stats.skipped.places.truncate(Skipped::PLACES_MAX - 1);
@@ -185,7 +196,7 @@ impl<'a, C: Covered> Job<'a, C> {
         Ok(())
     }
 
-    /// The non-empty segments, if all of them are read.
+    /// The non-empty segments, or none if the scan resumes in the middle of the log.
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
         let snapshot = self.snapshot.as_ref().filter(|_| !self.covered.end().is_resumed());
         snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
@@ -197,6 +208,7 @@ fn truncate(storage: &dyn Storage, log: &mut LogListing, end: Offset) -> Result<
     let end = end.max(log.log_start_offset());
     log.segments.retain(|segment| segment.base_offset <= end);
     let Some(last) = log.segments.last_mut() else { return Ok(()) };
+
     let access = Access::Positioned { buffer_bytes: 256 << 10 };
     let mut reader = SegmentReader::open(storage, &last.path, last.base_offset, last.len, access)?;
     while let Next::Frame(found) = reader.next()? {

@@ -1,4 +1,7 @@
-//! What a load needs to know about one kind of log.
+//! The interface between the generic load and the two logs that it can load.
+//!
+//! Planning, scheduling and scanning are the same for `__transaction_state` and `__consumer_offsets`. A [`LogKind`]
+//! supplies what differs: how the map is filled, what a load can skip, and the result that the caller gets.
 
 use std::sync::Arc;
 
@@ -36,12 +39,14 @@ pub(super) trait LogKind: Sync {
         context: &Context<'_>,
     ) -> Result<(Self::Map, PartitionStats), Error>;
 
+    /// Wraps a partition's map, or the reason for refusing it, for the caller.
     fn outcome(
         &self,
         job: &Job<'_, Self::Covered>,
         result: Result<(Self::Map, PartitionStats), Error>,
     ) -> Self::Outcome;
 
+    /// The figures of an outcome that the load logs and counts.
     fn summary(outcome: &Self::Outcome) -> Summary<'_>;
 }
 

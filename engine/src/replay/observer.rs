@@ -1,3 +1,5 @@
+//! Lets the caller of a load follow its progress, and use each partition as soon as it is loaded.
+
 use std::sync::Arc;
 use std::time::Duration;
 

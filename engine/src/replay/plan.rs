@@ -1,5 +1,7 @@
-//! The first step of a load: which partitions to scan, from where, in which order, and how. It reads no batch, except to
-//! check a checkpoint or to find the durable end of a log.
+//! The first step of a load: deciding which partitions to scan, in which order, and with which threads and I/O mode.
+//!
+//! Each partition becomes a [`Job`] with its listed segments. Planning reads no batch, except to check a checkpoint or to
+//! find the durable end of a log.
 
 use std::time::Instant;
 
@@ -25,6 +27,7 @@ pub(super) struct Plan<'a, K: LogKind> {
     /// In the order in which they are started.
     pub(super) jobs: Vec<Job<'a, K::Covered>>,
     pub(super) cpu: CpuKind,
+    /// How much of the log is in the page cache, by a sample.
     pub(super) cache: Cache,
     pub(super) io: IoUsed,
     pub(super) threads: usize,
@@ -44,6 +47,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
         started: Instant,
         cancel: &Cancel,
     ) -> Result<Self, Error> {
+        // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
         let locked = directories.iter().find(|directory| directory.is_held() && !settings.is_own);
         if let (IoChoice::Mmap, Some(locked)) = (settings.io, locked) {
             return Err(Error::HeldByBroker { path: locked.root().to_path_buf() });
@@ -59,7 +63,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
 
         let bytes_to_scan: u64 = jobs.iter().map(Job::bytes).sum();
         let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
-        // At most one thread per chunk. Each partition can end with a partial one.
+        // More threads than chunks would have nothing to do. Each partition can end with a partial chunk.
         let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
         let chunks = whole_chunks.saturating_add(jobs.len());
         let threads = if is_covered { 1 } else { settings.threads.get().min(chunks) };
@@ -92,6 +96,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
     }
 }
 
+/// The job for a log that this process has open.
 fn list_open_log<'a, K: LogKind>(
     settings: &Settings,
     log: &'a OpenLog,
@@ -105,7 +110,7 @@ fn list_open_log<'a, K: LogKind>(
     job
 }
 
-/// The requested partitions of a topic, by number.
+/// The jobs for the requested partitions of a topic, by partition number.
 fn list_partitions<'a, K: LogKind>(
     settings: &Settings,
     topic: &str,
@@ -118,6 +123,7 @@ fn list_partitions<'a, K: LogKind>(
         name.topic == topic && requested.is_none_or(|numbers| numbers.contains(&name.partition))
     };
     let found: Vec<_> = cluster.partitions().filter(is_wanted).collect();
+
     let mut missing = requested.cloned().unwrap_or_default();
     missing.retain(|number| !found.iter().any(|name| name.partition == *number));
     missing.cold_sort();
@@ -125,6 +131,7 @@ fn list_partitions<'a, K: LogKind>(
         let paths = settings.paths.clone();
         return Err(Error::NoPartitions { topic: topic.to_owned(), partitions: missing, paths });
     }
+
     let list = |name| {
         let _span = tracing::trace_span!("list").entered();
         let begun = Instant::now();
@@ -161,12 +168,13 @@ fn sort(jobs: &mut [Job<'_, impl Covered>], settings: &Settings) {
     });
 }
 
-/// Samples page cache residency, and charges the time to the sampled partitions.
+/// Samples how much of the log is in the page cache. The time counts as part of opening the sampled partitions.
 fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_, impl Covered>]) -> Cache {
     let mut files: Vec<(usize, SegmentInfo)> = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
         files.extend(job.segments().map(|segment| (number, segment.clone())));
     }
+
     let (sampled, samples) =
         io_mode::samples(files.len(), files.iter().map(|(_, segment)| segment.len).sum());
     let mut found = None;
@@ -179,6 +187,7 @@ fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_, impl Covered>]) -> Ca
         }
         found = Some(cache);
     }
+
     match found {
         Some(cache) => cache,
         // The tail of a resumed partition is not sampled.

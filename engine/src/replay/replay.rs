@@ -1,3 +1,7 @@
+//! [`Replay`], the builder that configures a load and runs it.
+//!
+//! Most of this file is setters. `Replay::load`, at its end, has the three steps of every load: plan, execute and report.
+
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -148,15 +152,16 @@ impl Replay {
         self.own().counts_live_bytes(false).counts_states(false)
     }
 
-    /// Lets the load of an [open log](Self::of_log) start from its id offsets, if that saves at least so many bytes. The result is
-    /// then [provisional](ReplayedPartition::is_provisional).
+    /// Lets the load of an [open log](Self::of_log) start from its id offsets, the file with the offset of each id's newest
+    /// record, if that saves scanning at least `saved_bytes`. The result is then [provisional](ReplayedPartition::is_provisional).
     pub(crate) fn id_offsets_if_saving(mut self, saved_bytes: Option<u64>) -> Self {
         self.settings.id_offsets_saving_min = saved_bytes;
         self
     }
 
-    /// With [`of_log`](Self::of_log): shares the layers of an earlier load, and replays only what was appended since
-    /// (amortized). It has no effect if the log has had more than appends since `version`, at which that load started.
+    /// With [`of_log`](Self::of_log): reuses the map of an earlier load, and replays only what was appended since
+    /// (amortized). `version` is the log's version when that load started. If the log has since had any change other than
+    /// appends, this has no effect.
     pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {
         let open_log = self.settings.open_log.as_ref().expect("an open log");
         if open_log.version.change_since(version, Offset(0)) == LogChange::Appended {
@@ -166,15 +171,16 @@ impl Replay {
     }
 
     /// Sets where to look for checkpoints. Default [`Checkpoints::Off`]. A load never writes one. The records after a
-    /// checkpoint are read with `pread` in every I/O mode. [Counting](Self::counts_states) may map cached segments before it,
-    /// if the mode is [`IoChoice::Auto`] or [`IoChoice::Mmap`].
+    /// checkpoint are read with `pread` in every I/O mode. If the mode is [`IoChoice::Auto`] or [`IoChoice::Mmap`],
+    /// [counting](Self::counts_states) may map the cached segments that the checkpoint covers.
     pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
         self.settings.checkpoints = checkpoints;
         self
     }
 
     /// Sets whether a load from a checkpoint counts the ids by state before it publishes a map, which costs a lookup
-    /// for each id after the checkpoint. If not, the map counts them on first use, and [`PartitionStats::by_state`](super::PartitionStats::by_state) is zero. Default true.
+    /// for each id after the checkpoint. If not, the map counts them on first use, and
+    /// [`PartitionStats::by_state`](super::PartitionStats::by_state) is zero. Default true.
     pub fn counts_states(mut self, counts: bool) -> Self {
         self.settings.counts_states = counts;
         self
@@ -236,10 +242,13 @@ impl Replay {
     /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads, or never. By
     /// default it is computed on first use, which is slower if it is needed.
     ///
-    /// With `true`, the load keeps about two bytes for each batch of a partition, and adds them up before it publishes the map.
-    /// They are outside the [memory budget](Self::memory_budget). It reads the live records again instead, after all maps are
-    /// published, if the sizes could exceed an eighth of the budget, if there are over eight batches for each id, or if a live
-    /// batch is compressed or very large, or has several records.
+    /// With `true`, the load keeps the size of each batch in about two bytes, outside the [memory budget](Self::memory_budget).
+    /// It adds up the sizes of the live batches before it publishes a map. In these cases it instead reads the live records
+    /// again, after all maps are published:
+    ///
+    /// - the sizes could exceed an eighth of the budget;
+    /// - there are more than eight batches for each id;
+    /// - a live batch is compressed or very large, or has several records.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
         self.settings.counts_live_bytes = Some(counts);
         self
@@ -270,12 +279,13 @@ impl Replay {
     /// Runs the load with an observer and a cancellation flag.
     ///
     /// A published map takes 10 to 20 bytes per id, deleted ids included. A compressed or multi-record batch with a live
-    /// record adds about 56 bytes, and 8 per id; an uncompressed batch of tombstones only 8.
+    /// record adds about 56 bytes, and 8 per id. An uncompressed batch of tombstones adds only 8.
     ///
-    /// While a partition loads without mmap, or has more than 256 segments, its table is twice as large, and with
-    /// [`Identity::Exact`] each id is also copied, with up to 18 more bytes if the budget is ample. The table and the copies
-    /// are the same for a mapped partition whose records are mostly updates, as long as
-    /// the copies keep it below 128 MiB and 2²⁰ ids, and it takes at most an eighth of each thread's share of the free
+    /// A partition needs more while it loads without mmap, or if it has more than 256 segments. Its table is then twice as
+    /// large. With [`Identity::Exact`], each id is also copied, and takes up to 18 more bytes if the budget is ample.
+    ///
+    /// A mapped partition whose records are mostly updates also uses the larger table and the copies, because they are
+    /// faster. It does so only up to 128 MiB and 2²⁰ ids, and within an eighth of each thread's share of the free
     /// [`memory_budget`](Self::memory_budget).
     ///
     /// Each thread uses about 10 MiB, or enough for the largest batch, and at most two descriptors (four with
@@ -283,7 +293,7 @@ impl Replay {
     ///
     /// # Errors
     /// [`Error::NoPartitions`], [`Error::ClusterMismatch`], [`Error::HeldByBroker`], [`Error::IoUnavailable`],
-    /// [`Error::Config`], [`Error::Cancelled`], and those of [`open`](Self::open). A refused
+    /// [`Error::Config`], [`Error::Cancelled`], and the errors of [`open`](Self::open). A refused
     /// partition does not fail the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
         let Settings { counts_states, counts_live_bytes, .. } = self.settings;
@@ -298,8 +308,8 @@ impl Replay {
 
     /// Loads the committed offsets and groups in `__consumer_offsets`, as Kafka 4.x does.
     ///
-    /// A key's offset is its value with the highest log offset among the plain and the committed values, unless a tombstone follows
-    /// it. The position of the marker does not count. A tombstone also removes the key from open transactions.
+    /// A key's offset comes from its latest record that is either not transactional or committed, unless a tombstone follows
+    /// that record. The position of the commit marker does not count. A tombstone also removes the key from open transactions.
     ///
     /// ```no_run
     /// let loaded = redrive::replay("/var/lib/kafka/data")?.run_offsets()?;
@@ -343,7 +353,7 @@ impl Replay {
         cancel: &Cancel,
     ) -> Result<Report<K::Outcome>, Error> {
         let started = Instant::now();
-        // `bench` simulates more cores from the trace spans of a load. This one ends when the threads have work.
+        // `bench` simulates more cores from the trace spans of a load. This span ends when the threads have work.
         let preparing = tracing::trace_span!("prepare").entered();
         let settings = &self.settings;
         let topic = settings.topic.as_deref().unwrap_or(K::TOPIC);

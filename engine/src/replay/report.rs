@@ -1,4 +1,6 @@
-//! The third step of a load: its result, and the public form of that for each kind of log.
+//! The third step of a load: combining the plan and the partitions' outcomes into the result that the caller gets.
+//!
+//! That is a [`Loaded`] for `__transaction_state`, and a [`LoadedOffsets`] for `__consumer_offsets`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +53,7 @@ impl<O> Report<O> {
     }
 }
 
-/// Whether another process held a directory when the load began, or holds one now.
+/// Whether the logs may have changed during the load: another process held a directory's lock at its start, or holds it now.
 fn is_moving(plan: &Plan<'_, impl LogKind>) -> Result<bool, Error> {
     if plan.is_locked || plan.settings.is_own {
         return Ok(plan.is_locked);

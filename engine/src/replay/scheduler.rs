@@ -1,4 +1,8 @@
-//! Distributing the partitions of a load over its threads.
+//! Distributes the partitions of a load over its threads.
+//!
+//! Each thread first claims whole partitions, one at a time, so that threads rarely share an index. When none is left, it
+//! helps to scan the partitions that are still loading. The thread that completes a partition's last chunk builds and
+//! publishes its map.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,7 +27,7 @@ const RELEASED_BYTES_MIN: usize = 16 << 20;
 
 /// A loaded or refused partition.
 pub(super) struct Published<O> {
-    /// The number of its job.
+    /// The index of the partition's job in the plan.
     pub(super) job: usize,
     pub(super) outcome: O,
     /// Whether the outcome is that of a second listing and scan.
@@ -41,7 +45,7 @@ struct Started<'a, B: MapBuilder> {
 pub(super) struct Scheduler<'a, K: LogKind> {
     kind: &'a K,
     jobs: &'a [Job<'a, K::Covered>],
-    /// By job; `None` if the partition was refused before its scan.
+    /// The scan of each job, set when it starts. It is `None` if the partition was refused before its scan.
     scans: Vec<OnceLock<Option<Started<'a, K::Builder>>>>,
     /// The first unclaimed job.
     next: AtomicUsize,
@@ -64,11 +68,12 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
     }
 
     /// One thread's loop: loads unclaimed partitions, then helps with the others. All threads together send one outcome for
-    /// each job. Sending fails only if the load was abandoned.
+    /// each job. Sending fails only if the load was abandoned, so that error is ignored.
     pub(super) fn load(&self, outcomes: &Sender<Published<K::Outcome>>) {
         let mut worker = Worker::new(self.context);
         let mut next_job = None;
         while let Some(job) = next_job.take().or_else(|| self.claim()) {
+            // With io_uring, claim the next partition early, so that its first reads overlap the end of this scan.
             let queue_next = &mut |direct: &mut Direct| {
                 if next_job.is_none() {
                     next_job = self.claim().inspect(|next| self.queue_first_segment(*next, direct));
@@ -80,7 +85,8 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
                 let _ = outcomes.send(self.finish(job, started));
             }
         }
-        // The partition that started last has the most work left.
+
+        // Help with the unfinished partitions. The one that started last has the most work left.
         for job in (0..self.jobs.len()).rev() {
             if let Some(started) = self.start_once(job, outcomes)
                 && started.scan.has_chunks()
@@ -102,7 +108,8 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         }
     }
 
-    /// Starts a partition's scan, or waits for the thread that does. If that fails, the same thread sends the refusal.
+    /// Starts a partition's scan, or waits for the thread that is starting it. If the start fails, that thread sends the
+    /// refusal, and all callers get `None`.
     fn start_once(
         &self,
         job: usize,
@@ -135,7 +142,8 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let _span = tracing::trace_span!("finish", partition = job.topic_partition.partition).entered();
         let mut result = scan.finish(|finished| self.build_map(job, log, finished, *begun));
 
-        // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
+        // Start again if the log changed under the scan, or if a resumed scan found corruption. That corruption may only
+        // mean that the checkpoint is stale, and the skipped part of the log may have an earlier one to report.
         let is_doubtful =
             |error: &Error| job.covered.end().is_resumed() && matches!(error, Error::Corrupt(_));
         let reason_to_reload = match &result {
@@ -175,7 +183,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         })
     }
 
-    /// Checks that no segment is missing, makes the map ready for queries, and completes the times.
+    /// Checks that no segment is missing, makes the map ready for queries, and fills in the statistics' timings.
     fn build_map(
         &self,
         job: &Job<'_, K::Covered>,
@@ -187,6 +195,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         job.check_complete(log, &mut finished.stats, &finished.segment_ends, self.context.rules.lenient)?;
         let publishing = Instant::now();
         let (map, mut stats) = self.kind.map(finished, job, log, self.context)?;
+
         stats.wait = begun.saturating_duration_since(self.started);
         stats.elapsed = begun.elapsed();
         stats.phases.open += job.open;
@@ -207,13 +216,14 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let regions = Vec::from_iter(started.flat_map(|started| started.scan.mappings().regions()).cloned());
         let bytes: usize = regions.iter().map(|region| region.len()).sum();
         let threads = self.context.threads.min(regions.len()).min(bytes / RELEASED_BYTES_MIN);
-        // Now `regions` has the last references.
+
+        // Drop the scans first, so that `regions` has the last reference to each mapping.
         drop(self);
         let regions = Vec::from_iter(regions.into_iter().map(|region| Mutex::new(Some(region))));
         map_on_threads(&regions, threads, |region| drop(region.lock().take()));
     }
 
-    /// Keys of all maps so far.
+    /// The number of keys in all maps so far.
     pub(super) fn keys(&self) -> u64 {
         let started = self.scans.iter().filter_map(|scan| scan.get()?.as_ref());
         started.map(|started| started.scan.keys() as u64).sum()

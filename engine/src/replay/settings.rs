@@ -31,10 +31,11 @@ pub enum Order {
     AsGiven,
 }
 
+/// The options of one load. Most fields are documented on the `Replay` method that sets them.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) storage: Arc<dyn Storage>,
-    /// Each directory once.
+    /// The log directories, without duplicates.
     pub(super) paths: Vec<PathBuf>,
     /// `None` for the topic of the kind of log that is loaded.
     pub(super) topic: Option<String>,
@@ -47,6 +48,7 @@ pub(super) struct Settings {
     pub(super) identity: Identity,
     pub(super) memory_budget: Option<u64>,
     pub(super) lenient: bool,
+    /// Whether this process owns the logs, so that a locked directory does not mean that they may change.
     pub(super) is_own: bool,
     pub(super) limits: Limits,
     pub(super) chunk_bytes: usize,
@@ -55,13 +57,14 @@ pub(super) struct Settings {
     pub(super) counts_states: bool,
     pub(super) progress_interval: Duration,
     pub(super) checkpoints: Checkpoints,
-    /// The bytes of an open log that its id offsets must save for a load to use them; `None` to ignore them.
+    /// A load of an open log starts from its id offsets only if that saves this many bytes. `None` ignores that file.
     pub(super) id_offsets_saving_min: Option<u64>,
     pub(super) durable_only: bool,
     /// End offsets by partition number.
     pub(super) until: BTreeMap<i32, Offset>,
-    /// Replaces `paths`.
+    /// An open log to load instead of the directories in `paths`.
     pub(super) open_log: Option<Arc<OpenLog>>,
+    /// An earlier load of `open_log`, from which this one continues.
     pub(super) earlier: Option<Arc<ReplayedPartition>>,
 }
 
@@ -100,7 +103,8 @@ impl Settings {
         self.paths.iter().map(|path| LogDir::open(self.storage.clone(), path)).collect()
     }
 
-    /// Listing dominates the load of many small partitions, but a few do not pay for a thread.
+    /// The threads that list this many partitions. Listing dominates the load of many small partitions, but fewer than
+    /// eight do not pay for a thread.
     pub(super) fn listing_threads(&self, partitions: usize) -> usize {
         self.threads.get().min(partitions / 8).max(1)
     }

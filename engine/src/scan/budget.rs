@@ -1,4 +1,7 @@
 //! The memory budget for the maps of a load.
+//!
+//! All partitions share one [`Budget`], and each has a [`Charge`] for its part. A partition that would exceed the budget is
+//! refused. The budget also allocates the hash tables, in *lines* of 64 bytes, so that it can reuse outgrown ones.
 
 use std::fmt::Display;
 use std::io;
@@ -12,11 +15,12 @@ use crate::types::TopicPartition;
 
 /// Maximum number of tables kept for reuse.
 const SPARE_MAX: usize = 64;
-/// Up to this many lines are not worth the three system calls of a mapping.
+/// Up to this many lines come from the heap, because they are not worth the three system calls of a mapping.
 const HEAP_LINES_MAX: usize = 256;
 /// The lines of a huge page.
 const HUGE_PAGE_LINES: usize = 1 << 15;
-/// A key takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
+/// An estimate of a partition's keys is used only if the budget has this much free for each. A key takes at most 40 bytes
+/// of a table, so a wrong estimate wastes at most 1 % of the free budget.
 const FREE_BYTES_PER_GUESSED_KEY: u64 = 4000;
 
 /// The memory of all partitions' maps together.
@@ -26,12 +30,13 @@ const FREE_BYTES_PER_GUESSED_KEY: u64 = 4000;
 pub(crate) struct Budget {
     /// Bytes; `u64::MAX` for no limit.
     limit: u64,
-    /// Includes `spare`.
+    /// The bytes in use, including those in `spare`.
     used: AtomicU64,
     peak: AtomicU64,
+    /// Outgrown tables that are kept for reuse.
     spare: Mutex<Vec<Lines>>,
-    /// Space for copies of keys, for the next partitions: at most one per thread, each up to 1/64 of the limit. These
-    /// count as buffers, not toward `used`.
+    /// Buffers for copies of keys, kept for the next partitions. There is at most one per thread, of up to 1/64 of the
+    /// limit. They do not count toward `used`.
     key_buffers: Mutex<Vec<Lines>>,
     /// The keys and log bytes of the partition that finished last.
     last_loaded: Mutex<(usize, u64)>,
@@ -74,8 +79,9 @@ impl Budget {
         *self.last_loaded.lock() = (keys, log_bytes);
     }
 
-    /// Estimates a partition's keys from the previous one, so that its table need not grow. Keys are spread evenly by hash,
-    /// so a longer log is assumed to be less compacted. Returns 0 if a wrong guess could use up much of the budget.
+    /// Estimates a partition's keys from the previous partition, so that its table need not grow. Ids are spread evenly over
+    /// the partitions, so a longer log is assumed to be less compacted, and not to have more keys. Returns 0 if a wrong
+    /// estimate could use up much of the budget.
     pub(crate) fn likely_keys(&self, log_bytes: u64) -> usize {
         let (keys, bytes) = *self.last_loaded.lock();
         let keys = (keys as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
@@ -91,13 +97,14 @@ impl Budget {
         };
         match found {
             Some(mut lines) => {
-                // The caller is charged for them.
+                // The caller's charge now covers these lines, so they must stop counting as spare.
                 self.release(lines.bytes() as u64);
                 lines.clear();
                 Ok(lines)
             }
             None if count <= HEAP_LINES_MAX => Ok(Lines::on_heap(count)),
             None => Lines::zeroed(count).inspect(|lines| {
+                // Fault the pages in now, on all threads that are available.
                 threads.all(count, HUGE_PAGE_LINES, &|piece| {
                     lines.populate(piece);
                     true
@@ -109,7 +116,7 @@ impl Budget {
     /// Keeps lines for reuse.
     pub(crate) fn keep(&self, lines: Lines) {
         let bytes = lines.bytes() as u64;
-        // Outside the lock, since `take` may empty `spare`.
+        // Reserve before locking `spare`, because `take` may lock it too.
         if bytes == 0 || self.take(bytes).is_err() {
             return;
         }
@@ -121,7 +128,7 @@ impl Budget {
         }
     }
 
-    /// Keeps a buffer for copies of keys, of which `resident` bytes were written, unless that is too many.
+    /// Keeps a buffer for copies of keys, unless it uses too much memory. `resident` is the number of bytes that were written.
     pub(crate) fn keep_key_buffer(&self, lines: Lines, resident: u64) {
         if resident <= self.limit / 64 {
             self.key_buffers.lock().push(lines);
@@ -145,12 +152,14 @@ impl Budget {
                 }
             }
         };
+
         let taken = add().or_else(|_| {
             // Free the spare tables and retry.
             let spare: u64 = self.spare.lock().drain(..).map(|lines| lines.bytes() as u64).sum();
             self.release(spare);
             add()
         });
+
         let used = taken.map_err(|used: u64| used.saturating_add(bytes))?;
         self.peak.fetch_max(used, Ordering::Relaxed);
         Ok(())

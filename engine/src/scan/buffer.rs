@@ -1,4 +1,4 @@
-//! A buffer for positioned reads.
+//! The buffer into which a scan reads a part of a segment, when the file is neither mapped nor read by direct I/O.
 
 use super::scan::{WINDOW_SLACK, Window};
 use crate::io::StorageFile;
@@ -8,10 +8,10 @@ use crate::machine::cpu::BLOCK;
 /// A buffered range of a file, which grows at its end.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBuffer {
-    /// Byte position of the first byte.
+    /// The position in the file of the first buffered byte.
     pub(crate) start: u64,
     bytes: Vec<u8>,
-    /// Where the data starts in `bytes`: at a cache line, since the kernel copies faster to one.
+    /// Where the data starts in `bytes`. That is at a cache line boundary, because the kernel copies faster to one.
     skip: usize,
     filled: usize,
 }
@@ -22,7 +22,8 @@ impl ReadBuffer {
         &self.bytes[self.skip..][..self.filled]
     }
 
-    /// Like [`fill`](Self::fill). The result has the slack that lets the fast path read it in place.
+    /// Like [`fill`](Self::fill), and returns the bytes as a window. Spare bytes follow them, so that the fast path can load
+    /// past the last batch without making a copy.
     pub(crate) fn fill_window(
         &mut self,
         file: &dyn StorageFile,
@@ -35,7 +36,7 @@ impl ReadBuffer {
 
     fn reserve(&mut self, count: usize) {
         if self.bytes.len() < self.skip + count {
-            // Successive requests differ by a few bytes.
+            // Add a margin, because successive requests differ by a few bytes and would each allocate again.
             let mut bytes = vec![0; BLOCK + count + count / 32];
             let skip = bytes.as_ptr().addr().wrapping_neg() % BLOCK;
             bytes[skip..][..self.filled].copy_from_slice(self.bytes());
@@ -53,7 +54,7 @@ impl ReadBuffer {
     /// Reads until the buffer has `count` bytes or the file ends.
     ///
     /// # Errors
-    /// Any read error. An early end of file is not one.
+    /// Any read error. An early end of file is not an error.
     pub(crate) fn fill(&mut self, file: &dyn StorageFile, count: usize) -> std::io::Result<()> {
         self.reserve(count);
         let from = self.filled.min(count);

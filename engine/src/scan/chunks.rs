@@ -1,4 +1,8 @@
 //! Divides a partition into chunks, and lets the threads that scan them take turns within each segment.
+//!
+//! A *chunk* is about 1 MiB of one segment. It starts at a position from the segment's offset index, which may be wrong.
+//! So threads scan their chunks at once, but confirm them in order: when it is a chunk's *turn*, its thread checks that the
+//! previous chunk ended exactly where this one started.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -26,17 +30,18 @@ pub(crate) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
 
 /// The most bytes of an offset index that are read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
-/// Polls of the previous chunk before a thread yields: about 50 µs.
+/// How often a thread polls for its turn before it yields: about 50 µs.
 const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
-/// How long it yields before it sleeps. This exceeds the scan of a cached chunk: a thread that must wake up to pass its
-/// turn on makes the next one sleep too, and then every chunk costs a wake-up.
+/// How long a thread then yields before it sleeps. This is longer than the scan of a cached chunk. Otherwise a sleeping
+/// thread would pass its turn on so late that the next thread sleeps too, and every chunk would cost a wake-up.
 const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
 
 /// The work of one partition.
 #[derive(Debug)]
 pub(super) struct Chunks {
     queue: Mutex<Queue>,
-    /// By segment, the chunk whose turn it is. It changes under `queue`, and is polled without that lock.
+    /// For each segment, the number of the chunk whose turn it is. It changes only while `queue` is locked, and is polled
+    /// without that lock.
     turns: Vec<AtomicUsize>,
     /// Notified when a segment advances.
     turn: Condvar,
@@ -59,8 +64,9 @@ pub(super) struct Queue {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chunk {
     pub(super) segment: usize,
-    /// Number in its segment.
+    /// The chunk's number within its segment.
     pub(super) number: usize,
+    /// The chunk has the batches that start in `from..until`, as byte positions in the segment.
     pub(super) from: u64,
     pub(super) until: u64,
 }
@@ -68,18 +74,19 @@ pub(super) struct Chunk {
 /// How far a segment has been applied.
 #[derive(Debug)]
 pub(super) struct Applied {
-    /// Where the applied batches end.
+    /// The position after the last applied batch, which is therefore known to be a batch boundary.
     pub(super) proven: u64,
     pub(super) tracker: OffsetTracker,
     pub(super) stats: PartitionStats,
     pub(super) end: End,
 }
 
+/// Whether, and why, the parallel scan of a segment has stopped early.
 #[derive(Debug)]
 pub(super) enum End {
     /// In progress, or completed without a problem.
     Open,
-    /// A batch cannot be used.
+    /// A batch cannot be used. The slow path will read it again and find out why.
     Problem,
     Failed(Error),
 }
@@ -90,9 +97,10 @@ impl Queue {
         segment > self.last_needed || !matches!(self.segments[segment].end, End::Open)
     }
 
+    /// Stops the scan of a segment, and of all later ones.
     pub(super) fn close(&mut self, segment: usize, end: End) {
         let before = &mut self.segments[segment].end;
-        // A failed apply precedes the problem in the log, so it takes priority.
+        // An error from applying batches concerns earlier bytes than a bad batch after them, so it takes priority.
         if matches!(before, End::Open) || matches!((&*before, &end), (End::Problem, End::Failed(_))) {
             *before = end;
         }
@@ -105,11 +113,13 @@ impl Chunks {
         let LogRange { snapshot, start, .. } = range;
         let log_start = snapshot.log_start_offset();
         let mut queue = Queue { last_needed: snapshot.segments.len(), ..Queue::default() };
+
         for (segment, info) in snapshot.segments.iter().enumerate() {
             let (proven, offset) = start.entry(snapshot, segment);
             let stats = PartitionStats::default();
             let tracker = OffsetTracker::from(offset);
             queue.segments.push(Applied { proven, tracker, stats, end: End::Open });
+
             let is_covered = segment < start.segment || proven > 0 && proven == info.len;
             if is_covered || is_below(snapshot, segment, log_start) {
                 continue;
@@ -120,6 +130,7 @@ impl Chunks {
                 queue.chunks.push(Chunk { segment, number, from, until });
             }
         }
+
         let turns = snapshot.segments.iter().map(|_| AtomicUsize::new(0)).collect();
         Self { queue: Mutex::new(queue), turns, turn: Condvar::new() }
     }
@@ -128,7 +139,7 @@ impl Chunks {
         self.queue.lock()
     }
 
-    /// By segment, the offset after its last batch, if that was scanned and ends with the file.
+    /// For each segment, the offset after its last batch, or `None` unless the scan reached the end of its file.
     pub(super) fn segment_ends(&self, log: &LogListing) -> Vec<Option<Offset>> {
         let end = |(applied, segment): (&Applied, &SegmentInfo)| match applied.end {
             End::Open if applied.proven == segment.len => applied.tracker.end,
@@ -153,7 +164,7 @@ impl Chunks {
 
     /// Records the result of a claimed chunk. True if it was the last of the partition.
     pub(super) fn complete(&self, chunk: Chunk, result: Result<(), Error>) -> bool {
-        // Errors in earlier chunks take priority.
+        // Wait for the turn before recording an error, because an error in an earlier chunk takes priority.
         let mut queue = if result.is_err() { self.await_turn(chunk) } else { self.queue.lock() };
         if let Err(error) = result {
             queue.close(chunk.segment, End::Failed(error));
@@ -178,12 +189,14 @@ impl Chunks {
         let is_early = || self.turns[chunk.segment].load(Ordering::Relaxed) < chunk.number;
         // The previous chunk is usually almost done, so spinning is faster than sleeping.
         (0..POLLS).take_while(|_| is_early()).for_each(|_| std::hint::spin_loop());
+
         if is_early() {
             let begun = Instant::now();
             while is_early() && begun.elapsed() < YIELDING {
                 std::thread::yield_now();
             }
         }
+
         let mut queue = self.queue.lock();
         self.turn.wait_while(&mut queue, |queue| is_early() && !queue.is_over(chunk.segment));
         queue
@@ -198,7 +211,8 @@ impl Chunks {
 
 /// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
 ///
-/// A worker that returns forgets it. `thread::panicking` would also hold for a load in a destructor during another panic.
+/// A worker that returns normally must `forget` this guard. Testing `thread::panicking` in `drop` would not do: it is also
+/// true for a load that runs in a destructor during another panic.
 pub(super) struct CloseOnPanic<'a> {
     pub(super) chunks: &'a Chunks,
     pub(super) segment: usize,
@@ -211,21 +225,23 @@ impl Drop for CloseOnPanic<'_> {
     }
 }
 
-/// Where the chunks of a segment begin, the first at `from`.
+/// The positions at which the chunks of a segment begin. The first is `from`, and the others come from its offset index.
 fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u64> {
     let mut boundaries = vec![from];
     let chunk_bytes = context.chunk_bytes as u64;
-    // Direct I/O reads a segment sequentially.
+    // Splitting only helps several threads, and direct I/O reads a segment sequentially.
     let is_whole = context.io == IoUsed::Uring || context.threads == 1;
     if is_whole || segment.len - from < 2 * chunk_bytes || !segment.has_index {
         return boundaries;
     }
+
     // An index that cannot be read gives no hints.
     let path = segment.path.with_extension("index");
     let index =
         StoredIndex::read_prefix::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
     let Ok(index) = index else { return boundaries };
-    // About 16 entries for each chunk are enough. An entry is a relative offset and a position.
+
+    // Looking at about 16 entries for each chunk is enough. An entry is a relative offset and a position, of four bytes each.
     let entries = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
     let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
     for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {

@@ -1,4 +1,4 @@
-//! The settings and counters that all partitions of a load share.
+//! The settings and counters that all partitions of a load share, and the decisions that depend only on those.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +14,9 @@ use crate::pieces::Threads;
 
 /// Maximum segments of a partition that stay mapped.
 const MAPPED_SEGMENTS_MAX: usize = 256;
-/// The same for a whole load. Linux allows a process 65,530 mappings by default.
+/// Maximum segments of a whole load that stay mapped. Linux allows a process 65,530 mappings by default.
 const MAPPED_TOTAL_MAX: usize = 30_000;
-/// With this many equal partitions for each thread, the threads share one only briefly, at the end of the load.
+/// If each thread has this many equal partitions, threads share a partition only briefly, at the end of the load.
 const PARTITIONS_PER_THREAD_MIN: u64 = 4;
 
 /// State shared by all partitions of a load.
@@ -29,11 +29,11 @@ pub(crate) struct Context<'a> {
     pub(crate) hasher: &'a Arc<IdHasher>,
     /// Threads that may work on one partition.
     pub(crate) threads: usize,
-    /// Segments of all partitions.
+    /// The number of segments in all partitions.
     pub(crate) segments: usize,
-    /// Their total size.
+    /// The total size of those segments.
     pub(crate) bytes: u64,
-    /// Bytes that are scanned before they are applied.
+    /// The bytes that a thread scans before it applies their records to the map.
     pub(crate) chunk_bytes: usize,
     pub(crate) budget: &'a Budget,
     pub(crate) cancel: &'a Cancel,
@@ -50,7 +50,8 @@ impl Context<'_> {
             && self.segments <= MAPPED_TOTAL_MAX
     }
 
-    /// Whether several threads will spend much of the load on one partition. They join it only when all others have started.
+    /// Whether a partition is so large that several threads will work on it for much of the load. Other threads join a
+    /// partition only once all partitions have been started.
     pub(crate) fn is_shared(&self, log: &LogListing) -> bool {
         self.threads > 1 && log.bytes() > self.bytes / self.threads as u64 / PARTITIONS_PER_THREAD_MIN
     }

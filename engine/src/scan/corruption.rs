@@ -1,4 +1,8 @@
-//! Handling of corrupt ranges: tolerate a torn tail, refuse the partition, or skip the range.
+//! Decides what the slow path does with a batch that it cannot use. There are three outcomes:
+//!
+//! - A *torn tail*, which is an unfinished append at the end of the log, is tolerated and reported.
+//! - Any other damage refuses the partition, with an error that also predicts what a broker would do with it.
+//! - A lenient load instead skips to the next intact batch.
 
 use super::error::ScanError;
 use super::intact_batches::Inspection;
@@ -22,6 +26,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         let ScanError::Corrupt(reason @ (Reason::Frame(_) | Reason::Crc(_))) = &problem.fault else {
             return Ok(None);
         };
+
+        // A crash can tear only the end of the last segment, above the offset up to which the log was synced.
         let recovery = self.snapshot.recovery;
         let is_above_recovery_point = match recovery.recovery_point {
             RecoveryPoint::Absent => true,
@@ -32,11 +38,15 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         if recovery.clean_shutdown || index + 1 != self.snapshot.segments.len() || !is_above_recovery_point {
             return Ok(None);
         }
+
+        // A batch with a correct CRC was written completely, so it was damaged later.
         let whole = inspection.check_ignoring_magic(reader, problem.position)?;
-        // With the budget exhausted nothing is proven, so the tail is not tolerated.
+        // If the search budget is used up, that check proved nothing, and the tail is not tolerated either.
         if whole.is_some() || inspection.budget == 0 {
             return Ok(None);
         }
+
+        // An intact batch further on shows that the log continued after the damage.
         let is_stopped = || self.context.is_stopped();
         let survivor = inspection.survivor(reader, problem.position + 1, &is_stopped)?;
         Ok((survivor == Survivor::None).then(|| Tail {
@@ -48,6 +58,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         }))
     }
 
+    /// The error that refuses the partition for a problem in segment number `index`.
     pub(crate) fn refusal(&self, reader: &SegmentReader, index: usize, problem: Problem) -> Error {
         let Problem { fault, offset, position, record_name, .. } = problem;
         let path = reader.path().to_path_buf();
@@ -80,8 +91,9 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         let segment = &self.snapshot.segments[index];
         let later = &self.snapshot.segments[index + 1..];
         let point = recovery.recovery_point.as_broker();
-        // Recovery of the log begins with the segment that holds the recovery point. A segment without index is
-        // recovered by itself in any case, and what follows it stays.
+
+        // A broker recovers the log from the segment that holds the recovery point on. It also recovers any segment that
+        // has no index, but then keeps the later segments.
         let is_log_recovered =
             !recovery.clean_shutdown && later.first().is_none_or(|next| next.base_offset > point);
         if !is_log_recovered && segment.has_index {
@@ -92,6 +104,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 _ => BrokerView::Serves,
             });
         }
+
+        // Recovery truncates the segment at the first batch that it finds invalid.
         let whole = Inspection::new(reader.len()).check_ignoring_magic(reader, position)?;
         let is_truncated = match reason {
             // Kafka reads a magic below 2 as a legacy message, with a different CRC, and a magic above 2 as 2.
@@ -107,6 +121,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 later_bytes: later.iter().map(|segment| segment.len).sum(),
             });
         }
+
+        // Recovery accepts the batch. It then depends on whether the offset index can store the batch's offset.
         let relative = whole.map(|whole| whole.last_offset.saturating_sub(segment.base_offset.0));
         Ok(match relative {
             Some(..0) => BrokerView::RefusesToLoad,
@@ -123,9 +139,10 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         problem: &Problem,
     ) -> Result<(), Error> {
         let len = reader.len();
-        // Charge the failed CRC check too. Otherwise batches that each claim the rest of the file would take quadratic
-        // time.
+        // Charge the failed CRC check to the search budget too. Otherwise batches that each claim the rest of the file would
+        // take quadratic time.
         let has_budget = inspection.spend(problem.size.unwrap_or(0));
+
         let end = problem.size.map(|size| problem.position + size);
         let resume_at = match end {
             _ if !has_budget => len,
@@ -142,6 +159,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 }
             }
         };
+
         self.scan.stats.skipped.bytes += resume_at - problem.position;
         self.meter.add(resume_at - problem.position, 0);
         self.scan.record_skip(reader.path(), problem.offset, problem.position, problem.fault.to_string());

@@ -1,4 +1,7 @@
-//! Scanning segments by direct I/O. Each block is valid until the next is read.
+//! Scans segments by direct I/O through io_uring, which is the fastest way to read a log that is not in the page cache.
+//!
+//! A segment is read in *blocks*, several of which are in flight while the current one is scanned. A block's bytes are
+//! valid only until the next block is taken.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +19,7 @@ const DEPTH: usize = 4;
 const BLOCK_BYTES_MIN: usize = 4 << 10;
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
-/// One worker's reads: of its current segment and, near the end, of its next, which may be in another partition.
+/// One worker's reads. Near the end of its current segment it also reads the next, which may be in another partition.
 #[derive(Debug)]
 pub(crate) struct Direct {
     chunk_bytes: usize,
@@ -39,7 +42,7 @@ impl Direct {
         self.queued.is_none() && self.reader.as_ref().is_none_or(DirectReader::is_all_requested)
     }
 
-    /// Queues the segment that is likely to be next. An error recurs, and is reported, when that segment begins.
+    /// Queues the segment that is likely to be next. An error is ignored here: it recurs when that segment begins.
     pub(crate) fn queue(&mut self, storage: &dyn Storage, segment: &SegmentInfo) {
         self.queued = self.push(storage, segment).ok().map(|file| (segment.path.clone(), file));
     }
@@ -62,12 +65,14 @@ impl Direct {
         Ok(())
     }
 
+    /// Opens a segment and adds it to the reader's queue. Returns its file number.
     fn push(&mut self, storage: &dyn Storage, segment: &SegmentInfo) -> Result<usize, Error> {
         let path = &segment.path;
         let direct = storage.open_direct(path).map_err(|source| match source.kind() {
             io::ErrorKind::Unsupported => unavailable(Some(path), source),
             _ => Error::io("open", path)(source),
         })?;
+
         let reader = match &mut self.reader {
             Some(reader) => reader,
             none => {
@@ -101,6 +106,7 @@ impl Direct {
         until: u64,
     ) -> Result<(u64, Stop), ReadError> {
         loop {
+            // The bytes at the end of this block that the next one must start with: the first part of a batch.
             let mut keep = 0;
             if let Some(Block { position, bytes, last, .. }) = self.block() {
                 let end = position + bytes.len() as u64;
@@ -110,6 +116,7 @@ impl Direct {
                     let boundary = (until.min(end) - position) as usize;
                     let (stopped, stop) = scan.run(segment, Window::exact(bytes, position), at, boundary);
                     match stop {
+                        // The caller must apply the candidates before the next block replaces their bytes.
                         Stop::NeedsBytes if stopped > at => {
                             return Ok((position + stopped as u64, Stop::Full));
                         }
@@ -119,6 +126,7 @@ impl Direct {
                     }
                 }
             }
+
             let Some(reader) = &mut self.reader else { return Ok((from, Stop::Problem)) };
             if reader.next(keep)?.is_none() {
                 return Ok((from, Stop::Problem));
@@ -126,7 +134,7 @@ impl Direct {
         }
     }
 
-    /// Ends the current segment and discards its unread part.
+    /// Ends the current segment. If it was not read to its end, drops the reader to cancel the reads in flight.
     pub(crate) fn end(&mut self) {
         let is_whole = self.block().is_some_and(|block| block.last);
         if self.file.take().is_some() && !is_whole {

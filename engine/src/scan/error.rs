@@ -1,4 +1,4 @@
-//! The reason for rejecting a batch or record.
+//! The reason why a scan rejects a batch or record. The slow path adds the file and position to make an `Error` of it.
 
 use crate::error::Reason;
 

@@ -1,4 +1,6 @@
-//! Searching a damaged segment for valid batches.
+//! Searches a damaged segment for intact batches, called *survivors*.
+//!
+//! A survivor after the damage proves that it is not a torn tail, and it is where a lenient load continues.
 
 use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
 use crate::error::Error;
@@ -7,6 +9,7 @@ use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, searc
 
 /// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.
 pub(crate) struct Inspection {
+    /// The bytes that may still be checksummed.
     pub(crate) budget: u64,
     /// The start and result of the last search.
     found: Option<(u64, Survivor)>,
@@ -17,7 +20,7 @@ impl Inspection {
         Self { budget: search_budget(len), found: None }
     }
 
-    /// Takes bytes off the budget; false if there are not enough left.
+    /// Takes bytes off the budget. Returns `false` if there are not enough left.
     pub(crate) fn spend(&mut self, bytes: u64) -> bool {
         let left = self.budget.checked_sub(bytes);
         self.budget = left.unwrap_or(0);
@@ -36,6 +39,7 @@ impl Inspection {
             Some((begun, Survivor::None)) if begun <= from => return Ok(Survivor::None),
             _ => {}
         }
+
         let survivor = find_survivor(reader.file(), from, reader.len(), &mut self.budget, is_stopped)
             .map_err(Error::io("read", reader.path()))?;
         self.found = Some((from, survivor));
@@ -56,11 +60,13 @@ impl Inspection {
         let Some(left) = reader.len().checked_sub(position).filter(|_| read == prefix.len()) else {
             return Ok(None);
         };
+
         let int = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
         let size = LOG_OVERHEAD as u64 + int(8).max(0) as u64;
         if size < HEADER_LEN as u64 || size > left || !self.spend(size) {
             return Ok(None);
         }
+
         let crc_start = position + crate::batch::CRC_START as u64;
         let computed = crc_of_range(reader.file(), crc_start, position + size).map_err(io)?;
         let base = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));

@@ -1,4 +1,6 @@
-//! Choosing the I/O mode of a load.
+//! Chooses how a load reads its segments: mapped, with positioned reads, or by direct I/O.
+//!
+//! Mappings are fastest for cached files and direct I/O for uncached ones, so the choice starts from a sample of the page cache.
 
 use std::io;
 use std::path::Path;
@@ -55,7 +57,8 @@ impl IoUsed {
 /// Maximum pages and files to sample.
 const SAMPLES_MAX: usize = 256;
 const FILES_MAX: usize = 64;
-/// Sampling a file takes as long as scanning a small segment. So beyond this many, each needs so many bytes of log.
+/// Sampling a file takes as long as scanning a small segment. So a small log gets only `FILES_MIN` sampled files, and a
+/// larger one gets a file for every `BYTES_PER_SAMPLED_FILE`.
 const FILES_MIN: usize = 6;
 const BYTES_PER_SAMPLED_FILE: u64 = 1 << 20;
 /// Mapping and unmapping a file, or opening it for direct I/O, costs about as much as copying this many of its bytes.
@@ -63,7 +66,8 @@ const MAPPING_COST_BYTES: u64 = 64 << 10;
 /// With fewer segments, that cost is too small to matter.
 const MANY_SEGMENTS: usize = 64;
 
-/// The files to sample, evenly spread and including the first and last, and the number of pages per file. `bytes` is the size of all.
+/// Returns the indexes of the files to sample, and the number of pages to sample in each. The files are evenly spread, and
+/// include the first and the last. `bytes` is the total size of all files.
 pub(crate) fn samples(files: usize, bytes: u64) -> (impl Iterator<Item = usize>, usize) {
     let affordable = usize::try_from(bytes / BYTES_PER_SAMPLED_FILE).unwrap_or(usize::MAX);
     let looked = files.min(affordable.clamp(FILES_MIN, FILES_MAX));
@@ -76,7 +80,7 @@ pub(crate) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: u
     storage.open(path).map_or(Cache::Mixed, |file| file.cached(len, samples))
 }
 
-/// Whether positioned reads of segments, which have `bytes` in all, are faster than mappings and direct I/O.
+/// Whether the segments, of `bytes` in total, are so many and so small that positioned reads beat mappings and direct I/O.
 pub(crate) fn are_small(segments: usize, bytes: u64) -> bool {
     segments >= MANY_SEGMENTS && bytes < segments as u64 * MAPPING_COST_BYTES
 }

@@ -1,4 +1,8 @@
 //! The interface through which a scan fills the map of one kind of log.
+//!
+//! Each thread reads a chunk into *candidates*: the records that may be the newest of their keys. It then hands them to the
+//! partition's [`MapBuilder`], which all threads share. A record's *address*, its byte position in the concatenated segments,
+//! tells which of two records is newer, so the order of the chunks does not matter.
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -11,7 +15,7 @@ use crate::log::LogListing;
 
 /// The part of a log that some candidates come from.
 pub(crate) struct Scanned<'a> {
-    /// The bytes that they refer to.
+    /// The log bytes that the candidates refer to.
     pub(crate) window: &'a [u8],
     /// The addresses of the batches.
     pub(crate) addresses: Range<u64>,
@@ -21,9 +25,11 @@ pub(crate) struct Scanned<'a> {
 
 /// A partition's map while it loads. Any thread may apply any part of the log, in any order.
 pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
+    /// What a thread collects from a chunk.
     type Candidates: Candidates;
+    /// The finished map.
     type Built;
-    /// What it must know about the partition besides its bytes.
+    /// What the builder must know about the partition besides its bytes.
     type Input: Debug + Sync;
 
     /// Whether the map refers to the log, so that its segments must stay mapped.
@@ -31,7 +37,7 @@ pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
         false
     }
 
-    /// An empty map. It replaces any earlier one in the memory budget.
+    /// Creates an empty map. It takes over the memory charge of any earlier map of the partition.
     fn new(partition: &PartitionContext<'_>, input: &Self::Input) -> Result<Self, Error>;
 
     /// Applies candidates, and updates the partition's memory use and key count.

@@ -1,4 +1,7 @@
 //! The memory mappings of a partition's segments during its load.
+//!
+//! If the mappings are kept for the whole load, the index can compare a key with an older record in the log, and needs no copy
+//! of it. The index knows that record by its *address*: its byte position in the concatenated segments.
 
 use std::sync::OnceLock;
 
@@ -7,9 +10,10 @@ use crate::io::{Region, Storage};
 use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::segment::{Access, SegmentReader};
 
-/// For an open file whose own buffer is not used, and so not allocated.
+/// Opens a segment reader without allocating its buffer, for callers that use only its file.
 pub(super) const UNBUFFERED: Access = Access::Positioned { buffer_bytes: 0 };
 
+/// The distance between the addresses in [`Mappings::strides`].
 const STRIDE: u64 = 1 << 20;
 
 /// A partition's segments, each mapped on first use.
@@ -18,9 +22,10 @@ pub(crate) struct Mappings<'a> {
     storage: &'a dyn Storage,
     snapshot: &'a LogListing,
     addresses: &'a Addresses,
-    /// Empty unless keys are compared in the log.
+    /// The mapping of each segment. The list is empty if the mappings are not kept.
     kept: Vec<OnceLock<Region>>,
-    /// The rest of the segment from every multiple of [`STRIDE`], to resolve most addresses without a search.
+    /// For each multiple of [`STRIDE`], the bytes from that address to the end of its segment. This resolves most addresses
+    /// without a search for their segment.
     strides: Vec<OnceLock<Region>>,
 }
 
@@ -55,9 +60,11 @@ impl<'a> Mappings<'a> {
         if let Some(region) = kept.and_then(OnceLock::get) {
             return Ok((open(UNBUFFERED)?, region.clone()));
         }
+
         let reader = open(Access::Mapped)?;
         let region = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
         let region = kept.map_or_else(|| region.clone(), |kept| kept.get_or_init(|| region.clone()).clone());
+
         let start = self.addresses.start(number);
         for stride in start.div_ceil(STRIDE)..(start + region.len() as u64).div_ceil(STRIDE) {
             let Some(slot) = self.strides.get(stride as usize) else { break };

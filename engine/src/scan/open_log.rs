@@ -1,4 +1,7 @@
-//! Loading from the segments of an open [`Log`], which stay readable through compaction.
+//! Lets a load read a [`Log`] that this process has open, while appends and compaction continue.
+//!
+//! The load sees the segments and sizes of one moment. They are *pinned*: their files stay open, so they remain readable
+//! even after compaction has replaced them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,6 +31,7 @@ impl OpenLog {
             .pinned_segments()
             .partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
         let segments = view.pinned_segments()[..count].to_vec();
+
         let infos = segments.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),
             path: segment.path(SegmentFileKind::Log),
@@ -42,6 +46,7 @@ impl OpenLog {
             // An open log was recovered, so it has no torn tail.
             recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
         };
+
         Self {
             files: PinnedFiles { storage: log.storage(), segments },
             version: view.version(),
@@ -50,12 +55,12 @@ impl OpenLog {
         }
     }
 
-    /// The whole of the pinned segments.
+    /// The listing of the pinned segments at their full sizes.
     pub(crate) fn whole(&self) -> &LogListing {
         &self.snapshot
     }
 
-    /// The batches to load.
+    /// The listing of the batches to load: the last segment is shortened to end below `until`.
     pub(crate) fn wanted(&self) -> Result<LogListing, Error> {
         let mut snapshot = self.snapshot.clone();
         if let Some((info, segment)) = snapshot.segments.last_mut().zip(self.files.segments.last())
@@ -98,6 +103,7 @@ impl Storage for PinnedFiles {
     }
 }
 
+/// A segment's open file, shared with its log.
 #[derive(Debug)]
 struct SharedFile(Arc<dyn StorageFile>);
 

@@ -1,4 +1,6 @@
-//! The input and the counters of one partition's scan.
+//! The input and the counters of one partition's scan, which its map builder also sees.
+//!
+//! The counters let the builder estimate the final number of keys, so that it can grow its table once instead of many times.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -33,7 +35,7 @@ pub(crate) struct PartitionContext<'a> {
     pub(crate) charge: Charge<'a>,
     /// Keys in the map so far.
     pub(crate) keys: AtomicUsize,
-    /// Bytes reported as progress.
+    /// The bytes that have been scanned and reported as progress.
     pub(crate) walked: AtomicU64,
     /// Samples of the bytes scanned and the keys found.
     pub(crate) key_counts: Mutex<Vec<(u64, usize)>>,
@@ -55,16 +57,20 @@ impl<'a> PartitionContext<'a> {
         }
     }
 
-    /// Estimates the final number of keys from their growth so far.
+    /// Estimates the final number of keys from their growth so far, given the current number. Returns 0 if it cannot.
     pub(crate) fn expected_keys(&self, keys: usize) -> usize {
         let walked = self.walked.load(Ordering::Relaxed);
-        // With several records per key, doubling costs little next to the scan, and a guess is usually too high.
+        // If there are several records per key, doubling the table costs little next to the scan, and an estimate is usually
+        // too high.
         if walked / 512 > keys as u64 {
             return 0;
         }
+
         let half = self.key_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
         let Some((half_at, half_keys)) = half.filter(|(at, _)| *at > 0) else { return 0 };
-        // If keys repeat, the second half added fewer than the first. Extrapolate that decline.
+
+        // Compare the two halves of the bytes so far. If keys repeat, the second half added fewer new ones. Assume that
+        // each further period of that length declines by the same factor, and sum the geometric series.
         let first = half_keys as f64;
         let second = keys.saturating_sub(half_keys) as f64;
         let decline = (second / first.max(1.0)).min(1.0);
@@ -75,6 +81,7 @@ impl<'a> PartitionContext<'a> {
         } else {
             second * periods
         };
+
         // The start of a log may be atypical, so the estimate is capped.
         keys.saturating_add(more as usize).min(keys.saturating_mul(GROWTH_MAX))
     }

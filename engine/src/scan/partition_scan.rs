@@ -1,9 +1,11 @@
 //! Loading one partition on any number of threads.
 //!
-//! A segment is split into chunks at entries of its offset index, which are only hints. A chunk is scanned
-//! speculatively, and applied only once the previous chunk is known to end exactly at its start. Otherwise it is
-//! scanned again from the true boundary. Segments can be applied in any order, since addresses decide which record is
-//! newest.
+//! A segment is split into *chunks* at entries of its offset index, which are only hints. Each thread scans a chunk
+//! speculatively into a list of records. It *applies* them to the partition's map only once the previous chunk is known to
+//! end exactly at this one's start. Otherwise it scans again from the true boundary.
+//!
+//! Segments can be applied in any order, because the map keeps the record with the highest *address*: its byte position
+//! in the concatenated segments.
 //!
 //! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
 
@@ -32,7 +34,8 @@ use crate::types::Offset;
 
 /// Scans a partition on this thread, and returns what `publish` makes of the result.
 ///
-/// These are the three steps of every scan. The scheduler takes them itself only so that other threads can join the second.
+/// Every scan takes the three steps here: `new`, `work` and `finish`. The replay's scheduler calls them itself, so that
+/// other threads can join in the work.
 ///
 /// # Errors
 /// The reason for refusing the partition, or the error of `publish`.
@@ -57,9 +60,11 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     if context.threads == 1 {
         return scan_partition::<B, _>(range, input, context, Ok);
     }
+
     let scan_on_all_threads = || {
         let scan = PartitionScan::<B>::new(range, input, context)?;
-        // A thread that helps with a table must not start its own loop from there, so all start theirs first.
+        // A thread that helps to grow a table runs the pool's pending tasks, and must not find its own scan loop among
+        // them. So all threads start their loops before any begins to work.
         let all_running = Barrier::new(context.threads);
         rayon::broadcast(|_| {
             all_running.wait();
@@ -67,6 +72,7 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
         });
         scan.finish(Ok)
     };
+
     let mut finished = None;
     let work = Box::new(|| finished = Some(scan_on_all_threads()));
     if let Err(error) = run_on_pool(context.threads, work, &mut || {}) {
@@ -82,10 +88,10 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
 pub(crate) struct PartitionScan<'a, B: MapBuilder> {
     partition: PartitionContext<'a>,
     input: &'a B::Input,
-    /// Taken out at the end.
+    /// The map that is being filled. It is taken out when the scan ends.
     builder: RwLock<Option<B>>,
     log_start: Offset,
-    /// Active workers. A single one updates the table without atomics.
+    /// The number of active workers. A worker that is alone updates the table without atomics.
     workers: AtomicUsize,
     chunks: Chunks,
     open: Duration,
@@ -99,7 +105,7 @@ pub(crate) struct Finished<T> {
     pub(crate) built: T,
     pub(crate) stats: PartitionStats,
     pub(crate) last_batch_end: Option<Offset>,
-    /// By segment, the offset after its last batch, if the parallel scan has reached its end.
+    /// For each segment, the offset after its last batch, if the parallel scan reached its end.
     pub(crate) segment_ends: Vec<Option<Offset>>,
 }
 
@@ -136,7 +142,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         self.partition.keys.load(Ordering::Relaxed)
     }
 
-    /// Replaces that count, which includes deleted keys, with that of the published map.
+    /// Replaces the count of [`keys`](Self::keys), which includes deleted keys, with the count of the published map.
     pub(crate) fn set_keys(&self, keys: usize) {
         self.partition.keys.store(keys, Ordering::Relaxed);
     }
@@ -146,7 +152,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         &self.partition.mappings
     }
 
-    /// Processes chunks until none is left. True if this worker completed the last and must call
+    /// Processes chunks until none is left. Returns `true` if this worker completed the last chunk and must call
     /// [`finish`](Self::finish).
     pub(crate) fn work(&self, worker: &mut Worker<'_, B::Candidates>) -> bool {
         self.work_before(worker, &mut |_| {})
@@ -161,6 +167,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     ) -> bool {
         self.workers.fetch_add(1, Ordering::AcqRel);
         let mut is_last = self.chunks.claim_if_empty();
+
         let mut ahead = None;
         let mut source = None;
         while let Some(chunk) = ahead.take().or_else(|| self.chunks.take()) {
@@ -170,14 +177,17 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             worker.direct.end();
             is_last |= self.chunks.complete(chunk, result);
         }
+
         drop(source);
         worker.leave();
         self.workers.fetch_sub(1, Ordering::AcqRel);
         is_last
     }
 
-    /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight. `open` is the
-    /// segment of the worker's last chunk, with its number.
+    /// Scans and applies one chunk, in one or more steps.
+    ///
+    /// `open` keeps the segment of the worker's last chunk open, with its number. With io_uring, the worker claims its next
+    /// chunk early to keep reads in flight, and stores it in `ahead`.
     fn chunk(
         &self,
         chunk: Chunk,
@@ -190,6 +200,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         if self.chunks.lock().is_over(chunk.segment) {
             return Ok(());
         }
+
         let partition = snapshot.topic_partition.partition;
         let _span = trace_span!(target: "redrive::replay::scan", "chunk", partition, segment = chunk.segment, number = chunk.number).entered();
         let segment_context = SegmentContext::new(snapshot, addresses, chunk.segment, self.log_start);
@@ -198,8 +209,9 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             None => Source::open(context, &self.partition.mappings, snapshot, chunk.segment, worker)?,
         };
         let source = &mut open.insert((chunk.segment, source)).1;
+
         let mut from = chunk.from;
-        // The first chunk starts with a batch. Every other boundary must be verified.
+        // A segment's first chunk starts with a batch. Any other start is only a hint until the previous chunk proves it.
         let mut is_proven = chunk.number == 0;
         worker.scan.tracker = OffsetTracker::from(start.entry(snapshot, chunk.segment).1);
         while from < chunk.until || !is_proven {
@@ -214,16 +226,19 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                     _ => {}
                 }
             }
+
             let begun = Instant::now();
             let is_alone = self.workers.load(Ordering::Acquire) == 1;
             let (window, end, stop) = trace_span!(target: "redrive::replay::scan", "scan")
                 .in_scope(|| source.scan(&segment_context, worker, from, chunk.until, is_alone))?;
             add_nanos(&self.scan_nanos, begun);
 
+            // In this chunk's turn, check that it continues the previous one, in bytes and in offsets.
             let mut queue = self.chunks.await_turn(chunk);
             if queue.is_over(chunk.segment) {
                 return Ok(());
             }
+
             let segment = &mut queue.segments[chunk.segment];
             if !is_proven && segment.proven != from {
                 // The index entry was wrong. Scan again from the end of the previous batch.
@@ -238,6 +253,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 queue.close(chunk.segment, End::Problem);
                 return Ok(());
             }
+
             is_proven = true;
             worker.scan.tracker = segment.tracker;
             segment.stats.add(&worker.scan.stats);
@@ -251,6 +267,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             }
             drop(queue);
 
+            // Apply the records without the lock, concurrently with other chunks.
             let begun = Instant::now();
             if let Some(builder) = &*self.builder.read() {
                 let scanned = Scanned {
@@ -262,6 +279,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                     .in_scope(|| builder.apply(&self.partition, &mut worker.scan.found, scanned))?;
             }
             add_nanos(&self.index_nanos, begun);
+
             let walked = self.partition.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
             self.partition.key_counts.lock().push((walked, self.keys()));
             context.totals.add(end - from, worker.scan.stats.records);
@@ -270,6 +288,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             }
             from = end;
         }
+
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
     }
 
@@ -292,7 +311,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         published
     }
 
-    /// Combines the results of the segments.
+    /// Joins the results of the segments, and finishes the map.
     fn combine(&self) -> Result<Finished<B::Built>, Error> {
         let begun = Instant::now();
         let PartitionContext { snapshot, context, .. } = self.partition;
@@ -322,11 +341,13 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 broker: BrokerView::DropsLog,
             })))
         });
+
         let result = result.map(|SlowPath { builder, scan, log_start, .. }| (builder, scan, log_start));
         // Skipped and unread bytes count as progress too.
         context.totals.add(snapshot.bytes().saturating_sub(self.partition.walked.load(Ordering::Relaxed)), 0);
         let (builder, scan, log_start) = result?;
         let built = builder.finish(&self.partition)?;
+
         let mut stats = scan.stats;
         stats.log_start_offset = log_start;
         stats.log_end_offset = scan.tracker.expected;
@@ -347,6 +368,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let segments = std::mem::take(&mut self.chunks.lock().segments);
         let Some(builder) = self.builder.write().take() else { return Err(Error::Cancelled) };
         let mut slow_path = self.slow_path(builder, self.log_start);
+
         for (number, segment) in segments.into_iter().enumerate() {
             let info = &snapshot.segments[number];
             if is_below(snapshot, number, self.log_start) {
@@ -357,6 +379,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 slow_path.scan.stats.bytes += info.len;
                 continue;
             }
+
             let (_, first_offset) = start.entry(snapshot, number);
             let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
             // The first failure in log order is reported, including cancellation.
@@ -369,6 +392,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 }
                 _ => {}
             }
+
+            // The segment has a bad batch, or overlaps the previous segment. The slow path finds out what is wrong.
             if context.rules.lenient {
                 // Skipping depends on all earlier batches, so restart on the slow path.
                 drop(slow_path);
@@ -381,11 +406,12 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 slow_path.segment(number, 0)?;
             }
             if number + 1 < snapshot.segments.len() {
-                // The problem vanished on the second read, but the later segments were not scanned.
+                // The slow path found no problem on this second read. The later segments may not have been scanned.
                 drop(slow_path);
                 return self.rescan(self.log_start);
             }
         }
+
         slow_path.apply()?;
         Ok(slow_path)
     }
@@ -396,6 +422,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let builder = B::new(&self.partition, self.input)?;
         context.totals.take_back(self.partition.walked.swap(0, Ordering::Relaxed));
         let mut slow_path = self.slow_path(builder, log_start);
+
         for number in 0..snapshot.segments.len() {
             if is_below(snapshot, number, log_start) {
                 slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
@@ -409,10 +436,12 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 slow_path.segment(number, position)?;
             }
         }
+
         slow_path.apply()?;
         Ok(slow_path)
     }
 
+    /// A slow path that fills `builder`, with the statistics and offsets of the scan's starting point.
     fn slow_path(&self, builder: B, log_start: Offset) -> SlowPath<'_, B> {
         let partition = &self.partition;
         let PartitionContext { snapshot, context, start, .. } = *partition;
@@ -420,7 +449,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let mut scan = Scan::sequential(&context.rules, context.hasher, first);
         scan.stats.add(&start.stats);
         scan.tracker.end = start.last_batch_end;
-        // The slow path takes no samples, and the earlier ones say nothing about a second pass.
+        // The slow path takes no samples of the key count, and the earlier samples would mislead a second pass.
         partition.key_counts.lock().clear();
         let meter = Meter::new(context.totals, &partition.walked);
         SlowPath { snapshot, context, partition, builder, scan, unapplied: None, log_start, meter }

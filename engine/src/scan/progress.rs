@@ -24,7 +24,7 @@ impl Cancel {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// The flag itself, for signal handlers that can only set one.
+    /// The flag itself, for signal handlers that can only set an atomic boolean.
     pub fn flag(&self) -> Arc<AtomicBool> {
         self.0.clone()
     }

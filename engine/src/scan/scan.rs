@@ -1,4 +1,8 @@
-//! Scans the batches of a segment into candidates: the records that may be the newest of their keys.
+//! Scans the batches of a segment into *candidates*: the records that may be the newest of their keys.
+//!
+//! [`Scan::run`] works through a *window*, a range of the segment that is in memory. It offers the batches to the fast path
+//! of the kind of log, and itself reads those that the fast path declines, one at a time. It checks their framing, CRC and
+//! offsets. Keys and values are left to the kind's [`Candidates`].
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -34,7 +38,7 @@ impl ScanConfig {
 pub(crate) struct SegmentContext<'a> {
     pub(crate) path: &'a Path,
     pub(crate) base_offset: Offset,
-    /// Address of its first byte.
+    /// The address of the segment's first byte: its position in the concatenated segments.
     pub(crate) address: u64,
     /// Its size in bytes.
     pub(crate) len: u64,
@@ -61,14 +65,14 @@ impl<'a> SegmentContext<'a> {
 
 /// Bytes that a buffered [`Window`] has before the first batch to scan, unless the segment starts there.
 pub(crate) const WINDOW_LEAD: usize = 16;
-/// Arbitrary bytes that a buffered [`Window`] has after those of the segment. Like the lead, they only save a fast path a
-/// copy: a window of a mapping or of direct I/O may have neither.
+/// Arbitrary bytes that a buffered [`Window`] has after the segment's bytes. Like [`WINDOW_LEAD`], they only save the fast
+/// path a copy. A window of a mapping or of direct I/O may have neither.
 pub(crate) const WINDOW_SLACK: usize = 80 << 10;
 
 /// Bytes of a segment in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window<'a> {
-    /// Those after the first `len` are arbitrary. A fast path may load them, but its result must not depend on them.
+    /// The bytes after the first `len` are arbitrary. A fast path may load them, but its result must not depend on them.
     pub(crate) bytes: &'a [u8],
     pub(crate) len: usize,
     /// The position of the first byte in the segment.
@@ -104,7 +108,7 @@ impl OffsetTracker {
         Self { first: None, expected, expected_before: Offset(0), end: None }
     }
 
-    /// Takes in a batch that a fast path has accepted, and counts it and the gap before it.
+    /// Advances past a batch that a fast path has accepted, and counts the batch and any gap before it.
     #[inline(always)]
     pub(crate) fn accept(&mut self, frame: &BatchFrame<'_>, stats: &mut PartitionStats) {
         let base = frame.base_offset();
@@ -116,7 +120,7 @@ impl OffsetTracker {
         self.end = Some(self.expected);
     }
 
-    /// Appends a range that was scanned separately. False if the offsets overlap.
+    /// Continues with a range that was scanned separately. Returns `false` if the offsets overlap.
     pub(crate) fn join(&mut self, next: &Self, stats: &mut PartitionStats) -> bool {
         let Some(first) = next.first else { return true };
         if first < self.expected {
@@ -181,6 +185,8 @@ pub(crate) trait Candidates: Debug + Default {
     ) -> FastRead;
 
     /// Reads and counts the records of a batch whose CRC and offsets are valid. After an error, no candidate was added.
+    ///
+    /// `in_window` is the window and the batch's position in it, if the batch was read from a window.
     fn read_batch(
         scan: &mut Scan<'_, Self>,
         batch: &Batch<'_>,
@@ -194,8 +200,8 @@ pub(crate) trait Candidates: Debug + Default {
         None
     }
 
-    /// The most that a thread scans before it applies, if that is less than a chunk. Threads that share a segment take whole
-    /// chunks, because each waits until the previous chunk is scanned.
+    /// The most bytes that a thread scans before it applies the candidates, if that is less than a chunk. Threads that share
+    /// a segment ignore this and take whole chunks, because each must wait until the previous chunk is scanned.
     fn step_bytes(&self) -> usize {
         usize::MAX
     }
@@ -219,6 +225,7 @@ pub(crate) struct Scan<'a, C> {
     pub(crate) hasher: &'a IdHasher,
     /// Whether the scan has seen all earlier batches. Only then can it tolerate a corrupt offset.
     is_sequential: bool,
+    /// The candidates since the last `clear`.
     pub(crate) found: C,
     pub(crate) stats: PartitionStats,
     pub(crate) tracker: OffsetTracker,
@@ -260,8 +267,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
         let mut at = from;
         let mut slow_until = 0;
         while at < until {
-            // A fast path counts gaps from `expected`, and does not know the log start offset. So the slow path takes the first
-            // batch, and those below the log start offset.
+            // A fast path counts gaps from `expected`, and does not know the log start offset. So it cannot take the first
+            // batch, or batches below the log start offset.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
                 match C::read_fast(self, segment, window, at..until) {
@@ -273,6 +280,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
                     FastRead::Declined { until } => slow_until = until,
                 }
             }
+
             match self.next_batch(segment, window.log(), at, window.at + at as u64) {
                 Ok(size) => at += size,
                 Err(stop) => return (at, stop),
@@ -297,6 +305,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         if (rest.len() as u64) < left.min(HEADER_LEN as u64) {
             return Err(Stop::NeedsBytes);
         }
+
         let prefix = FramePrefix::parse(rest, left).map_err(|_| Stop::Problem)?;
         if prefix.magic != 2 {
             return Err(Stop::Problem);
@@ -317,11 +326,12 @@ impl<'a, C: Candidates> Scan<'a, C> {
         in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFailure> {
         let plain = |reason: Reason| (ScanError::Corrupt(reason), None);
-        // The CRC comes first. It does not cover the base offset, but no field of a torn batch can be trusted.
+        // Check the CRC before the offsets. It does not cover the base offset, but no field of a torn batch can be trusted.
         let batch = match frame.verify() {
             Ok(batch) => batch,
             Err(mismatch) => return Err((mismatch.into(), self.first_record_name(frame))),
         };
+
         let base = frame.base_offset();
         let last = frame.last_offset();
         if base < self.tracker.expected {
@@ -343,6 +353,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         self.tracker.expected_before = self.tracker.expected;
         self.tracker.expected = last.next();
         self.tracker.end = Some(self.tracker.expected);
+
         if last < segment.log_start {
             return Ok(());
         }
@@ -350,9 +361,10 @@ impl<'a, C: Candidates> Scan<'a, C> {
             self.stats.empty_batches += 1;
             return Ok(());
         }
+
         let applied = C::read_batch(self, &batch, segment, position, in_window);
         if applied.is_err() {
-            // The batch is refused or skipped whole: its offsets may come again.
+            // The batch is refused or skipped whole, so a later batch may use its offsets.
             (self.tracker, self.stats.gaps, self.stats.gap_offsets) = before;
             self.stats.batches -= 1;
         }
@@ -369,14 +381,15 @@ impl<'a, C: Candidates> Scan<'a, C> {
         mut read: impl FnMut(&mut Self, &Record<'_>) -> Result<(), BatchFailure>,
     ) -> Result<(), BatchFailure> {
         let frame = *batch.frame();
-        // Taken out while records borrow from it.
+        // The records borrow from the decompressor while `read` borrows `self`, so take it out.
         let mut decompressor = std::mem::take(&mut self.decompressor);
         let result = (|| {
             let records = batch.records(&mut decompressor, &self.rules.limits).map_err(|fault| {
                 (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
             })?;
+
             // As in Kafka, one malformed record invalidates its batch, so check the framing of all records first.
-            // The fast check decides nothing if it fails, and then the loop finds the error.
+            // If the fast check `all_spans` fails, the loop decides, and finds the exact error.
             if frame.records_count() > 1 && !all_spans(&frame, records.rest(), |_| {}) {
                 let mut expected = frame.base_offset();
                 for record in records.clone() {
@@ -386,6 +399,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
                     expected = record.offset.next();
                 }
             }
+
             for record in records {
                 let record = record.map_err(|fault| (fault.into(), None))?;
                 check_offset(&record, frame.base_offset(), frame.last_offset())
@@ -405,6 +419,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         result
     }
 
+    /// Counts a record of an unknown version.
     pub(crate) fn note_unknown(&mut self, offset: Offset, kind: UnknownKind) {
         self.stats.unknown_records += 1;
         if self.stats.unknown.len() < PartitionStats::UNKNOWN_KEPT_MAX {
@@ -419,6 +434,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         C::record_name(record.key?).map(<[u8]>::to_vec)
     }
 
+    /// Lists a range that a lenient load skips, unless the list is full.
     pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
         if self.stats.skipped.places.len() < Skipped::PLACES_MAX {
             let path = path.to_path_buf();
@@ -426,8 +442,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
         }
     }
 
-    /// Handles a decreasing offset in a lenient load. If it fits after the batch before the last, the last batch's
-    /// offset (which the CRC does not cover) is taken to be corrupt, and this returns true.
+    /// Handles a decreasing offset in a lenient load. The CRC does not cover a batch's base offset, so the previous batch's
+    /// offset may be the corrupt one. Assumes that, and returns `true`, if `found` fits after the batch before that one.
     pub(crate) fn distrust_last_offset(&mut self, found: Offset) -> bool {
         let is_plausible = found >= self.tracker.expected_before;
         if is_plausible {
@@ -438,6 +454,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
     }
 }
 
+/// Checks that a record's offset is in `expected..=last`.
 fn check_offset(record: &Record<'_>, expected: Offset, last: Offset) -> Result<(), Reason> {
     if record.offset < expected {
         Err(Reason::OffsetGoesBack { expected, found: record.offset })

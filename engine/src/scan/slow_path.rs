@@ -1,6 +1,7 @@
 //! The slow path of a load: single-threaded, one batch at a time, with full diagnostics.
 //!
-//! A partition switches to it at its first problem. `corruption` decides how each problem is handled.
+//! The parallel scan only notices that a batch is bad. The partition then switches to this path, which reads the batch again
+//! and describes the [`Problem`]. `corruption.rs` decides whether to tolerate it, skip it or refuse the partition.
 
 use std::ops::Range;
 
@@ -24,13 +25,13 @@ use crate::types::Offset;
 /// Candidates that are collected before they are applied.
 const CANDIDATES_MAX: Threshold<usize> = Threshold::new(1024, &[2]);
 
-/// The state of one partition's load.
+/// A sequential scan of one partition, with the map that it fills.
 pub(crate) struct SlowPath<'a, B: MapBuilder> {
     pub(crate) snapshot: &'a LogListing,
     pub(crate) context: &'a Context<'a>,
     pub(crate) partition: &'a PartitionContext<'a>,
     pub(crate) builder: B,
-    /// Includes the statistics so far.
+    /// The scanner, with the candidates that are not applied yet and the partition's statistics so far.
     pub(crate) scan: Scan<'a, B::Candidates>,
     /// The addresses that were read or skipped since the candidates were last applied.
     pub(crate) unapplied: Option<Range<u64>>,
@@ -50,16 +51,16 @@ pub(crate) struct Problem {
 }
 
 impl<B: MapBuilder> SlowPath<'_, B> {
-    /// Adopts the fast path's progress in the next segment, which must not overlap the previous one.
+    /// Takes over the parallel scan's progress in the next segment, which must not overlap the previous one.
     pub(crate) fn join(&mut self, base_offset: Offset, tracker: &OffsetTracker, stats: &PartitionStats) {
         self.scan.tracker.expected = base_offset;
-        // Offsets rise here too: a fast scan takes no batch below the base offset of its segment.
+        // The join cannot fail, because the parallel scan accepts no batch below the base offset of its segment.
         let is_joined = self.scan.tracker.join(tracker, &mut self.scan.stats);
         debug_assert!(is_joined, "a batch below the base offset of its segment");
         self.scan.stats.add(stats);
     }
 
-    /// Scans a segment from the start of a batch.
+    /// Scans segment number `index` from the batch at byte `from` to its end.
     pub(crate) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
         let segment = &self.snapshot.segments[index];
         let segment_context =
@@ -97,11 +98,13 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         }
         self.scan.tracker.expected = self.scan.tracker.expected.max(segment.base_offset);
         reader.skip_to(from);
+
         let mut inspection = Inspection::new(segment.len);
         loop {
             if self.context.is_stopped() {
                 return Err(Error::Cancelled);
             }
+
             let position = reader.position();
             let address = segment_context.address + position;
             self.unapplied.get_or_insert(address..address).end = address;
@@ -109,6 +112,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 self.apply()?;
                 self.unapplied = Some(address..address);
             }
+
+            // A valid batch continues the loop. Anything else is a problem.
             let problem = match reader.next()? {
                 Next::End => break,
                 Next::Frame(FrameAt { frame: Frame::Batch(frame), position, size }) => {
@@ -148,6 +153,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                     record_name: None,
                 },
             };
+
             if let Some(tail) = self.tolerable_tail(&mut inspection, &reader, index, &problem)? {
                 self.scan.stats.tail = Some(tail);
                 break;
@@ -157,6 +163,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             }
             self.skip(&mut inspection, &mut reader, &problem)?;
         }
+
         self.scan.stats.bytes += reader.position();
         reader.check_not_shrunk()
     }

@@ -1,4 +1,4 @@
-//! The bytes of a partition's segments during its load.
+//! Supplies the bytes of a segment to a scan, in any of the three I/O modes: mapped, direct or positioned reads.
 
 use std::io::ErrorKind;
 
@@ -40,14 +40,14 @@ impl<'a, C: Candidates> Worker<'a, C> {
     }
 }
 
-/// Where the bytes of a scan are.
+/// Where the bytes that were just scanned are. The candidates may refer to them until they are applied.
 #[derive(Debug)]
 pub(crate) enum Bytes {
     /// A mapped segment.
     Mapped(Region),
     /// The worker's buffer.
     ReadBuffer,
-    /// The worker's block.
+    /// The current block of the worker's direct I/O.
     Direct,
 }
 
@@ -61,7 +61,7 @@ impl Bytes {
     }
 }
 
-/// The bytes of one segment, as a worker gets them.
+/// One open segment, from which a worker scans its chunks.
 #[derive(Debug)]
 pub(crate) struct Source<'a> {
     chunk_bytes: usize,
@@ -88,6 +88,7 @@ impl<'a> Source<'a> {
         } else {
             (SegmentReader::open(context.storage, path, *base_offset, *len, UNBUFFERED)?, None)
         };
+
         let is_direct = context.io == IoUsed::Uring && *len > 0;
         if is_direct {
             worker.direct.begin(context.storage, segment)?;
@@ -107,8 +108,9 @@ impl<'a> Source<'a> {
     ) -> Result<(Bytes, u64, Stop), Error> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
-        // A chunk ends at an index entry, a little after its nominal size. Scanning that rest separately would make the next
-        // chunk wait until this one is applied.
+
+        // A chunk ends at an index entry, a little after its nominal size, so a step may be a quarter longer. Scanning that
+        // rest in a step of its own would make the next chunk wait until this one is applied.
         let step = if is_alone || self.is_direct {
             self.chunk_bytes.min(scan.found.step_bytes())
         } else {
@@ -119,6 +121,7 @@ impl<'a> Source<'a> {
         } else {
             from + step
         };
+
         if let Some(region) = &self.region {
             let (end, stop) = scan.run(segment, Window::exact(region, 0), from as usize, until as usize);
             return Ok((Bytes::Mapped(region.clone()), end as u64, stop));
@@ -136,12 +139,14 @@ impl<'a> Source<'a> {
         // Where the buffer must reach to hold the next batch, if that is known.
         let mut needed = 0;
         loop {
+            // Read to the end of the step, within the segment and one piece, but always enough for the next batch.
             let filled = (until + OVERLAP.min(step / 4))
                 .min(segment.len)
                 .min(end.saturating_add(piece_bytes))
                 .max(needed)
                 .max(end);
-            // The kernel copies faster from the start of a cache line.
+
+            // The kernel copies faster from the start of a cache line, so round down to one.
             let start = end.saturating_sub(WINDOW_LEAD as u64) & !63;
             buffer.begin(start);
             let window = buffer.fill_window(self.reader.file(), (filled - start) as usize);
@@ -149,12 +154,13 @@ impl<'a> Source<'a> {
             if start + (window.len as u64) < filled {
                 return Err(self.reader.shrunk(start + window.len as u64));
             }
+
             let at = (end - start) as usize;
             let boundary = (until.min(filled) - start) as usize;
             let (stopped, stop) = scan.run(segment, window, at, boundary);
             end = start + stopped as u64;
             match stop {
-                // A batch larger than the buffer.
+                // The next batch is larger than the buffer. Read again with space for it.
                 Stop::NeedsBytes if stopped == at => {
                     let left = segment.len - end;
                     let prefix = FramePrefix::parse(&buffer.bytes()[at..], left);
@@ -164,7 +170,8 @@ impl<'a> Source<'a> {
                         return Ok((Bytes::ReadBuffer, end, Stop::Problem));
                     }
                 }
-                // The batch at the end of the buffer begins the next one.
+                // The last batch is only partly in the buffer, and the next read starts with it. Candidates that refer to the
+                // buffer must be applied first.
                 Stop::NeedsBytes if C::NEEDS_WINDOW => return Ok((Bytes::ReadBuffer, end, Stop::Full)),
                 Stop::NeedsBytes => {}
                 Stop::Boundary if end < until => {}
@@ -175,7 +182,7 @@ impl<'a> Source<'a> {
 
     /// Checks that the file was not truncated during the scan.
     pub(crate) fn check_not_shrunk(&self) -> Result<(), Error> {
-        // One positioned read has all bytes of a moment, or fails by itself.
+        // A segment that took one positioned read needs no check: that read would have come up short.
         let is_one_read = self.region.is_none()
             && !self.is_direct
             && self.segment.len <= PIECE_BYTES.min(self.chunk_bytes as u64);

@@ -1,4 +1,4 @@
-//! The point in a log at which a scan starts.
+//! The point in a log at which a scan starts: its beginning, or the end of what a checkpoint or an earlier load covers.
 
 use super::stats::PartitionStats;
 use crate::log::LogListing;
@@ -7,11 +7,12 @@ use crate::types::Offset;
 /// A batch boundary, and what a scan of the log up to it has found. The default is the start of the log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Start {
+    /// The index of the segment in the log's listing.
     pub(crate) segment: usize,
     pub(crate) position: u64,
     /// The offset after the previous batch.
     pub(crate) last_batch_end: Option<Offset>,
-    /// Only the counters that [`PartitionStats::add`] sums are used.
+    /// The statistics up to this point. Only the counters that [`PartitionStats::add`] sums are used.
     pub(crate) stats: PartitionStats,
 }
 

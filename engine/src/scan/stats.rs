@@ -1,4 +1,4 @@
-//! The statistics of one partition's load.
+//! What a load reports about one partition: its counts and timings, and anything that it skipped or tolerated.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -130,7 +130,7 @@ pub struct PartitionStats {
     pub tombstones: u64,
     /// Records of unknown key or value versions.
     pub unknown_records: u64,
-    /// The first of them, at most [`PartitionStats::UNKNOWN_KEPT_MAX`].
+    /// The first of the unknown records, at most [`PartitionStats::UNKNOWN_KEPT_MAX`].
     pub unknown: Vec<UnknownRecord>,
     /// Header-only batches left by the cleaner.
     pub empty_batches: u64,
@@ -141,7 +141,7 @@ pub struct PartitionStats {
     pub odd_values: u64,
     /// Offset gaps between batches, as compaction leaves them.
     pub gaps: u64,
-    /// Offsets missing in them.
+    /// The total number of offsets missing in those gaps.
     pub gap_offsets: u64,
     /// Ids by state; all 0 if [`Replay::counts_states`](crate::replay::Replay::counts_states) deferred them.
     pub by_state: StateCounts,
@@ -153,7 +153,7 @@ pub struct PartitionStats {
     pub map_bytes: u64,
     /// Time from the start of the load until a thread started this partition.
     pub wait: Duration,
-    /// Time from then until its map was published.
+    /// Time from the start of this partition until its map was published.
     pub elapsed: Duration,
     /// The time by phase.
     pub phases: Phases,

@@ -1,7 +1,8 @@
-//! How the shared [upsert loop](crate::key_index::Upsert) applies the records of a keyed topic.
+//! Connects a table's index to the shared [upsert loop](crate::key_index::Upsert): how keys are compared, and which record is newer.
 //!
-//! The older key of a plain record is read in the log. That of a packed record takes a decompression, unless its slot has a
-//! *note*, which names a copy of the key in an arena. A slot never changes its key, so a note stays valid.
+//! The index stores no keys, so a new key must be compared with that of the slot's older record. A *plain* record is read in place in
+//! the log. A *packed* record, in a compressed batch, takes a decompression, unless its slot has a *note* that points to a copy of the
+//! key in an arena. A slot never changes its key, so a note stays valid.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,12 +26,13 @@ const NOT_COPIED: u64 = u64::MAX;
 pub(super) struct Applied {
     /// The change in the number of entries that are tombstones.
     pub(super) tombstones: isize,
-    /// The older keys that were read from packed batches.
+    /// The number of older keys that were read from packed batches.
     pub(super) reads: usize,
     /// An older key could not be read. The table must then be discarded.
     pub(super) error: Option<Error>,
 }
 
+/// The rules for one call of the upsert loop.
 pub(super) struct KeyEntries<'a> {
     /// Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
@@ -40,14 +42,14 @@ pub(super) struct KeyEntries<'a> {
     pub(super) cache: &'a BatchCache,
     /// How older keys are read.
     pub(super) pattern: Pattern,
-    /// The loop stops once it has read more older keys from packed batches.
+    /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start copying keys.
     pub(super) reads_max: usize,
     pub(super) applied: &'a mut Applied,
 }
 
 impl<'a> Entries for KeyEntries<'a> {
     type Candidate = Candidate;
-    /// The log from the slot's record on, if that is where the key is compared.
+    /// The log from the slot's record on, or nothing if the key must be compared elsewhere.
     type Located = &'a [u8];
 
     #[inline(always)]
@@ -73,6 +75,7 @@ impl<'a> Entries for KeyEntries<'a> {
             prefetch_at(record, BLOCK + 8);
             return record;
         }
+
         let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
         if let Some(arena) = self.arena.as_ref().filter(|_| (1..NOT_COPIED).contains(&note)) {
             prefetch_at(arena.entry(note), 0);
@@ -124,16 +127,19 @@ impl<'a> Entries for KeyEntries<'a> {
             let note = self.make_note(candidate)?;
             self.notes[slot.at].store(note, Ordering::Release);
         }
+
         let segments = self.segments;
         let replaced = slot.replace_if(
             words,
             location.0,
             #[inline(always)]
             |current| match Location(current) {
+                // Locations of one kind compare directly. A plain and a packed one compare by rank.
                 current if current.is_packed() == location.is_packed() => current < location,
                 current => rank(segments, current) < candidate.rank,
             },
         );
+
         if let Some(older) = replaced {
             self.applied.tombstones += isize::from(location.is_tombstone());
             self.applied.tombstones -= isize::from(Location(older).is_tombstone());
@@ -147,7 +153,8 @@ impl<'a> Entries for KeyEntries<'a> {
     }
 }
 
-/// Copies the first `len` of some bytes, which have whole blocks, and returns their note. `None` if the arena must grow.
+/// Copies a key, which is the first `len` bytes of `key`, and returns its note. `key` must be padded to whole blocks. Returns `None` if
+/// the arena must grow.
 #[inline(always)]
 pub(super) fn make_note(arena: &mut Writer<'_>, key: &[u8], len: usize) -> Option<u64> {
     if len <= ID_BYTES_MAX { arena.add(key, len) } else { Some(NOT_COPIED) }
@@ -161,7 +168,7 @@ impl KeyEntries<'_> {
         make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
     }
 
-    /// Whether a slot has a candidate's key, as far as its note or the log from its `record` on can tell.
+    /// Compares a candidate's key with a slot's, using only the slot's note or the bytes of its `record`. Returns `None` if those cannot tell.
     #[inline(always)]
     fn compare(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &[u8]) -> Option<bool> {
         let key = self.keys.from(candidate);
@@ -178,7 +185,7 @@ impl KeyEntries<'_> {
     }
 }
 
-/// Whether the record at a location has a key, wherever it is. False, with an error noted, if it cannot be read.
+/// Whether the record at a location has a key, decompressing it if necessary. If it cannot be read, records the error and returns false.
 #[inline(never)]
 fn has_key(
     segments: &Segments,
@@ -198,7 +205,8 @@ fn has_key(
     }
 }
 
-/// What the [rank](Candidate::rank) of a candidate of the other kind is compared with.
+/// The number with which a candidate of the other kind compares its [rank](Candidate::rank): the offset of a packed record, or the
+/// address of a plain one.
 #[inline(never)]
 fn rank(segments: &Segments, location: Location) -> u64 {
     let number = location.number();

@@ -1,4 +1,7 @@
 //! Reads the batches that a table's locations point into, and caches the decompressed ones.
+//!
+//! A *plain* record is located by its *address*, a byte position in the concatenated segments. A *packed* record, in a compressed or
+//! old-format batch, is located by its *ordinal*: its offset, without the large gaps between segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -23,7 +26,7 @@ const NEAR_OFFSETS: Threshold<u64> = Threshold::new(32, &[0, 3]);
 /// The memory of a cached batch besides its records.
 const ENTRY_BYTES: usize = 256;
 
-/// A batch whose CRC has been checked, unless it is [for one record](Self::for_one_record).
+/// A batch that was read. Its CRC has been checked, unless it was read [for one record](Self::for_one_record).
 #[derive(Debug)]
 pub(super) struct ReadBatch {
     /// As stored, or converted from an old format.
@@ -74,7 +77,7 @@ impl ReadBatch {
         Ok((Arc::new(batch), span))
     }
 
-    /// Reads the batch of a location. `before` is any other batch, and helps if it is shortly before.
+    /// Reads the batch of a location. If the batch `before` ends shortly before it, the search starts there.
     fn read(
         segments: &Segments,
         location: Location,
@@ -89,6 +92,7 @@ impl ReadBatch {
         } else {
             Target::Position(number - part.address)
         };
+
         let is_near = |before: &&Self| match location.is_packed() {
             true => number.wrapping_sub(before.ordinals.end) < NEAR_OFFSETS.get(),
             false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES.get(),
@@ -97,7 +101,7 @@ impl ReadBatch {
         Self::decode(segments, location, part.find_batch(target, near, pattern)?, pattern, decompressor)
     }
 
-    /// Makes the records of a location's batch readable.
+    /// Converts and decompresses a location's batch as necessary, so that its records can be read.
     fn decode(
         segments: &Segments,
         location: Location,
@@ -114,6 +118,7 @@ impl ReadBatch {
             Error::Unsupported { path, offset, position, reason }
         };
         let corrupt = |reason| part.segment.corrupt(position, offset, reason);
+
         let stored = match found.frame {
             Frame::Batch(_) => {
                 part.bytes(pattern)?.slice(position as usize..(position + found.size) as usize)
@@ -124,6 +129,7 @@ impl ReadBatch {
                 Err(fault) => return Err(corrupt(Reason::Records(fault.to_string()))),
             },
         };
+
         let frame = BatchFrame::already_parsed(&stored);
         let records = if frame.is_packed() {
             match frame.without_crc_check().records(decompressor, &segments.limits) {
@@ -133,12 +139,14 @@ impl ReadBatch {
         } else {
             stored.slice(HEADER_LEN..)
         };
+
         let mut starts = Vec::new();
         if location.is_packed()
             && !all_spans(&frame, &records, |span| starts.push((span.offset_delta, span.start)))
         {
             return Err(part.changed(position));
         }
+
         let addresses = part.address + position..part.address + position + found.size;
         let ordinals = part.ordinal_of(frame.base_offset())..part.ordinal_of(frame.last_offset()) + 1;
         Ok(Self { stored, records, addresses, ordinals, starts })
@@ -169,7 +177,7 @@ fn part_of(segments: &Segments, location: Location) -> &Part {
     if location.is_packed() { segments.part_of_ordinal(number) } else { segments.part_at(number) }
 }
 
-/// The batches of packed records that were read last.
+/// A cache of decompressed batches. Eviction gives a second chance to a batch that was used since it was queued.
 #[derive(Debug)]
 pub(super) struct BatchCache {
     bytes_max: usize,
@@ -205,6 +213,7 @@ impl BatchCache {
         if batches.contains_key(&first) {
             return;
         }
+
         *bytes += batch.memory_bytes();
         while *bytes > self.bytes_max
             && let Some(oldest) = queue.pop_front()
@@ -218,6 +227,7 @@ impl BatchCache {
                 None => debug_assert!(false, "a queued batch is cached"),
             }
         }
+
         batches.insert(first, (Arc::clone(batch), false));
         queue.push_back(first);
     }
@@ -232,13 +242,13 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// The default is for a pass in log order, and reads ahead.
+    /// A cursor for an access pattern. The default cursor is for a pass in log order, and reads ahead.
     #[inline]
     pub(super) fn new(pattern: Pattern) -> Self {
         Self { batch: None, decompressor: Decompressor::default(), pattern }
     }
 
-    /// A record and its batch. A pass over many records gives no `cache`, so that it evicts nothing.
+    /// A record and its batch. A pass over many records should give no `cache`, so that it evicts nothing.
     pub(super) fn read(
         &mut self,
         segments: &Segments,
@@ -251,6 +261,7 @@ impl Cursor {
         {
             return Ok((self.batch.insert(batch), span));
         }
+
         let cache = cache.filter(|_| location.is_packed());
         let batch = match cache.and_then(|cache| cache.get(location.number())) {
             Some(batch) => batch,
@@ -267,6 +278,7 @@ impl Cursor {
                 batch
             }
         };
+
         let Some(span) = batch.span(location) else {
             let part = part_of(segments, location);
             return Err(part.changed(batch.addresses.start - part.address));
@@ -274,7 +286,7 @@ impl Cursor {
         Ok((self.batch.insert(batch), span))
     }
 
-    /// A record and the bytes that its span refers to. For a plain record, this reads no batch header.
+    /// The positions of a record's fields, and the bytes that they refer to. For a plain record, this reads no batch header.
     #[inline]
     pub(super) fn fields<'a>(
         &'a mut self,

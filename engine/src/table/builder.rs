@@ -1,4 +1,4 @@
-//! Makes a layer of the candidates that a scan finds, without those of aborted transactions.
+//! Builds a *layer*, the index of one range of a table's log, from the records that a scan finds. It drops those of aborted transactions.
 //!
 //! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable offset.
 //! So each batch's outcome is known when it is read, and chunks can be applied in any order.
@@ -21,11 +21,12 @@ use crate::scan::{MapBuilder, PartitionContext, Scanned};
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
-/// The most keys that a layer has room for at first: 8 MiB. A long log may have few keys.
+/// The most keys for which a layer has capacity at first, in 8 MiB. A long log may have few keys.
 const UNESTIMATED_KEYS_MAX: Threshold<u64> = Threshold::new(850_000, &[4]);
-/// The same if a sample of the log shows more: 128 MiB, which bounds what a wrong estimate costs.
+/// The limit if a sample of the log shows more keys: 128 MiB, which bounds what a wrong estimate costs.
 const ESTIMATED_KEYS_MAX: u64 = 13_600_000;
-/// A first table takes at most 20 bytes per key, and so at most an eighth of the free budget.
+/// The first table gets capacity for one key per this many free bytes of the budget. A key takes at most 20 bytes, so that is at most
+/// an eighth of the free budget.
 const FREE_BYTES_PER_FIRST_KEY: u64 = 160;
 
 /// Aborted transactions, by producer and then by offset.
@@ -54,9 +55,9 @@ impl Aborted {
 #[derive(Clone, Debug)]
 pub(crate) struct ScannedRange {
     pub(super) source: Source,
-    /// The table's address of the scan's first segment.
+    /// The address of the scan's first segment, counted from the table's first segment.
     pub(super) address: u64,
-    /// The number of offsets, which bounds that of keys.
+    /// The number of offsets in the range, which bounds the number of keys.
     pub(super) offsets: u64,
     pub(super) aborted: Arc<Aborted>,
     /// Limits the layer to the transactional batches of these producers, each up to a last offset.
@@ -84,7 +85,7 @@ impl MapBuilder for LayerBuilder {
 
     fn new(partition: &PartitionContext<'_>, range: &ScannedRange) -> Result<Self, Error> {
         let PartitionContext { snapshot, context, start, charge, .. } = partition;
-        // Compaction leaves more offsets than records, and few batches have more records than bytes.
+        // Both the offsets and the bytes bound the number of records: few batches have more records than bytes.
         let records = range.offsets.min(start.remaining(snapshot));
         let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
         if capacity > UNESTIMATED_KEYS_MAX.get() {
@@ -92,6 +93,7 @@ impl MapBuilder for LayerBuilder {
             let keys = estimate_keys(&range.source.segments, context.hasher, addresses);
             capacity = capacity.min(keys.clamp(UNESTIMATED_KEYS_MAX.get(), ESTIMATED_KEYS_MAX));
         }
+
         let filler = Filler::new(range.source.clone(), capacity as usize, charge)?;
         Ok(Self { range: range.clone(), filler, counts: Mutex::default() })
     }
@@ -127,6 +129,7 @@ impl LayerBuilder {
         for batch in batches {
             let from = next..batch.end;
             next = batch.end;
+
             if let Some(only) = &self.range.only {
                 let last_offset = batch.producer_id.and_then(|producer_id| only.get(&producer_id));
                 if last_offset.is_none_or(|last_offset| *last_offset < batch.last_offset) {
@@ -140,12 +143,16 @@ impl LayerBuilder {
                 counts.aborted_records += batch.counts.records;
                 continue;
             }
+
             counts.add(&batch.counts);
             if from.start != kept {
                 list.copy_within(from.clone(), kept);
             }
             let candidates = &mut list[kept..kept + from.len()];
             kept += from.len();
+
+            // The scan gave every record a plain location, counted from the start of the scan. A packed record, in a compressed batch,
+            // needs its ordinal instead. A plain one needs its address in the whole table.
             if batch.is_packed {
                 let address = self.range.address + batch.address;
                 let part = self.filler.segments().part_at(address);

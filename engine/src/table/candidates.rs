@@ -1,4 +1,7 @@
-//! The records that one thread has read from a keyed topic and not yet applied.
+//! *Candidates*: the records that one thread has read from a keyed topic, and not yet applied to the table's index.
+//!
+//! The key of a *plain* record stays in the *window*, the scanned bytes of the log. The key of a *packed* record, whose batch had to be
+//! decompressed or converted, is copied.
 
 use super::counts::TableCounts;
 use super::location::Location;
@@ -9,7 +12,7 @@ use crate::types::{Offset, ProducerId};
 
 /// The bit of [`Candidate::key_at`] that says that the key is a copy. No window has 2³¹ bytes.
 pub(super) const COPIED: u32 = 1 << 31;
-/// The bytes of a vector.
+/// A key of up to this size is copied with one vector instruction.
 const SHORT_KEY: usize = 32;
 
 /// A record that may be the latest of its key.
@@ -17,10 +20,10 @@ const SHORT_KEY: usize = 32;
 pub(super) struct Candidate {
     pub(super) hash: u64,
     pub(super) location: Location,
-    /// Orders it against a location of the other kind: the offset of a plain record, and the batch address of a packed one.
+    /// Orders the record against one of the other kind, whose location it cannot be compared with directly. For a plain record this is
+    /// its offset, and for a packed record the address of its batch.
     ///
-    /// A scan knows neither ordinals nor the address at which its range starts. So it gives every candidate a plain location and
-    /// its offset, and the builder corrects them.
+    /// A scan cannot compute final locations. So it gives every candidate a plain location and its offset, and the builder corrects both.
     pub(super) rank: u64,
     /// The position of the key in the window or, with [`COPIED`], in the copies.
     pub(super) key_at: u32,
@@ -45,10 +48,10 @@ pub(super) struct ScannedBatch {
     /// `None` unless the batch is transactional.
     pub(super) producer_id: Option<ProducerId>,
     pub(super) last_offset: Offset,
-    /// Counts from the first segment of the scan.
+    /// Its byte position, counted from the first segment of the scan.
     pub(super) address: u64,
     pub(super) is_packed: bool,
-    /// The number of candidates up to its last one.
+    /// The index after its last candidate.
     pub(super) end: usize,
     pub(super) counts: TableCounts,
 }
@@ -80,13 +83,13 @@ impl KeyCandidates {
         at as u32 | COPIED
     }
 
-    /// Whether positions can name this many more bytes of copies.
+    /// Whether this many more bytes of copies would still have positions below [`COPIED`].
     #[inline(always)]
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.copied.len() + bytes < COPIED as usize
     }
 
-    /// Lets the last copy be read in whole blocks.
+    /// Appends padding, so that the last copied key can be read in whole blocks.
     pub(super) fn pad(&mut self) {
         self.copied.extend_from_slice(&[0; BLOCK]);
     }

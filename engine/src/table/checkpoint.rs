@@ -12,8 +12,9 @@
 //!          n × segment
 //! ```
 //!
-//! Integers are big-endian, and the segments are those of an [index checkpoint](crate::replay::transactions::resume::checkpoint). The
-//! contents are [checked when they are used](CheckedBlocks), and [vouch for the log](super::log_blocks).
+//! Integers are big-endian, and the segments are stored as in an [index checkpoint](crate::replay::transactions::resume::checkpoint).
+//! A load does not read the contents: each part is [checked when it is used](CheckedBlocks). Besides the hash table, they have a
+//! [checksum for each block of the log](super::log_blocks), so that the records which the load skipped can be checked too.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,7 +61,7 @@ struct Header {
     aborted_crc: u32,
     layout: BlockLayout,
     log_block_bits: u8,
-    /// With the number of the partition that it is about.
+    /// The partition number, and what is known about the partitioning of its keys.
     placement: Option<(i32, Placement)>,
     segments: Vec<CoveredSegment>,
 }
@@ -74,6 +75,7 @@ impl Header {
         for offset in [self.log_start_offset, self.end_offset, self.next_offset] {
             body.put_i64(offset.0);
         }
+
         let TableCounts { records, tombstones, keyless_records, record_bytes, aborted_records } = self.counts;
         for count in [
             self.entries,
@@ -86,6 +88,7 @@ impl Header {
         ] {
             body.put_u64(count);
         }
+
         body.put_u32(self.aborted_crc);
         self.layout.encode(&mut body);
         body.put_u8(self.log_block_bits);
@@ -122,6 +125,7 @@ impl Header {
             placement: None,
             segments: Vec::new(),
         };
+
         let partition = body.try_get_i32()?;
         let placement =
             Placement { partition_count: body.try_get_i32()?, is_default: body.try_get_u8()? != 0 };
@@ -133,8 +137,8 @@ impl Header {
     }
 }
 
-/// The checksum of the aborted transactions that overlap some offsets. They are not in the covered bytes: their markers
-/// may come later, and a transaction index can be lost or rebuilt.
+/// The checksum of the aborted transactions that overlap some offsets. The segments' checksums do not cover which transactions were
+/// aborted: a marker may come after the covered bytes, and a transaction index can be lost or rebuilt.
 fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> Result<u32, Error> {
     let mut crc = crc32fast::Hasher::new();
     if isolation == Isolation::ReadCommitted {
@@ -155,10 +159,12 @@ pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Place
         [layer] => Arc::clone(layer),
         layers => Arc::new(merge(state, layers, &Budget::new(None))?),
     };
+
     let (segments, log_blocks) = cover(state)?;
     let (shape, mut contents) = layer.encode(log_blocks.len())?;
     contents.extend_from_slice(&log_blocks);
     let checksums = BlockChecksums::of(&contents);
+
     let header = Header {
         seed: lineage.hasher.seed(),
         is_read_committed: lineage.settings.isolation == Isolation::ReadCommitted,
@@ -179,13 +185,15 @@ pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Place
         placement: placement.map(|placement| (lineage.partition.partition, placement)),
         segments,
     };
+
     let mut start = header.encode();
     checksums.append_to(&mut start);
     Checkpoint::Table.replace(&*to.storage, &to.path, &[&start, &contents])?;
     Ok((start.len() + contents.len()) as u64)
 }
 
-/// Identifies the segments of a state, and encodes their blocks. It reads only what the last checkpoint did not cover.
+/// Returns the identity of each of a state's segments, and the encoded checksums of their blocks. It reads only the bytes that the last
+/// checkpoint did not cover.
 fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let (files, infos) = state.segments.files(0, Arc::clone(&state.lineage.storage));
     let checks = &state.segments.checks;
@@ -193,7 +201,7 @@ fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let mut segments = Vec::new();
     let mut all_blocks = Vec::new();
     for (number, info) in infos.iter().enumerate() {
-        // The last checkpoint may be that of a later snapshot.
+        // The last checkpoint may be of a later snapshot and cover too much. This segment is then read from its start.
         let start = earlier.segments.get(number).filter(|covered| covered.len <= info.len);
         let mut blocks = match (start, &earlier.blocks) {
             (None, _) => SegmentBlocks::new(checks.block_bits),
@@ -207,6 +215,7 @@ fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
         })?);
         all_blocks.push(blocks);
     }
+
     let encoded = SegmentBlocks::encode(&all_blocks);
     let contents = Arc::new(CheckedBlocks::already_checked(encoded.clone()));
     let blocks = LogBlocks::new(contents, 0, checks.block_bits, &segments).expect("an entry for each block");
@@ -214,7 +223,7 @@ fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
     Ok((segments, encoded))
 }
 
-/// The blocks of a covered segment whose checkpoint has damaged checksums for them.
+/// Computes the block checksums of a covered segment again, after the checkpoint's copy turned out to be damaged.
 fn read_blocks_again(
     covered: &CoveredSegment,
     files: &dyn Storage,
@@ -224,7 +233,7 @@ fn read_blocks_again(
     let info = SegmentInfo { len: covered.len, ..info.clone() };
     let mut blocks = SegmentBlocks::new(block_bits);
     let found = CoveredSegment::read_visiting(None, files, &info, UNPACED, &mut |batch| blocks.push(batch))?;
-    // No scan has checked the offsets of these batches, and their own CRCs do not cover them.
+    // Compare with the segment's checksum, because no scan has checked these batches' base offsets, which their own CRCs leave out.
     if found.crc != covered.crc {
         let reason = "the segment differs from the one that the table's checkpoint covers".to_owned();
         return Err(Error::Changed { path: info.path, position: 0, reason });
@@ -243,20 +252,20 @@ pub(super) struct StoredIndex {
 pub(super) struct Resumed {
     pub(super) seed: Seed,
     pub(super) log_start_offset: Offset,
-    /// `None` if it has no entries.
+    /// The hash table, or `None` if it has no entries.
     pub(super) index: Option<StoredIndex>,
     pub(super) counts: TableCounts,
     pub(super) end: End,
     pub(super) coverage: Coverage,
     pub(super) status: CheckpointStatus,
-    /// Whether a new one of the same records would let a load and its lookups read less.
+    /// Whether a new checkpoint of the same records would let a load and its lookups read less.
     pub(super) needs_rewrite: bool,
-    /// With the number of the partition that it is about.
+    /// The partition number, and what is known about the partitioning of its keys.
     pub(super) placement: Option<(i32, Placement)>,
 }
 
-/// Reads a checkpoint, and checks it against the segments of a view. `storage` is that of the log. With
-/// `may_start_earlier`, it accepts one that has some records below the log start offset.
+/// Reads a checkpoint, and checks it against the segments of a view. `storage` is the log's storage. With `may_start_earlier`, the
+/// checkpoint may include records below the log start offset.
 pub(super) fn read(
     from: &TableCheckpoint,
     isolation: Isolation,
@@ -267,6 +276,7 @@ pub(super) fn read(
 ) -> Result<Resumed, Mismatch> {
     let HeaderBytes { file, body, end } = Checkpoint::Table.open(&*from.storage, &from.path)?;
     let header = Header::parse(&body)?;
+
     let offsets = view.offsets();
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
         return Err(Mismatch::Unsuitable("it was written for the other isolation level"));
@@ -275,6 +285,7 @@ pub(super) fn read(
     if header.log_start_offset != offsets.log_start_offset && !(may_start_earlier && holds_start) {
         return Err(Mismatch::LogStart(header.log_start_offset, offsets.log_start_offset));
     }
+
     let (files, infos) = segments.files(0, storage);
     let was_compared = CoveredSegment::check_all(&header.segments, &files, &infos, UNPACED)?;
     if header.end_offset > visible_end(&offsets, isolation) {
@@ -289,7 +300,9 @@ pub(super) fn read(
     let Some(last) = header.segments.last().filter(|_| is_consistent) else {
         return Err(Mismatch::Corrupt("the header is inconsistent"));
     };
-    // A full comparison means that the files were copied, unless the storage has no identities.
+
+    // If the segments had to be compared in full, they were copied, and a new checkpoint would spare later loads that. It would not
+    // help on a storage that cannot identify files.
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
     let needs_rewrite = was_compared && has_identities;
     let index =

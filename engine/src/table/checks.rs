@@ -1,9 +1,10 @@
-//! The checks of records that are read in place.
+//! Checks the records that a table reads from the part of the log that its checkpoint covers.
 //!
-//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each block of those is checked when it
-//! is first used: against the checkpoint's [checksum](super::log_blocks), or else by the CRCs of its batches. A batch's CRC leaves
-//! out its base offset and leader epoch, so a block can differ although its batches pass. The checksums have checks of their own,
-//! so a difference always means that the log has changed, and fails only the reads of that block.
+//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each *block* of those bytes, usually a page,
+//! is checked when it is first used: against its [checksum](super::log_blocks) in the checkpoint, or else by the CRCs of its batches.
+//!
+//! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although its batches pass. The
+//! checksums are themselves checked, so a difference always means that the log has changed. It fails only the reads of that block.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -23,9 +24,9 @@ use crate::types::{Offset, TopicPartition};
 
 /// Log2 of the size of the log's blocks, unless a checkpoint has another: one page.
 const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 9]);
-/// A batch up to this size is cheaper to check whole than by the blocks of its header and of one record.
+/// A batch up to this size is checked whole. For a larger one, it is cheaper to check the blocks of its header and of one record.
 const WHOLE_BATCH_BYTES_MAX: Threshold<u64> = Threshold::new(8 << 10, &[0]);
-/// The most bytes that a lookup asks for before it knows the size of its record.
+/// The most bytes that a lookup prefetches before it knows the size of its record.
 const EXPECTED_RECORD_BYTES_MAX: u64 = 16 << 10;
 
 /// The part of a log that a checkpoint covers.
@@ -104,7 +105,7 @@ impl Checks {
         self.damage.record(Checkpoint::Table, &self.partition, reason);
     }
 
-    /// The record at a position in the `bytes` of a part. All of it has been checked, now or before.
+    /// Parses the record at a position in the `bytes` of a part (a segment), and checks its blocks unless that was done before.
     #[inline]
     pub(super) fn record(
         &self,
@@ -116,16 +117,19 @@ impl Checks {
         if !self.is_skipped(part.address + position) {
             return record_span(bytes, position as usize).ok_or_else(|| part.changed(position));
         }
+
         let first_block = position >> self.block_bits;
         if !self.passed.contains(self.bit(part, first_block)) {
             self.check_first_block(part, bytes, position, pattern)?;
         }
-        // The span depends only on the record's own bytes, which are checked before it is returned.
+
+        // Parsing may read unchecked bytes. That is safe, because it reads only the record, which is checked before it is returned.
         let Some(span) = record_span(bytes, position as usize) else {
             part.check_batches(position..position + 1, pattern)?;
             return Err(part.changed(position));
         };
-        // Only a damaged length can reach past the skipped bytes, and the block that has it comes first.
+
+        // Check the record's other blocks. Only a damaged length can reach past the skipped bytes, and then its own block fails first.
         let end = (span.end as u64).min(self.skipped_end - part.address);
         for block in first_block + 1..=(end - 1) >> self.block_bits {
             if !self.passed.contains(self.bit(part, block)) {
@@ -136,7 +140,7 @@ impl Checks {
         Ok(span)
     }
 
-    /// The number of a part's block in `passed`. Each part may end with a short block.
+    /// The index of a part's block in `passed`. Adding the part's number leaves space for the short block with which each part may end.
     #[inline(always)]
     fn bit(&self, part: &Part, block: u64) -> usize {
         ((part.address >> self.block_bits) + block) as usize + part.number
@@ -153,7 +157,7 @@ impl Checks {
         let block = position >> self.block_bits;
         let expected_end = (position + self.record_bytes).min(part.len);
         if pattern == Pattern::Lookup && expected_end > (block + 1) << self.block_bits {
-            // One request, instead of another after the record's length is known.
+            // Request the record's likely pages at once, instead of a second time when its length is known.
             prefetch_pages(bytes.get(position as usize..expected_end as usize).unwrap_or_default());
         }
         self.check_block(part, bytes, block, pattern)
@@ -180,15 +184,18 @@ impl Checks {
         Ok(())
     }
 
+    /// Checks one block, by its checksum or else by its batches, and marks it as passed.
     fn check_block(&self, part: &Part, bytes: &[u8], block: u64, pattern: Pattern) -> Result<(), Error> {
         let skipped_len = part.len.min(self.skipped_end - part.address);
         let positions = block << self.block_bits..((block + 1) << self.block_bits).min(skipped_len);
         let comparison = self.compare(part, bytes, positions.clone());
         if comparison != Comparison::Same {
+            // Check the batches even after a difference, because a wrong CRC gives the more exact error.
             let checked = part.check_batches(positions.clone(), pattern)?;
             if comparison == Comparison::Different {
                 return Err(differs(part, positions.start));
             }
+            // The check also vouches for every other block that those batches fill.
             let filled =
                 checked.start.div_ceil(1 << self.block_bits)..checked.end.min(skipped_len) >> self.block_bits;
             filled.for_each(|block| self.passed.insert(self.bit(part, block)));
@@ -217,7 +224,7 @@ impl Checks {
         Ok(())
     }
 
-    /// The batch of the record at a position, after a new check of at least its header and that record.
+    /// Finds the batch of the record at a position. Checks at least the batch's header and that record again.
     pub(super) fn batch_of_record<'a>(&self, part: &'a Part, position: u64) -> Result<FrameAt<'a>, Error> {
         let target = Target::Position(position);
         let bytes = part.bytes(Pattern::Lookup)?;
@@ -237,9 +244,11 @@ impl Checks {
                 return Ok(found);
             }
         }
+
         let found = part.find_batch(target, near, Pattern::Lookup)?;
         if comparison == Comparison::Different {
-            // The difference may be damage in another batch, which does not concern this record.
+            // This batch is intact. If a neighbour in the same blocks is damaged, that explains the difference and does not concern this
+            // record. Otherwise something outside the CRCs has changed.
             let start = found.position >> self.block_bits << self.block_bits;
             let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
             if part.check_batches(start..end, Pattern::Lookup).is_ok() {
@@ -264,7 +273,7 @@ impl Checks {
         let mut position = positions.start;
         loop {
             let Some(block) = blocks.block_at(part.number, position) else { return Comparison::Unknown };
-            // The checkpoint of a later snapshot may have more of the block.
+            // The checksum may be from the checkpoint of a later snapshot, which has more of this block.
             let Some(found) = bytes.get(block.positions.clone()) else { return Comparison::Unknown };
             match blocks.matches(&block, found) {
                 Ok(true) => position = block.positions.end as u64,

@@ -1,4 +1,4 @@
-//! The counts that a table's scan keeps.
+//! The counts of records that a table's scan keeps, from which a user can see how much of the log is live.
 
 /// The records that a table has read: those that its isolation level shows, from the log start offset on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

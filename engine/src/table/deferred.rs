@@ -1,8 +1,10 @@
-//! Updates that wait until their older keys can be read in log order.
+//! Defers updates of a table's index until the older keys that they are compared with can be read in log order.
 //!
-//! Applying an update compares its key with that of the older record. If the log is not in the page cache, that is a random read
-//! for each. So once such reads are seen to miss, updates are collected with copies of their keys, sorted by the address of the
-//! older record, and applied in a *sweep* over the log. Of two plain records the later wins, in whatever order they are applied.
+//! Applying an update compares its key with the key of the older record. If the log is not in the page cache, each such comparison
+//! is a random read from disk. So once those reads are seen to miss the cache, updates are collected with copies of their keys,
+//! sorted by the address of the older record, and applied in a *sweep* over the log.
+//!
+//! Only uncompressed records are deferred. Of two of those, the later one wins in whatever order they are applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,9 +17,9 @@ use crate::machine::cpu::BLOCK;
 use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 
-/// The page faults of a step are counted once for so many candidates, because that takes two system calls.
+/// Page faults are counted for only one step in every so many candidates, because counting takes two system calls.
 const SAMPLE_CANDIDATES: Threshold<usize> = Threshold::new(8192, &[1, 20]);
-/// A step that has waited for the disk so many times starts the deferring.
+/// Deferring starts once a step has waited for the disk this many times.
 const MISSES_MIN: Threshold<u64> = Threshold::new(4, &[0]);
 /// A sweep starts once the updates take twice the memory of the index, within these bounds. Each sweep may read the whole
 /// log, so their number must not grow with the table.
@@ -41,12 +43,13 @@ pub(super) struct Sweep {
     next: AtomicUsize,
 }
 
+/// The deferred updates of one layer.
 #[derive(Debug, Default)]
 pub(super) struct Deferred {
     is_on: AtomicBool,
     candidates_seen: AtomicUsize,
     collected: Mutex<Updates>,
-    /// Threads finish it before they collect more, which bounds the memory.
+    /// The current sweep. Threads finish it before they collect more updates, which bounds the memory.
     running: Mutex<Option<Arc<Sweep>>>,
 }
 
@@ -59,7 +62,7 @@ impl Deferred {
         self.is_on.store(true, Ordering::Relaxed);
     }
 
-    /// Runs a step that applies so many candidates at once, and turns the deferring on if it waits for the disk.
+    /// Runs a step that applies this many candidates directly, and turns deferring on if the step waits for the disk.
     #[inline]
     pub(super) fn watch<T>(&self, candidates: usize, step: impl FnOnce() -> T) -> T {
         let seen = self.candidates_seen.fetch_add(candidates, Ordering::Relaxed);
@@ -72,8 +75,8 @@ impl Deferred {
         result
     }
 
-    /// Keeps some updates, and starts a sweep if there are enough for an index of this size, or for a quarter of `free_bytes`.
-    /// Returns those whose keys it cannot copy, which the caller must apply.
+    /// Collects updates, and starts a sweep once they are large for an index of `index_bytes`, or take a quarter of `free_bytes`.
+    /// Returns the updates whose keys it has no space to copy, which the caller must apply.
     pub(super) fn add<'a>(
         &self,
         mut updates: &'a [(Location, Candidate)],
@@ -91,6 +94,7 @@ impl Deferred {
             collected.list.push((*older, Candidate { key_at, ..*candidate }));
             updates = rest;
         }
+
         let is_full = (size_of_val(&collected.list[..]) + collected.keys.len()) as u64 >= bytes_max;
         drop(collected);
         if is_full {
@@ -106,11 +110,12 @@ impl Deferred {
             return;
         }
         *running = None;
+
         let mut updates = std::mem::take(&mut *self.collected.lock());
         if !updates.list.is_empty() {
             updates.list.sort_unstable_by_key(|(older, _)| *older);
             tracing::debug!(target: "redrive::replay::table", updates = updates.list.len(), "applying updates of a table in log order");
-            // The last key is read in whole blocks.
+            // Pad the keys, because the last one is read in whole blocks too.
             updates.keys.extend_from_slice(&[0; BLOCK]);
             *running = Some(Arc::new(Sweep { updates, next: AtomicUsize::new(0) }));
         }

@@ -1,7 +1,7 @@
-//! Estimates the number of keys in a long range of a log, so that its table need not grow.
+//! Estimates the number of keys in a long range of a log from a sample, so that the table's index need not grow.
 //!
-//! Growing moves every entry, and each doubling halves the tags that tell keys apart. A false match costs a decompression
-//! if its record is packed. The estimate takes a few milliseconds, and only ever affects time and peak memory.
+//! Growing moves every entry, and each doubling uses up one of the hash bits that tell keys apart. A false match then costs a
+//! decompression if its record is compressed. The estimate takes a few milliseconds, and only ever affects time and peak memory.
 
 use std::ops::Range;
 
@@ -24,12 +24,12 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
     let mut bytes = 0;
     let mut next_address = addresses.start;
     for number in 0..BATCHES {
-        // Even distances could miss the repeats of a log that updates its keys in turn.
+        // Vary the distances. Even ones could miss the repeats of a log that updates its keys in turn.
         let address = addresses.start + number * stride + mix(number) % stride.max(1);
         if address < next_address || bytes > BYTES_MAX {
             continue;
         }
-        // The scan reports a batch that cannot be read.
+        // Give up on a batch that cannot be read. The scan will report it.
         let Ok(batch) = ReadBatch::at_address(segments, address, &mut decompressor) else { return 0 };
         let frame = batch.frame();
         let hashes_max = if frame.is_control() { 0 } else { hashes.len() + KEYS_PER_BATCH };
@@ -43,9 +43,10 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
         next_address = batch.end_address();
     }
 
-    // A batch is drawn in proportion to its size, so the mean of these is that of the whole range.
+    // A batch is drawn with a probability in proportion to its size, so the mean of the samples is the density of the whole range.
     let density = records_per_byte.iter().sum::<f64>() / records_per_byte.len().max(1) as f64;
     let records = density * (addresses.end - addresses.start) as f64;
+
     // Among n draws from k keys, about n² / 2k repeat an earlier one.
     let draws = hashes.len();
     hashes.sort_unstable();

@@ -1,5 +1,7 @@
-//! Turns the batches of a keyed topic into candidates. The fast path takes every valid batch with records, of any size and
-//! codec.
+//! Turns the batches of a keyed topic into *candidates* for a table's index: each record's key, hash and location. The fast path takes
+//! every valid batch with records, of any size and codec.
+//!
+//! A *plain* record can be read in place in the *window*, the scanned bytes. A *packed* record must first be decompressed.
 //!
 //! # The simple loop
 //!
@@ -44,11 +46,11 @@ use crate::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentCo
 const AHEAD: usize = 4 << 10;
 /// The cache lines that are prefetched for each record. The hardware follows larger ones.
 const AHEAD_LINES: usize = 3;
-/// Candidates after which they must be applied: 8 MiB.
+/// The candidates must be applied once there are this many, which take 8 MiB.
 const CANDIDATES_MAX: usize = 1 << 18;
 
 impl Candidates for KeyCandidates {
-    /// The candidates and their keys then stay in the L2 cache.
+    /// With steps of this size, the candidates and their keys stay in the L2 cache.
     fn step_bytes(&self) -> usize {
         128 << 10
     }
@@ -74,6 +76,7 @@ impl Candidates for KeyCandidates {
         if frame.is_control() {
             return scan.each_record(batch, segment, position, |_, _| Ok(()));
         }
+
         let batch_address = segment.address + position;
         let mut address = batch_address + HEADER_LEN as u64;
         let mut counts = TableCounts::default();
@@ -90,6 +93,7 @@ impl Candidates for KeyCandidates {
                 return Ok(());
             };
             counts.tombstones += u64::from(location.is_tombstone());
+
             if !scan.found.has_room(key.len()) {
                 return Err((ScanError::Unsupported("the keys of one batch exceed 2 GiB".to_owned()), None));
             }
@@ -99,6 +103,7 @@ impl Candidates for KeyCandidates {
             scan.found.list.push(Candidate { hash, location, rank, key_at, key_len: key.len() as u32 });
             Ok(())
         });
+
         // A batch that is not in the window may have been converted from an old format.
         let is_packed = frame.is_packed() || in_window.is_none();
         match read {
@@ -154,6 +159,7 @@ impl Work for ReadBatches<'_, '_> {
             {
                 break;
             }
+
             fault_ahead(window, at);
             let is_packed = frame.is_packed();
             let first = at + HEADER_LEN;
@@ -187,6 +193,8 @@ impl Work for ReadBatches<'_, '_> {
                     || add_records::<false>(cpu, hasher, &frame, records, found),
                 )
             };
+
+            // A packed batch's CRC was checked before decompressing it. Any other is checked now, while it is in the cache.
             let Some(counts) = counts.filter(|_| is_packed || has_valid_crc(frame.bytes(), cpu)) else {
                 found.take_back();
                 break;
@@ -230,6 +238,7 @@ fn add_records<const IS_PACKED: bool>(
     let first = found.list.len();
     let mut tombstones = 0;
     let mut prefetched = 0;
+
     let is_valid = all_spans(
         frame,
         &bytes[..block.len],
@@ -244,6 +253,7 @@ fn add_records<const IS_PACKED: bool>(
             if !span.has_key {
                 return;
             }
+
             let from_key = &bytes[span.key_at..];
             let hash = match from_key.first_chunk() {
                 Some(key) if span.key_len <= BLOCK => short_hash(cpu, hash_keys, key, span.key_len).0,
@@ -264,6 +274,7 @@ fn add_records<const IS_PACKED: bool>(
             });
         },
     );
+
     let records = frame.records_count() as u64;
     is_valid.then(|| TableCounts {
         records,

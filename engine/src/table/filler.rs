@@ -1,8 +1,10 @@
-//! Fills the hash table of one layer from any number of threads, and grows it within the memory budget.
+//! Fills the hash table of one *layer*, the index of a range of a table's log, from any number of threads. It grows the table within
+//! the memory budget.
 //!
-//! Copies of packed keys take several times the memory of the table, and a compacted log has few updates that would need them.
+//! An update must be compared with the older key. For a *packed* record, in a compressed batch, that takes either a decompression or a
+//! copy of the key. But copies take several times the memory of the table, and a compacted log has few updates that would need them.
 //! So at first an older packed key is read from its batch. Once that is frequent, all packed keys so far are copied, which
-//! decompresses each batch at most once more, and later ones are copied as they arrive.
+//! decompresses each batch at most once more, and later keys are copied as they arrive.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use crate::machine::mapping::Pattern;
 use crate::scan::Charge;
 use crate::threshold::Threshold;
 
-/// Packed keys are copied after this many were read from their batches, and one more for so many scanned batches.
+/// Copying starts after this many older keys were read from packed batches, plus one for every `BATCHES_PER_READ` scanned batches.
 const READS_MAX: Threshold<usize> = Threshold::new(64, &[0, 2]);
 const BATCHES_PER_READ: usize = 8;
 /// Keys that are copied between checks of the budget.
@@ -31,7 +33,7 @@ const COPIES_PER_CHARGE: Threshold<usize> = Threshold::new(1 << 10, &[2]);
 /// Up to 64 KiB, the system calls for a mapping would cost more than filling the table.
 const HEAP_LINES_MAX: Threshold<usize> = Threshold::new(1 << 10, &[0]);
 
-/// What older keys are read from.
+/// The segments and the batch cache from which older keys are read.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     pub(super) segments: Arc<Segments>,
@@ -44,15 +46,15 @@ pub(super) struct Source {
 pub(super) struct Filler {
     source: Source,
     index: Growing<Index>,
-    /// The entries that are tombstones.
+    /// The number of entries that are tombstones.
     tombstones: AtomicIsize,
     packed_batches: AtomicUsize,
-    /// The older keys that were read from packed batches.
+    /// The number of older keys that were read from packed batches.
     reads: AtomicUsize,
     deferred: Deferred,
     /// How older keys are read.
     pattern: Pattern,
-    /// False for the copy of a finished layer, which may have dropped the hash bits that growing takes.
+    /// False for the copy of a finished layer, which may have dropped the hash bits that growing needs.
     can_grow: bool,
     has_overflowed: AtomicBool,
 }
@@ -60,7 +62,7 @@ pub(super) struct Filler {
 #[derive(Debug)]
 struct Index {
     table: Table,
-    /// Copies of packed keys. The table has notes if there is one.
+    /// The copies of packed keys, once copying has started. Each slot of the table then has a *note* that points to its copy.
     arena: Option<Arena>,
 }
 
@@ -80,7 +82,7 @@ impl Index {
         charge.set_bytes(self.bytes(), self.table.len())
     }
 
-    /// Makes room for more candidates. After an error the index is unchanged.
+    /// Grows the arena if it is full, and otherwise the table. After an error the index is unchanged.
     fn grow(&mut self, charge: &Charge<'_>, expected_keys: usize) -> Result<(), Error> {
         let keys = self.table.len();
         if let Some(arena) = self.arena.as_mut().filter(|arena| arena.is_full()) {
@@ -95,8 +97,8 @@ impl Index {
         self.charge(charge)
     }
 
-    /// Adds notes and an arena, and copies the keys of all packed entries. An entry that an error leaves without a note is
-    /// compared in its batch.
+    /// Adds notes and an arena, and copies the keys of all packed entries. If an error leaves an entry without a note, its key is
+    /// still compared in its batch.
     fn copy_keys(&mut self, charge: &Charge<'_>, source: &Source) -> Result<(), Error> {
         let keys = self.table.len();
         let failed = |source| charge.allocation_failed(keys, &source);
@@ -105,6 +107,7 @@ impl Index {
         self.table.replace_notes(allocate(charge, self.table.lines().len()).map_err(failed)?);
         let arena = self.arena.insert(Arena::default());
 
+        // Read the keys in log order, so that each batch is decompressed once.
         let slots = self.table.contents().map(Location).zip(0..);
         let mut packed: Vec<(Location, usize)> = slots.filter(|(location, _)| location.is_packed()).collect();
         packed.sort_unstable();
@@ -112,6 +115,7 @@ impl Index {
         let mut cursor = Cursor::default();
         let mut extent = Extent::default();
         let mut padded = Vec::new();
+
         for (done, (location, slot)) in packed.into_iter().enumerate() {
             let key = cursor.key(&source.segments, None, location)?;
             padded.clear();
@@ -140,13 +144,14 @@ fn allocate(charge: &Charge<'_>, lines: usize) -> io::Result<Lines> {
     }
 }
 
-/// Allocates lines after adding them to the share, so that none above the budget become resident.
+/// Charges lines to the budget before allocating them, so that none above the budget become resident. Stores the budget's error in
+/// `refusal`.
 fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Error>) -> io::Result<Lines> {
     *refusal = charge.add((lines * size_of::<Line>()) as u64, 0).err();
     if refusal.is_some() { Err(io::ErrorKind::OutOfMemory.into()) } else { allocate(charge, lines) }
 }
 
-/// Replaces whatever `charge` was for by the table that `make` builds with the given allocator.
+/// Releases `charge`, and builds a table with `make`, which gets an allocator that charges it.
 fn charged_table(
     charge: &Charge<'_>,
     make: impl FnOnce(&mut dyn FnMut(usize) -> io::Result<Lines>) -> Result<Table, GrowError>,
@@ -164,8 +169,8 @@ impl Filler {
         Ok(Self::around(table, source, charge))
     }
 
-    /// A copy of a layer, whose keys will be read in this pattern. It cannot grow: once it is full, an application fails, and
-    /// it [has overflowed](Self::has_overflowed).
+    /// A copy of a layer, for a merge. Its older keys will be read in this `pattern`. The copy cannot grow: once it is full, `apply`
+    /// fails and [`has_overflowed`](Self::has_overflowed) is true.
     pub(super) fn copy_of(
         layer: &Layer,
         source: Source,
@@ -220,6 +225,7 @@ impl Filler {
         let KeyCandidates { list, copied, extent, .. } = found;
         let keys = Keys([step.window, copied]);
         let mut work = ApplyContext { extent, is_alone: step.is_alone, charge, expected_keys };
+
         if self.deferred.is_on() {
             let others = self.defer_updates(list, keys, charge);
             self.apply_now(&others, keys, &mut work)?;
@@ -227,12 +233,13 @@ impl Filler {
         } else {
             self.deferred.watch(list.len(), || self.apply_now(list, keys, &mut work))?;
         }
+
         let index = self.index.read();
         index.charge(charge)?;
         Ok(index.table.len())
     }
 
-    /// Defers the candidates that would be compared with a plain record, and returns the others. It does not read the log.
+    /// Defers the candidates that would be compared with an uncompressed record, and returns the others. It does not read the log.
     fn defer_updates(&self, candidates: &[Candidate], keys: Keys<'_>, charge: &Charge<'_>) -> Vec<Candidate> {
         let mut updates = Vec::new();
         let mut others = Vec::new();
@@ -246,6 +253,7 @@ impl Filler {
                 _ => others.push(*candidate),
             }
         }
+
         let index_bytes = index.bytes();
         drop(index);
         let refused = self.deferred.add(&updates, keys, index_bytes, charge.budget.free());
@@ -253,7 +261,7 @@ impl Filler {
         others
     }
 
-    /// Applies updates of the running sweep until none are left to take.
+    /// Helps with the running sweep of deferred updates until none are left to take.
     fn join_sweep(&self, work: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
         while let Some(sweep) = self.deferred.running() {
             self.apply_now(&sweep.take(), sweep.keys(), work)?;
@@ -276,6 +284,7 @@ impl Filler {
         })
     }
 
+    /// Applies candidates without deferring them.
     fn apply_now(
         &self,
         candidates: &[Candidate],
@@ -287,6 +296,7 @@ impl Filler {
         let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
         let Source { segments, cache, cpu } = &self.source;
         let pattern = self.pattern;
+
         let apply = |access: Access<'_, Index>, candidates: &[Candidate]| {
             let mut outcome = Applied::default();
             let applied = &mut outcome;
@@ -310,6 +320,8 @@ impl Filler {
             self.reads.fetch_add(outcome.reads, Ordering::Relaxed);
             outcome.error.map_or(Ok(count), Err)
         };
+
+        // The loop stops if it has read too many packed keys, or if the table or the arena is full.
         self.index.apply_all(candidates, is_alone, apply, |index| {
             if index.arena.is_none() && reads_left() == 0 {
                 index.copy_keys(charge, &self.source)
@@ -321,6 +333,7 @@ impl Filler {
                 Err(Error::Cancelled)
             }
         })?;
+
         if reads_left() == 0 {
             self.copy_keys(charge)?;
         }
@@ -347,6 +360,7 @@ impl Filler {
         // Without the memory for a smaller table, the larger one stays.
         index.table.shrink(charge.threads(), |lines| allocate_charged(charge, lines, &mut None));
         index.charge(charge)?;
+
         let entries = index.table.len();
         let tombstones = self.tombstones.into_inner() as usize;
         debug_assert!(tombstones <= entries, "each tombstone is an entry");

@@ -1,8 +1,8 @@
-//! The steps of following a log, for an owner that runs the long ones in the background.
+//! The methods with which a store keeps a table's snapshot current, while it runs the slow work as background jobs.
 //!
-//! Unlike [`TableSnapshot::catch_up`], following neither merges nor loads. After compaction it keeps reading the replaced
-//! segments, which give the same values. After the log start offset has risen, it hides the entries below that. Its snapshots
-//! have [whole transactions](super::interleaved).
+//! Unlike [`TableSnapshot::catch_up`], *following* only scans the new batches into a new layer. It neither merges layers nor loads
+//! the log again. After compaction it keeps reading the replaced segments, which give the same values. After the log start offset has
+//! risen, it hides the entries below that offset. Its snapshots have [whole transactions](super::interleaved).
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl Rebuilt {
         let settings = TableSettings { checkpoint: None, ..settings.clone() };
         let mut state = start_load(log, &settings, false)?;
         scan_tail(&mut state, memory_budget)?;
-        // Also what was appended during that scan, because readers wait while the index is replaced.
+        // Also scan what was appended during that scan. Otherwise readers would wait for it while the index is replaced.
         let view = log.view();
         if state.can_follow(&view) {
             let loaded_bytes = state.scanned_bytes;
@@ -69,14 +69,15 @@ impl TableSnapshot {
         Ok(self.extend(&self.0, view)?.map(|state| Self(Arc::new(state))))
     }
 
-    /// A snapshot that also has the committed transactions which an open one hides in its view. It must not follow the log.
+    /// A snapshot that also has the committed transactions above the last stable offset, which an open transaction hides. The result
+    /// must not be used to follow the log.
     pub(crate) fn with_hidden_commits(&self) -> Result<Self, Error> {
         let mut state = self.0.stable();
         add_hidden_commits(&mut state)?;
         Ok(Self(Arc::new(state)))
     }
 
-    /// Whether it has completed transactions with records at or above its offset.
+    /// Whether the snapshot has records at or above its offset, from transactions that it has completed.
     pub(crate) fn has_records_from_its_offset(&self) -> bool {
         self.0.stable_segments.is_some()
     }
@@ -90,7 +91,7 @@ impl TableSnapshot {
         Ok(self.latest_alone(key)?.filter(|record| record.offset() >= from))
     }
 
-    /// The same records with a new index, unless that cannot follow the log to this snapshot.
+    /// The same records with a new index. Returns `None` if that index cannot follow the log up to this snapshot.
     pub(crate) fn with_index(&self, Rebuilt(index): &Rebuilt) -> Result<Option<Self>, Error> {
         let Some(mut state) = self.extend(index, self.0.view.clone())? else { return Ok(None) };
         assert_eq!(state.offset(), self.offset(), "a new index changes no offset");
@@ -98,6 +99,7 @@ impl TableSnapshot {
         Ok(Some(Self(Arc::new(state))))
     }
 
+    /// Extends `index` to a view, and completes its divided transactions. Returns `None` if it cannot follow that view.
     fn extend(&self, index: &State, view: LogView) -> Result<Option<State>, Error> {
         if !index.can_follow(&view) {
             return Ok(None);
@@ -108,7 +110,7 @@ impl TableSnapshot {
         Ok(Some(state))
     }
 
-    /// Whether it reads segments that the log has replaced or no longer needs. A checkpoint of it would not be used.
+    /// Whether the snapshot reads segments that the log has replaced or no longer needs. A load would reject its checkpoint.
     pub(crate) fn has_old_segments(&self) -> bool {
         let view = &self.0.view;
         let parts = self.0.segments.parts();
@@ -141,7 +143,7 @@ impl TableSnapshot {
         self.0.entries()
     }
 
-    /// Claims the layers that are due for a merge, up to so many entries. One thread at a time may claim layers.
+    /// Claims the layers that are due for a merge, up to `entries_max` entries. Only one thread at a time may claim layers.
     pub(crate) fn claim_due_layers(&self, entries_max: usize) -> Option<Merge> {
         Merge::claim(&self.0, due_layers(self.0.stable_layers(), entries_max))
     }
@@ -151,7 +153,7 @@ impl TableSnapshot {
         Merge::claim(&self.0, 0..self.0.stable_layers().len())
     }
 
-    /// The same records with fewer layers. `None` if it does not have the layers that were merged.
+    /// The same records with fewer layers. Returns `None` if this snapshot does not have the layers that were merged.
     pub(crate) fn with_merged(&self, merged: &Merged) -> Option<Self> {
         merged.applied_to(&self.0).map(|state| Self(Arc::new(state)))
     }
@@ -171,9 +173,10 @@ impl TableSnapshot {
         Ok(true)
     }
 
-    /// Checks the keys that it has not scanned yet, up to the high watermark, at a fraction of the cost of scanning them.
-    /// Returns the byte position after them if `accepts` holds for all, which a later call can continue `from`. `None` also
-    /// if that takes a scan to tell.
+    /// Checks the keys between the snapshot's end and the high watermark, at a fraction of the cost of scanning them.
+    ///
+    /// If `accepts` holds for all, returns the byte position after them, which a later call can pass as `from`. Returns `None` if it
+    /// does not hold, or if only a scan could tell.
     pub(crate) fn check_new_keys(
         &self,
         log: &Log,
@@ -181,10 +184,11 @@ impl TableSnapshot {
         accepts: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
         let end = log.high_watermark();
-        // After the offset was read, so that it is one of the active segment.
+        // Check the segments after reading the offset, so that the offset is known to be in the snapshot's active segment.
         if !log.has_segments_of(&self.0.view) || end < self.offset() {
             return None;
         }
+
         let bytes = self.0.active_segment_below(end)?;
         let mut rest = bytes.get(from.unwrap_or(self.0.scanned.end.position) as usize..)?;
         while !rest.is_empty() {
@@ -208,8 +212,8 @@ impl TableSnapshot {
         TableRecords::tombstones(&self.0)
     }
 
-    /// Prepares for an iteration that no longer depends on the names of its files. It maps all segments, and checks the whole
-    /// index of a checkpoint, because rebuilding that would open them.
+    /// Makes iteration independent of the files' names, so that they can be deleted. It maps all segments. It also checks the whole
+    /// index of a checkpoint now, because rebuilding a damaged one later would have to open the segments.
     pub(crate) fn detach_for_iteration(&self) -> Result<(), Error> {
         for layer in &self.0.scanned.layers {
             if let Slots::Stored(slots) = &layer.slots {

@@ -1,13 +1,15 @@
-//! Completes the transactions that the last stable offset divides.
+//! Makes a table's snapshot contain whole transactions, although the last stable offset can divide one.
 //!
 //! ```text
 //! │ A1 │ c │ commit c │ B1 │ A2 │ commit A │ B2 …
 //!                     ^ last stable offset
 //! ```
 //!
-//! A table that ended there would have half of A, and one that ended before A1 would lack c, whose commit has returned. But
-//! every transaction that begins below the last stable offset has its marker below the high watermark. So their remaining
-//! records, here A2, go into one more layer. The next catch-up drops that layer, and reads them again in their turn.
+//! Here the open transaction B holds the last stable offset between the two records of A. A table that ended there would have half
+//! of A. One that ended before A1 would lack c, whose commit has already returned.
+//!
+//! But every transaction that begins below the last stable offset has its marker below the high watermark. So the remaining records of
+//! the *divided* transactions, here A2, go into one more layer. The next catch-up drops that layer, and reads them again in their turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -67,6 +69,7 @@ fn add_layer(state: &mut State, last_offsets: BTreeMap<ProducerId, Offset>) -> R
 
 /// The producers that have records below the state's offset, and their marker at or above it.
 fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<ProducerId>, Error> {
+    // A divided transaction has its marker above the state's offset. Usually there is no marker there at all.
     let mut has_marker = false;
     visit_transactional(&state.view, state.offset(), |frame| {
         has_marker = frame.is_control();
@@ -75,6 +78,7 @@ fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<
     if !has_marker {
         return Ok(BTreeSet::new());
     }
+
     let from = earlier.map_or(state.view.offsets().log_start_offset, State::offset);
     let mut open = earlier.map(|earlier| earlier.divided.clone()).unwrap_or_default();
     visit_transactional(&state.view, from, |frame| {
@@ -84,7 +88,7 @@ fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<
         if frame.is_control() {
             open.remove(&frame.producer_id());
         } else if frame.records_count() > 0 {
-            // Compaction may keep an empty batch for longer than its marker.
+            // Ignore an empty batch, because compaction may keep it for longer than its marker.
             open.insert(frame.producer_id());
         }
         ControlFlow::Continue(())
@@ -107,7 +111,7 @@ fn last_offsets(state: &State) -> Result<BTreeMap<ProducerId, Offset>, Error> {
         }
         if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    // Whatever the offsets say, records without a marker never show.
+    // Drop the producers whose marker was not found. Their records must never be visible, whatever the offsets say.
     last_offsets.retain(|producer_id, _| !open.contains(producer_id));
     Ok(last_offsets)
 }

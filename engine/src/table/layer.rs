@@ -1,4 +1,7 @@
-//! The index of one range of a log.
+//! A *layer* is the immutable index of one range of a table's log. A later layer overrides, or *shadows*, the entries of earlier ones.
+//!
+//! Its hash table was either built by a scan or is stored in a checkpoint. If a stored table turns out to be damaged, each method here
+//! falls back to a table that is rebuilt from the log.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,11 +31,11 @@ pub(super) struct Layer {
     /// The number of keys, including deleted ones.
     pub(super) entries: usize,
     pub(super) tombstones: usize,
-    /// All its records have lower offsets.
+    /// All records of the layer are below this offset.
     pub(super) end_offset: Offset,
-    /// Found on first use. A merge of the layers below does not change it.
+    /// The entries that this layer supersedes, found on first use. A merge of the layers below does not change them.
     pub(super) shadowed: OnceLock<Shadowed>,
-    /// The last result of [`added_values`](Self::added_values) for a later point than the start.
+    /// A cache of the last result of [`added_values`](Self::added_values), with the point that it was for.
     added_values: Mutex<Option<(Lowest, isize)>>,
     /// Whether a merge has claimed it.
     pub(super) is_claimed: AtomicBool,
@@ -59,11 +62,12 @@ impl Layer {
         }
     }
 
-    /// By how much it changes the number of keys with a value after `lowest`, given what it supersedes.
+    /// By how much the layer changes the number of keys with a value, counting only records after `lowest`.
     pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> Result<isize, Error> {
         if lowest == Lowest::START {
             return Ok((self.entries - self.tombstones) as isize - shadowed.values as isize);
         }
+
         let mut last = self.added_values.lock();
         if let Some((_, added)) = last.filter(|(point, _)| *point == lowest) {
             return Ok(added);
@@ -78,7 +82,7 @@ impl Layer {
         Ok(added)
     }
 
-    /// The first location that matches a hash and that `is_key` accepts. It may offer a location twice.
+    /// The first location that matches a hash and that `is_key` accepts. `is_key` may be offered a location twice.
     #[inline]
     pub(super) fn find(
         &self,
@@ -97,7 +101,7 @@ impl Layer {
         Ok(table.find(cpu, hash, is_key).map(|slot| Location(slot.content())))
     }
 
-    /// Reads a stored index in sequence, if that is faster than the random reads of so many searches.
+    /// Reads a whole stored index in sequence, if that is faster than the random reads of `count` searches.
     pub(super) fn prepare_searches(&self, count: usize) {
         if let Slots::Stored(slots) = &self.slots
             && count >= slots.bytes() / BYTES_PER_RANDOM_READ
@@ -129,7 +133,7 @@ impl Layer {
         Ok(())
     }
 
-    /// The locations of all entries. Those of each kind are in log order.
+    /// The locations of all entries. The plain ones are in log order among themselves, and so are the packed ones.
     pub(super) fn sorted_locations(&self) -> Result<Vec<Location>, Error> {
         let mut locations = Vec::new();
         self.push_locations(&mut locations)?;
@@ -137,7 +141,7 @@ impl Layer {
         Ok(locations)
     }
 
-    /// A copy of its table, in the one that `allocate` gives for a shape.
+    /// Copies the layer's hash table into an empty one, which `allocate` supplies for a given shape.
     pub(super) fn copy(&self, allocate: impl Fn(Shape) -> Result<Table, Error>) -> Result<Table, Error> {
         let table = match &self.slots {
             Slots::Built(table) => table,
@@ -156,7 +160,7 @@ impl Layer {
         Ok(copy)
     }
 
-    /// Its lines as a checkpoint stores them, with capacity for `extra_bytes` more.
+    /// The hash table as a checkpoint stores it, in a vector with capacity for `extra_bytes` more.
     pub(super) fn encode(&self, extra_bytes: usize) -> Result<(Shape, Vec<u8>), Error> {
         let mut lines = Vec::new();
         let table = match &self.slots {

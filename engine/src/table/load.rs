@@ -1,4 +1,6 @@
-//! The state from which a load starts: that of a checkpoint, or an empty one.
+//! Creates the state from which a table's load starts: the contents of a checkpoint, or else an empty state at the log start offset.
+//!
+//! The caller then scans the rest of the log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use crate::scan::checkpoint::CheckpointStatus;
 use crate::segment::SegmentFileKind;
 use crate::types::Offset;
 
-/// A state with what the checkpoint has, if there is one. See [`checkpoint::read`] for `may_start_earlier`.
+/// Returns the state that the checkpoint provides, or an empty one. See [`checkpoint::read`] for `may_start_earlier`.
 pub(super) fn start_load(
     log: &Log,
     settings: &TableSettings,
@@ -60,12 +62,13 @@ pub(super) fn start_load(
         cache: Arc::new(BatchCache::new(settings.cache_bytes)),
         checkpoint: resumed.status,
         checkpoint_needs_rewrite: resumed.needs_rewrite,
-        // The directory may have been renamed.
+        // The placement holds only for the partition that it was written for, and the directory may have been renamed.
         checkpointed_placement: resumed
             .placement
             .filter(|(number, _)| *number == partition.partition)
             .map(|(_, placement)| placement),
     });
+
     let mut state = without_layers(lineage, view, segments, end);
     state.scanned.counts = counts;
     if let Some(index) = resumed.index {
@@ -119,13 +122,14 @@ fn first_batch(segments: &Segments, log_start: Offset) -> Result<End, Error> {
     Ok(End { part: 0, position: position.min(first.len), next_offset: base_offset })
 }
 
-/// The layer of the checkpoint that a state starts from.
+/// The layer of the checkpoint that a state starts from. If it turns out to be damaged, it is rebuilt by scanning the log that it covers.
 fn stored_layer(state: &State, index: StoredIndex) -> Layer {
     let StoredIndex { table, entries, tombstones } = index;
     let end_offset = state.lineage.checkpoint.end_offset;
     let lineage = Arc::clone(&state.lineage);
-    // A later view may lack aborted transactions whose records are still in these segments.
+    // The rebuild must use this view. A later one may lack aborted transactions whose records are still in these segments.
     let view = state.view.clone();
+
     let rebuild = move || {
         let segments = Segments::new(&lineage.partition, &view, end_offset, None)?;
         let path = segments.parts()[0].segment.path(SegmentFileKind::Log);
@@ -143,6 +147,7 @@ fn stored_layer(state: &State, index: StoredIndex) -> Layer {
             }
         }
     };
+
     let slots = StoredSlots::new(table, Arc::clone(&state.segments.checks), Box::new(rebuild));
     Layer::new(Slots::Stored(slots), entries, tombstones, end_offset)
 }

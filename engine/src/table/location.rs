@@ -1,4 +1,4 @@
-//! What a table's index stores for a key.
+//! What a table's index stores for a key: the location of its latest record, in 44 bits.
 //!
 //! ```text
 //! │ address or ordinal, 41 bits │ 1 │ packed │ tombstone │
@@ -7,15 +7,16 @@
 /// Bits of an address or an ordinal.
 pub(super) const NUMBER_BITS: u32 = 41;
 const FLAG_BITS: u32 = 3;
-/// The hash table needs a set bit near the end of every content.
+/// Always set, because the hash table takes a slot for empty if the low bits of its content are all 0.
 const PRESENT: u64 = 4;
 const PACKED: u64 = 2;
 const TOMBSTONE: u64 = 1;
 
 /// Where a record is, and whether it is a tombstone.
 ///
-/// A *plain* record can be read in place, and is named by its address. A *packed* record has no address, because its batch is
-/// compressed or of an old format. It is named by its *ordinal*: its offset, without the large gaps between segments.
+/// A *plain* record can be read in place, and is named by its *address*: its byte position in the concatenated segments. A *packed*
+/// record has no address, because its batch is compressed or of an old format. It is named by its *ordinal*: its offset, without the
+/// large gaps between segments.
 ///
 /// Of two locations of one kind, the later record compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +39,7 @@ impl Location {
         self.0 >> FLAG_BITS
     }
 
-    /// A number that orders the locations of different records as they compare, without the bits that cannot decide.
+    /// A sort key with the same order as the locations of different records, and fewer bits.
     #[inline(always)]
     pub(super) fn rank(self) -> u64 {
         self.number() << 1 | u64::from(self.is_packed())

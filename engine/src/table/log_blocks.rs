@@ -1,11 +1,12 @@
-//! A checkpoint's checksums for the blocks of its log. With them, a record can be checked without the rest of its batch.
+//! The checksums that a table's checkpoint stores for each *block* of its log, usually 4 KiB. With them, a lookup can check one record
+//! without reading the rest of its batch.
 //!
 //! ```text
 //! │ n × CRC-32C of a block u32 │ n × position of the batch that holds the block's first byte u32 │
 //! ```
 //!
-//! Each covered segment is divided into blocks from its first byte on, so they match its pages, and its last may be shorter.
-//! The two arrays are apart because a lookup of a value needs only the first.
+//! Each covered segment is divided into blocks from its first byte on, so the blocks match its pages. Its last block may be shorter.
+//! The two arrays are separate because a lookup of a value needs only the first.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,13 +34,13 @@ pub(super) struct LogBlocks {
 
 /// One block of a segment.
 pub(super) struct LogBlock {
-    /// Its number among all.
+    /// Its index among the blocks of all segments.
     number: usize,
     pub(super) positions: Range<usize>,
 }
 
 impl LogBlocks {
-    /// The arrays that fill the contents from `crcs_at` on.
+    /// Takes the arrays from `contents`, in which they must fill the bytes from `crcs_at` to the end.
     pub(super) fn new(
         contents: Arc<CheckedBlocks>,
         crcs_at: usize,
@@ -73,7 +74,7 @@ impl LogBlocks {
     /// Whether a block has these bytes.
     pub(super) fn matches(&self, block: &LogBlock, bytes: &[u8]) -> Result<bool, Mismatch> {
         let entry = entries(self.crcs_at, block.number..block.number + 1);
-        // The disk then reads the checksum and the bytes at the same time.
+        // Request the checksum first, so that the disk reads it and the block at the same time.
         self.contents.prefetch(entry.clone());
         let crc = crc32c(bytes);
         Ok(self.contents.get(entry)?.get_u32() == crc)
@@ -84,7 +85,7 @@ impl LogBlocks {
         Ok(self.contents.get(entries(self.batches_at, block.number..block.number + 1))?.get_u32().into())
     }
 
-    /// A copy of one segment's entries, to be continued.
+    /// A copy of one segment's entries, to which the next checkpoint adds the new batches.
     pub(super) fn of_segment(&self, segment: usize) -> Result<SegmentBlocks, Mismatch> {
         let (first, len) = self.segments[segment];
         let numbers = first..first + len.div_ceil(1 << self.bits) as usize;

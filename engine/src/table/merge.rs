@@ -1,7 +1,7 @@
-//! Merges the layers of a table. It reads keys in log order, however long their range of the log is.
+//! Merges *layers*, the indexes of consecutive ranges of a table's log, so that a lookup has few to search.
 //!
-//! The later layers are applied to a copy of the first, so of that layer's keys only the updated ones are read. If the copy
-//! becomes full, all keys are read into a new table.
+//! A layer stores no keys, so a merge reads them from the log, in log order. The later layers are applied to a copy of the first, so of
+//! the first layer's keys only the updated ones are read. If the copy becomes full, all keys are read into a new table.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::pieces::Threads;
 use crate::scan::{Budget, Candidates, Charge};
 use crate::threshold::Threshold;
 
-/// Each layer has more than this many times the entries of all layers above it. So 100 million keys take at most 12 layers,
+/// Merges keep each layer at more than this many times the entries of all layers above it. So 100 million keys take at most 12 layers,
 /// and an entry is merged a few times for each of them.
 const RATIO: usize = 4;
 /// The candidates that are applied together.
 const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
 /// The most memory that a table takes for each entry of its capacity.
 const ENTRY_BYTES_MAX: u64 = 20;
-/// With more updates of a copied layer, sorting them costs less than their random reads would outside the page cache.
+/// With more updates than this, sorting them by their older records costs less than random reads would outside the page cache.
 const UNSORTED_UPDATES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 3]);
 /// If the keys to read are further apart than this, read-ahead would mostly bring pages without one.
 const READ_AHEAD_DISTANCE_MAX: Threshold<u64> = Threshold::new(64 << 10, &[100]);
@@ -41,7 +41,7 @@ pub(super) fn merge_top_layers(state: &mut State, budget: &Budget) -> Result<(),
     Ok(())
 }
 
-/// The newest layers whose merge restores [`RATIO`], as far as they are unclaimed and have at most so many entries.
+/// The newest layers whose merge restores [`RATIO`]. The range stops at a claimed layer, and has at most `entries_max` entries.
 pub(super) fn due_layers(layers: &[Arc<Layer>], entries_max: usize) -> Range<usize> {
     let mut first = layers.len();
     let mut entries_above = 0;
@@ -72,7 +72,7 @@ pub(crate) struct Merged {
 }
 
 impl Merge {
-    /// `None` for less than two layers, or if one is claimed.
+    /// Claims layers. Returns `None` for fewer than two, or if one is already claimed.
     pub(super) fn claim(state: &Arc<State>, numbers: Range<usize>) -> Option<Self> {
         let layers = &state.stable_layers()[numbers.clone()];
         if layers.len() < 2 || layers.iter().any(|layer| layer.is_claimed.load(Ordering::Relaxed)) {
@@ -90,7 +90,8 @@ impl Merge {
         let layer = Arc::new(merge(&self.state, self.layers(), &Budget::new(memory_budget))?);
         let merged = Merged { claim: self, layer };
         let claim = &merged.claim;
-        // The table is being counted, and the next count would have to look up all these keys.
+        // If these layers know what they supersede, the table's keys are being counted. Find that for the new layer now, or the next
+        // count would have to look up all its keys.
         if claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some())
             && let Some(state) = merged.applied_to(&claim.state)
         {
@@ -140,12 +141,14 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
     Ok(merged)
 }
 
-/// `None` if the keys do not fit into a copy of the first layer.
+/// Applies the later layers to a copy of the first. Returns `None` if their keys do not fit.
 fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Option<Filler>, Error> {
     let [first, later @ ..] = layers else { return Ok(None) };
     if later.iter().any(|layer| layer.entries > first.entries) {
         return Ok(None);
     }
+
+    // Estimate how far apart the updated keys of the first layer are in the log, to decide on read-ahead.
     let updates_max: usize = later.iter().map(|layer| layer.entries).sum();
     let last_part = state.segments.last();
     let bytes_per_entry = (last_part.address + last_part.len) / state.entries() as u64;
@@ -163,12 +166,13 @@ fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> R
     }
 }
 
+/// Applies all layers to a new table.
 fn apply_to_new_table(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Filler, Error> {
     charge.release();
     let entries = layers.iter().map(|layer| layer.entries);
     let mut capacity: usize = entries.clone().sum();
     if capacity as u64 > charge.budget.free() / ENTRY_BYTES_MAX {
-        // That is enough if the other layers only update its keys. Otherwise the table grows.
+        // The largest layer's size is enough if the others only update its keys. Otherwise the table grows.
         capacity = entries.max().unwrap_or(0);
     }
     let filler = Filler::new(state.source(), capacity, charge)?;
@@ -187,16 +191,17 @@ fn apply_layers(
     let mut cursor = Cursor::default();
     let apply = |found: &mut KeyCandidates| {
         let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
-        // Layers usually share keys, so those of packed records are copied from the start.
+        // Layers usually share keys. So copy the keys of packed (compressed) records at once, instead of decompressing them to compare.
         if has_packed {
             filler.copy_keys(charge)?;
-            // Between a plain and a packed record, only the order in which they are applied decides here.
+            // Finish the deferred updates first. Between a plain and a packed record, the one that is applied last wins here.
             filler.apply_deferred(charge)?;
         }
         filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, charge, &|_| 0)?;
         found.clear();
         Ok::<(), Error>(())
     };
+
     for layer in layers {
         for location in layer.sorted_locations()? {
             let (bytes, span) = cursor.fields(&state.segments, Some(&state.lineage.cache), location)?;
@@ -206,7 +211,7 @@ fn apply_layers(
             let from_key = &bytes[span.key_at..];
             let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
             let key_at = found.copy_key(from_key, span.key_len);
-            // The layers come in log order and have each key once, so a candidate is later than any entry of its key.
+            // The layers come in log order and have each key once. So a candidate is later than any entry of its key, and gets the highest rank.
             found.list.push(Candidate {
                 hash,
                 location,

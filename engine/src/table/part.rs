@@ -1,4 +1,7 @@
-//! The bytes of one segment that a table covers, and the search for a batch in them.
+//! A *part* is the bytes of one segment that a table's snapshot covers. This file maps them, and finds a batch in them.
+//!
+//! A table names a record by its *address*, a byte position in the concatenated parts. A compressed record has an *ordinal* instead:
+//! its offset, without the large gaps between segments.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -11,7 +14,7 @@ use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
-/// A lookup asks for more bytes than this in one request. For fewer, the system call would slow down a warm lookup too much.
+/// A lookup prefetches a range of more than this many bytes. For fewer, the system call would slow down a warm lookup too much.
 const PREFETCH_FROM_BYTES: usize = 16 << 10;
 
 /// The whole batches at the start of one segment.
@@ -73,7 +76,7 @@ impl Part {
         pattern: Pattern,
     ) -> Result<FrameAt<'_>, Error> {
         let from = near.or_else(|| self.indexed_position(target)).unwrap_or(0);
-        // The offset index is only a hint.
+        // The offset index is only a hint, so after any error search again from the start.
         self.find_batch_from(from, target, pattern)
             .or_else(|_| self.find_batch_from(0, target, Pattern::Scan))
     }
@@ -95,7 +98,7 @@ impl Part {
         let offset = found.frame.base_offset();
         prefetch_if_long(&self.bytes(pattern)?[position as usize..][..found.size as usize], pattern);
         found.frame.verify().map_err(|fault| self.segment.corrupt(position, offset, fault.into()))?;
-        // A compressed message of an old format states only its last offset.
+        // A compressed message of an old format states only its last offset, so it cannot be shown to start past the target.
         let is_past_target = match target {
             Target::Position(target) => target < position,
             Target::Offset(target) => target < offset && matches!(found.frame, Frame::Batch(_)),
@@ -144,7 +147,7 @@ impl Part {
     }
 }
 
-/// Prepares for reading all of some bytes. Without read-ahead, each of their pages would be a request of its own.
+/// Prefetches bytes that a lookup is about to read. Its mapping has no read-ahead, so each page would otherwise be a request of its own.
 pub(super) fn prefetch_if_long(bytes: &[u8], pattern: Pattern) {
     if pattern == Pattern::Lookup && bytes.len() > PREFETCH_FROM_BYTES {
         prefetch_pages(bytes);

@@ -1,8 +1,8 @@
-//! The few records that a log has gained since a snapshot, in a list that a lookup searches before the layers.
+//! The few records that a log has gained since a table's snapshot, in a list that a lookup searches before the snapshot's index.
 //!
-//! A layer costs microseconds to set up, and its readers wait for the thread that builds it. This list takes no lock: each reader
-//! that finds it behind the log extends a copy. It makes the same checks as a scan, but reports no error. Whatever is not a
-//! plain, intact and committed batch is left to the scan.
+//! A new layer of the index costs microseconds to set up, and its readers wait for the thread that builds it. This list takes no lock:
+//! each reader that finds it outdated extends a copy. That makes the same checks as a scan, but reports no error. Any batch that is
+//! compressed, damaged or aborted is left to the scan.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,27 +25,28 @@ impl TableSnapshot {
         let state = &*self.0;
         let offsets = log.offsets();
         let end = offsets.high_watermark;
-        // Then each transaction among the new records has its marker there too, and the snapshot has no part of it.
+        // Then every transaction among the new records has its marker among them too, and none of its records is in the snapshot.
         let has_whole_transactions =
             offsets.last_stable_offset == end && state.divided.is_empty() && state.stable_segments.is_none();
         if !has_whole_transactions
             || offsets.log_start_offset != self.log_start_offset()
             || !(0..=offsets_max).contains(&(end.0 - self.offset().0))
-            // After the offsets were read, so that they are those of the snapshot's active segment.
+            // Check this after reading the offsets, so that they are known to be in the snapshot's active segment.
             || !log.has_segments_of(&state.view)
         {
             return None;
         }
+
         let recent = match state.recent.0.load_full() {
             Some(known) if known.end >= end => known,
             known => {
                 let extended = Arc::new(extended(state, known.as_deref(), end)?);
-                // If it replaces a longer list from another thread, the next reader extends it again.
+                // This may replace a longer list from another thread. The next reader then extends it again.
                 state.recent.0.store(Some(Arc::clone(&extended)));
                 extended
             }
         };
-        // A truncation replaces the segments before the bytes that were just read can be other records.
+        // Check again for a truncation, which replaces the segments before it lets other records take the bytes that were just read.
         log.has_segments_of(&state.view).then_some(recent)
     }
 
@@ -80,20 +81,22 @@ fn range(positions: &Range<u32>) -> Range<usize> {
     positions.start as usize..positions.end as usize
 }
 
-/// The records from the end of a state's layers up to `end`, of which `known` has the first.
+/// Lists the records from the end of a state's layers up to `end`. `known` is an earlier list, which has the first of them.
 fn extended(state: &State, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
     let scanned = state.scanned.end;
     let bytes = state.active_segment_below(end)?;
     if (bytes.len() as u64).checked_sub(scanned.position)? > BYTES_MAX {
         return None;
     }
+
     let mut position = known.map_or(scanned.position as usize, |known| known.bytes.len());
-    // The log can start inside a batch, whose earlier records only a scan leaves out.
+    // The log can start inside a batch. Such a batch is refused below, because only a scan leaves out its earlier records.
     let first_offset = scanned.next_offset.max(state.view.offsets().log_start_offset);
     let mut next_offset = known.map_or(first_offset, |known| known.end);
     let earlier = known.map_or(&[][..], |known| &known.records);
     let mut records = Vec::with_capacity(earlier.len() + 1);
     records.extend_from_slice(earlier);
+
     while position < bytes.len() {
         let frame = BatchFrame::new(&bytes[position..]).ok()?;
         if frame.is_packed() || frame.base_offset() < next_offset || frame.verify().is_err() {

@@ -1,4 +1,4 @@
-//! A record of a table.
+//! A record that a table returns. It refers to its batch, so reading its key or value copies nothing.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ impl TableRecord {
         self.bytes().slice(self.span.key_at..self.span.key_at + self.span.key_len)
     }
 
-    /// The value, without a copy. That of a tombstone is empty.
+    /// The value, without a copy. A tombstone's value is empty.
     pub fn value(&self) -> Region {
         self.bytes().slice(self.span.value_at..self.span.value_at + self.span.value_len)
     }

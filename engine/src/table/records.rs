@@ -1,4 +1,7 @@
-//! Iteration over a table in offset order.
+//! Iterates over a table's records in offset order.
+//!
+//! The locations in the index are sorted first, so the log is read sequentially. *Plain* records, which are read in place, and *packed*
+//! ones, in compressed batches, have different kinds of location. So they form two sorted lists, which are merged by offset.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,15 +22,16 @@ use crate::machine::prefetch::prefetch_far;
 use crate::read_committed::RecordSink;
 use crate::types::Offset;
 
-/// The most bytes of log between the first and last record of a run.
+/// The most bytes of log between the first and the last record that one call of `take_run` returns.
 const RUN_BYTES_MAX: u64 = 64 << 10;
-/// How many records ahead the log is prefetched, and the cache lines for each: a small commit with its marker.
+/// How many records ahead the log is prefetched, and the cache lines for each, which hold a small commit with its marker.
 const PREFETCHED_RECORDS: usize = 64;
 const PREFETCHED_LINES: usize = 4;
 
 /// Records of a table's snapshot, in offset order. It ends after an error.
 ///
-/// It holds 8 bytes per key, and up to three times that while it is created. It reads only batches with such a record, each once, and checks their CRCs.
+/// It holds 8 bytes per key, and up to three times that while it is created. It reads only the batches that have one of its records,
+/// each once, and checks their CRCs.
 #[derive(Debug)]
 pub struct TableRecords {
     state: Arc<State>,
@@ -40,7 +44,7 @@ pub struct TableRecords {
     checked: Range<u64>,
 }
 
-/// The records of one kind.
+/// The remaining records of one kind, plain or packed.
 #[derive(Debug, Default)]
 struct Run {
     locations: vec::IntoIter<Location>,
@@ -74,6 +78,7 @@ impl TableRecords {
             layer.push_locations(&mut locations)?;
             superseded.extend_from_slice(&shadowed_by(state, number)?.locations);
         }
+
         radix_sort(&mut locations, Location::rank);
         radix_sort(&mut superseded, Location::rank);
         let mut superseded = superseded.into_iter().peekable();
@@ -167,6 +172,7 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
         let part = state.segments.part_at(first.number());
         let bytes = part.bytes(Pattern::Scan)?;
         sink.set_segment(bytes);
+
         let end = (part.address + part.len).min(first.number() + RUN_BYTES_MAX);
         let position_of = |address: u64| address.saturating_sub(part.address) as usize;
         let mut batch = position_of(checked.start)..position_of(checked.end);
@@ -178,7 +184,9 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
             if let Some(later) = locations.get(count + PREFETCHED_RECORDS) {
                 prefetch_far(bytes, position_of(later.number()).saturating_sub(HEADER_LEN), PREFETCHED_LINES);
             }
+
             let position = position_of(location.number());
+            // Find and check the record's batch, unless it is the previous record's.
             if position >= batch.end {
                 batch = match batch_near(cpu, bytes, batch.end, position) {
                     Some(batch) => batch,
@@ -190,6 +198,7 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
                 };
                 state.segments.checks.check_base_offset(part, batch.start as u64, Pattern::Scan)?;
             }
+
             let stored = &bytes[batch.clone()];
             let changed = || part.changed(batch.start as u64);
             let start = position.checked_sub(batch.start + HEADER_LEN).ok_or_else(changed)?;
@@ -198,14 +207,15 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
             sink.push(&BatchFrame::already_parsed(stored), records, &span);
             count += 1;
         }
+
         *checked = part.address + batch.start as u64..part.address + batch.end as u64;
         plain.locations.nth(count - 1);
         Ok(count)
     }
 }
 
-/// The bytes of the batch that holds `position`, if that is shortly after the batch at `from`, and its CRC is right. `None` decides
-/// nothing.
+/// Walks from the batch at `from` to the batch that holds `position`, and returns the range of that batch. Returns `None` if it is too
+/// far away or its CRC is wrong. The caller then searches for it, and reports any error.
 #[inline(always)]
 fn batch_near(cpu: impl Cpu, bytes: &[u8], mut from: usize, position: usize) -> Option<Range<usize>> {
     if (position - from) as u64 >= NEAR_BYTES.get() {

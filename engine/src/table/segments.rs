@@ -1,4 +1,7 @@
-//! The part of a log that a table covers, and the records that can be read from it in place.
+//! The range of a log that a table's snapshot covers, as one [`Part`] for each segment.
+//!
+//! This file turns a record's location into its part. A *plain* record is located by its *address*, a byte position in the concatenated
+//! parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset, without the large gaps between segments.
 
 use std::sync::Arc;
 
@@ -23,13 +26,14 @@ const SEGMENT_OFFSETS: u64 = 1 << 31;
 pub(super) struct Segments {
     parts: Vec<Arc<Part>>,
     pub(super) checks: Arc<Checks>,
-    /// The batches end below it.
+    /// All covered batches end below this offset.
     pub(super) end_offset: Offset,
     pub(super) limits: Limits,
 }
 
 impl Segments {
-    /// The batches of a view that end below `end`. With `earlier`, they follow its parts, of which the view needs only the last.
+    /// The batches of a view that end below `end`. With `earlier`, they continue its parts, and the view needs to have only the last of
+    /// those segments.
     pub(super) fn new(
         partition: &TopicPartition,
         view: &LogView,
@@ -52,6 +56,7 @@ impl Segments {
             let ordinal = before.map_or(0, |before| {
                 before.ordinal_of(segment.base_offset()).min(before.ordinal + SEGMENT_OFFSETS)
             });
+
             let most = 1 << (NUMBER_BITS - 1);
             if address + len > most {
                 return Err(Error::LogTooLong { partition: partition.clone(), bytes: address + len, most });
@@ -64,6 +69,7 @@ impl Segments {
                     reason: "the segments span more than 2^41 offsets; delete old records first".to_owned(),
                 });
             }
+
             parts.push(Arc::new(Part {
                 segment: Arc::clone(segment),
                 number: parts.len(),
@@ -73,6 +79,7 @@ impl Segments {
                 mapped: Default::default(),
             }));
         }
+
         let checks = match earlier {
             Some(earlier) => Arc::clone(&earlier.checks),
             None => Arc::new(Checks::new(partition, Coverage::default(), 0)),
@@ -88,7 +95,7 @@ impl Segments {
         &self.parts[self.parts.len() - 1]
     }
 
-    /// The parts from one on, as a scan or a checkpoint takes them.
+    /// The files and the listing of the parts from index `first` on, in the form that a scan or a checkpoint needs.
     pub(super) fn files(&self, first: usize, storage: Arc<dyn Storage>) -> (PinnedFiles, Vec<SegmentInfo>) {
         let mut segments = Vec::new();
         let mut infos = Vec::new();
@@ -114,7 +121,7 @@ impl Segments {
         &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)]
     }
 
-    /// A point before the records at or above an offset. It may be at the start of their batch.
+    /// A point before the records at or above an offset. It may be earlier than necessary, at the start of their batch.
     pub(super) fn lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
         let offset = offset.min(self.end_offset);
         let part = self.part_of_offset(offset);
@@ -127,7 +134,7 @@ impl Segments {
         })
     }
 
-    /// Like [`lowest_from`](Self::lowest_from), and after all records below the offset.
+    /// Like [`lowest_from`](Self::lowest_from), but exact: the point is also after all records below the offset.
     pub(super) fn exact_lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
         let mut lowest = self.lowest_from(offset)?;
         let address = lowest.plain.number();
@@ -150,7 +157,7 @@ impl Segments {
         Ok(lowest)
     }
 
-    /// The bytes from an address to the end of its part, or none if that is not mapped yet or may need a check.
+    /// The bytes from an address to the end of its part. They are empty if the part is not mapped yet, or if they may need a check.
     #[inline(always)]
     pub(super) fn mapped_from(&self, address: u64, pattern: Pattern) -> &[u8] {
         if self.checks.is_skipped(address) {
@@ -161,7 +168,7 @@ impl Segments {
         mapped.and_then(|bytes| bytes.get((address - part.address) as usize..)).unwrap_or_default()
     }
 
-    /// A plain record, and the bytes that its span refers to.
+    /// The bytes of a plain record's part, and the positions of the record's fields in them.
     #[inline]
     pub(super) fn plain(&self, location: Location, pattern: Pattern) -> Result<(&Region, RecordSpan), Error> {
         let address = location.number();

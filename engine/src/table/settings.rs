@@ -1,4 +1,4 @@
-//! The settings of a table.
+//! The settings with which a table is loaded and kept current, and the location of its checkpoint.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -14,13 +14,13 @@ use crate::threshold::Threshold;
 
 const DEFAULT_CHUNK_BYTES: Threshold<usize> = Threshold::new(CHUNK_BYTES, &[128, 700]);
 
-/// The settings of a [`TableSnapshot`](super::TableSnapshot), and of all that follow from it.
+/// The settings of a [`TableSnapshot`](super::TableSnapshot), and of all later snapshots that catch up from it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TableSettings {
     /// Which records count. Default [`Isolation::ReadCommitted`].
     pub isolation: Isolation,
-    /// The most threads of a scan. One of less than two chunks runs on the caller's thread. Default: the cores available to the
+    /// The most threads of a scan. A scan of less than two chunks runs on the caller's thread. Default: the cores available to the
     /// process.
     pub threads: NonZero<usize>,
     /// How a scan reads the log. The default, [`IoChoice::Auto`], maps it, and [`IoChoice::Uring`] is unavailable. Older keys

@@ -1,4 +1,7 @@
-//! Finds the entries that later layers supersede. Only counting and iterating need them, so catching up reads no older key.
+//! Finds the entries of a table's older layers that a newer layer supersedes, or *shadows*.
+//!
+//! That takes a lookup of each of the newer layer's keys. Only counting and iterating need the result, so it is computed on first use,
+//! and catching up reads no older key.
 
 use std::ops::Range;
 
@@ -9,32 +12,35 @@ use super::state::State;
 use crate::error::Error;
 use crate::threshold::Threshold;
 
-/// The keys that are looked up together. Each group may read the whole log, so a large table has at most [`GROUPS_MAX`].
+/// The number of keys that are looked up together. Each such group may read the whole log, so a large table gets larger groups, and at
+/// most [`GROUPS_MAX`] of them.
 const GROUP_KEYS: Threshold<usize> = Threshold::new(1 << 16, &[1, 3]);
 const GROUPS_MAX: usize = 8;
-/// A group of longer keys has fewer.
+/// A group also ends once its keys take this many bytes for each key that it may have.
 const GROUP_BYTES_PER_KEY: usize = 64;
 
 /// A key whose older record has not been found yet.
 struct Sought {
     hash: u64,
-    /// Its position among the copies.
+    /// The range of the key in the buffer of copied keys.
     key: Range<usize>,
     is_found: bool,
 }
 
-/// What the layer with this number supersedes.
+/// The entries that the layer with this index supersedes.
 pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Error> {
     let layer = &state.scanned.layers[number];
     if let Some(shadowed) = layer.shadowed.get() {
         return Ok(shadowed);
     }
+
     let mut shadowed = Shadowed::default();
     let locations = if number == 0 { Vec::new() } else { layer.sorted_locations()? };
     let keys_max = GROUP_KEYS.get().max(state.entries() / GROUPS_MAX);
     let mut cursor = Cursor::default();
     let mut sought = Vec::new();
     let mut copies = Vec::new();
+
     for (done, location) in locations.iter().enumerate() {
         let key = cursor.key(&state.segments, None, *location)?;
         let hash = state.lineage.hasher.hash(key);
@@ -47,12 +53,13 @@ pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Err
             copies.clear();
         }
     }
+
     shadowed.locations.shrink_to_fit();
     shadowed.values = shadowed.locations.iter().filter(|location| !location.is_tombstone()).count();
     Ok(layer.shadowed.get_or_init(|| shadowed))
 }
 
-/// Appends the latest location of each key in the layers below one.
+/// Looks up each key in the layers below layer `number`, and appends its latest location to `found`.
 fn find_below(
     state: &State,
     number: usize,
@@ -62,7 +69,7 @@ fn find_below(
 ) -> Result<(), Error> {
     let mut cursor = Cursor::default();
     for layer in state.scanned.layers[..number].iter().rev() {
-        // Comparing in log order decompresses each batch once.
+        // Collect the slots whose hash matches, and then compare their keys in log order, which decompresses each batch once.
         let mut matches = Vec::new();
         layer.prepare_searches(sought.len());
         for (at, key) in sought.iter().enumerate() {
@@ -71,6 +78,7 @@ fn find_below(
                 false
             })?;
         }
+
         matches.sort_unstable();
         matches.dedup();
         for (location, at) in matches {

@@ -1,3 +1,5 @@
+//! [`TableSnapshot`], the public interface of a table: loading it, catching up, lookups, iteration and checkpoints.
+
 use std::sync::Arc;
 
 use super::batches::{Cursor, ReadBatch};
@@ -44,7 +46,7 @@ const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 /// # Ok(()) }
 /// ```
 ///
-/// A log can have 1 TiB, and 2⁴¹ offsets between its first and last segment, of which one segment counts at most 2³¹. Batches in
+/// A log can have up to 1 TiB. It can span up to 2⁴¹ offsets, toward which each segment counts at most 2³¹. Batches in
 /// message formats 0 and 1 are read like compressed batches. For a broker's directory, get the log from
 /// [`LogDir::open_log`](crate::log_dir::LogDir::open_log).
 ///
@@ -115,7 +117,7 @@ impl TableSnapshot {
     /// Whether [`catch_up`](Self::catch_up) would change nothing. It costs a few atomic loads.
     pub fn is_current(&self, log: &Log) -> bool {
         let offsets = log.offsets();
-        // The segments come last: a truncation replaces them before these offsets can mean other records.
+        // Check the segments last. A truncation replaces them before it lets these offsets mean other records.
         visible_end(&offsets, self.0.lineage.settings.isolation) == self.offset()
             && offsets.log_start_offset == self.log_start_offset()
             && log.has_segments_of(&self.0.view)
@@ -134,8 +136,8 @@ impl TableSnapshot {
 
     /// A snapshot of the log as it is now, with the same settings. This one stays valid, also after an error.
     ///
-    /// Cost: a scan of the new batches. Now and then also a merge of indexes, which reads at most one key for each of their entries:
-    /// amortized, a logarithmic number of keys per new record. An [outdated](Self::is_outdated) snapshot costs a load.
+    /// Cost: a scan of the new batches. Sometimes it also merges indexes, which reads at most one key for each of their entries.
+    /// Amortized, that is a logarithmic number of keys per new record. An [outdated](Self::is_outdated) snapshot costs a load.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -201,8 +203,8 @@ impl TableSnapshot {
         cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
     }
 
-    /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. As far as a checkpoint covers the
-    /// log, it reads and checks only the pages of the record and of the batch's header.
+    /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. Where a checkpoint covers the log, it
+    /// reads and checks only the pages of the record and of the batch's header.
     pub(crate) fn latest_alone(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
         let mut cursor = Cursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
@@ -252,7 +254,7 @@ impl TableSnapshot {
         TableRecords::changes(&self.0, from)
     }
 
-    /// The records that were read, including those that a checkpoint covers.
+    /// The counts of the records that were read, including those that a checkpoint covers.
     pub fn counts(&self) -> TableCounts {
         self.0.scanned.counts
     }
@@ -271,11 +273,13 @@ impl TableSnapshot {
             value_bytes: 0,
             largest: Vec::new(),
         };
+
         // The sort is stable, so records of one size stay in offset order.
         let keep_largest = |records: &mut Vec<TableRecord>| {
             records.cold_sort_by(|one, other| other.size().cmp(&one.size()));
             records.truncate(largest);
         };
+
         // A record must exceed this size to be among the largest.
         let mut threshold = 0;
         for record in self.records()? {
@@ -292,6 +296,7 @@ impl TableSnapshot {
                 threshold = summary.largest.last().map_or(usize::MAX, TableRecord::size);
             }
         }
+
         keep_largest(&mut summary.largest);
         summary.dead_bytes = summary.counts.record_bytes.saturating_sub(summary.live_bytes);
         Ok(summary)
@@ -302,7 +307,7 @@ impl TableSnapshot {
         self.0.memory_bytes()
     }
 
-    /// The bytes of log that the load or catch-up read which made this snapshot.
+    /// The bytes of log that were read by the load or catch-up that made this snapshot.
     pub fn scanned_bytes(&self) -> u64 {
         self.0.scanned_bytes
     }
@@ -320,11 +325,11 @@ impl TableSnapshot {
     /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.
     ///
     /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also merges their indexes. Until
-    /// it returns, it holds two more copies of the index, and of the keys in compressed batches one, outside the memory
+    /// it returns, it holds two more copies of the index and one copy of the keys in compressed batches, outside the memory
     /// budget. Afterwards, this snapshot and its successors keep 8 bytes for each 4 KiB of the log.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; those of
+    /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; the errors of
     /// [`get`](Self::get).
     pub fn write_checkpoint(&self, to: &TableCheckpoint) -> Result<u64, Error> {
         self.write_checkpoint_with(to, None)

@@ -1,4 +1,7 @@
-//! The contents of a snapshot.
+//! What a table's snapshot consists of: a view of the log, and the *layers* that index consecutive ranges of it.
+//!
+//! A state is cheap to clone, because it shares its layers. Catching up clones it and adds a layer, and a lookup searches the layers from
+//! the newest down.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -26,9 +29,9 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 pub(super) struct Lineage {
     pub(super) settings: TableSettings,
     pub(super) partition: TopicPartition,
-    /// That of the log.
+    /// The log's storage.
     pub(super) storage: Arc<dyn Storage>,
-    /// No entry is below it. The log may start later by now.
+    /// The log start offset at the load. No entry is below it, but the log may start later by now.
     pub(super) log_start_offset: Offset,
     pub(super) hasher: Arc<IdHasher>,
     pub(super) cache: Arc<BatchCache>,
@@ -41,17 +44,17 @@ pub(super) struct Lineage {
 /// The point up to which a log has been scanned.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End {
-    /// The number of a part, and a batch boundary in it.
+    /// The index of a segment among the table's parts, and then the position of a batch boundary in it.
     pub(super) part: usize,
     pub(super) position: u64,
-    /// No batch before it has a higher offset, and no later one a lower.
+    /// The batches before this point are below this offset, and the later ones are at or above it.
     pub(super) next_offset: Offset,
 }
 
 /// The result of scanning a log up to some point.
 #[derive(Clone, Debug)]
 pub(super) struct Scanned {
-    /// In log order. None is empty.
+    /// The layers in log order. Each has at least one entry.
     pub(super) layers: Vec<Arc<Layer>>,
     pub(super) counts: TableCounts,
     pub(super) end: End,
@@ -87,20 +90,22 @@ impl Clone for RecentCache {
     }
 }
 
+/// The contents of one snapshot.
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) lineage: Arc<Lineage>,
-    /// It pins the later segments too, since their markers decide which records count.
+    /// The view of the log. It also pins the segments after the state's offset, whose markers decide which records count.
     pub(super) view: LogView,
     pub(super) segments: Arc<Segments>,
     pub(super) scanned: Scanned,
     /// The bytes of log that were read to make this state.
     pub(super) scanned_bytes: u64,
-    /// Entries before it are below the log start offset, and do not count.
+    /// The entries before this point are below the log start offset, and do not count.
     pub(super) lowest: Lowest,
-    /// The producers whose transactions its offset [divides](super::interleaved), if they were looked for.
+    /// The producers whose transactions the state's offset [divides](super::interleaved), if they were looked for.
     pub(super) divided: BTreeSet<ProducerId>,
-    /// The segments up to its offset, if `segments` and the last layer go on with the rest of those transactions.
+    /// Set if the last layer and `segments` continue past the state's offset, with the rest of the divided transactions. It then has the
+    /// segments only up to that offset.
     pub(super) stable_segments: Option<Arc<Segments>>,
     pub(super) recent: RecentCache,
 }
@@ -119,7 +124,7 @@ impl State {
         visible_end(&self.view.offsets(), self.lineage.settings.isolation)
     }
 
-    /// The layers up to its offset.
+    /// The layers up to the state's offset, without the one that completes divided transactions.
     pub(super) fn stable_layers(&self) -> &[Arc<Layer>] {
         let layers = &self.scanned.layers;
         &layers[..layers.len() - usize::from(self.stable_segments.is_some())]
@@ -135,7 +140,8 @@ impl State {
         state
     }
 
-    /// Whether a later view has the same segments from the end of the scanned batches on, and starts before that end.
+    /// Whether this state can be extended to a later view. The view must have the same segments from the end of the scanned batches on,
+    /// and must start before that end.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
         let change = view.version().change_since(&self.view.version(), self.offset());
         let unscanned_base =
@@ -143,11 +149,13 @@ impl State {
         if !change.keeps_segments_from(unscanned_base) {
             return false;
         }
+
         if let LogChange::Rewritten { log_start: Some(log_start), .. } = change
             && !(self.view.offsets().log_start_offset..self.offset()).contains(&log_start)
         {
             return false;
         }
+
         let offsets = view.offsets();
         // If every record was deleted, a roll puts the log start into the new segment.
         view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned_base)
@@ -203,7 +211,7 @@ impl State {
         self.scanned.layers.iter().map(|layer| layer.bytes()).sum()
     }
 
-    /// The latest record of a key, which may be a tombstone. `cursor` holds its batch afterwards, if it is packed.
+    /// The location of a key's latest record, which may be a tombstone. If its batch is compressed, `cursor` holds it afterwards.
     #[inline]
     pub(super) fn find(&self, key: &[u8], cursor: &mut Cursor) -> Result<Option<Location>, Error> {
         let Lineage { hasher, cache, .. } = &*self.lineage;
@@ -219,7 +227,7 @@ impl State {
                     }
                 }
             })?;
-            // A layer has each key once, so a match shows that an unreadable record has another key.
+            // A layer has each key only once. So after a match, any record that could not be read has another key, and its error is ignored.
             if found.is_some() {
                 return Ok(found.filter(|location| self.lowest.admits(*location)));
             }

@@ -1,4 +1,7 @@
-//! The index in a checkpoint. A snapshot never changes, so if the checkpoint turns out to be damaged, its index is rebuilt in place.
+//! The hash table in a table's checkpoint, with a fallback for damage.
+//!
+//! The file is checked only as it is used, so a query may find damage long after the load. The snapshot must still give the right
+//! answer. So the hash table is then rebuilt from the log, and replaces the stored one for all later queries.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +19,7 @@ pub(super) type Rebuild = Box<dyn Fn() -> Result<Table, Error> + Send + Sync>;
 pub(super) struct StoredSlots {
     stored: StoredTable,
     checks: Arc<Checks>,
-    /// Locked while it runs.
+    /// Locked during the rebuild, so that only one thread does it.
     rebuild: Mutex<Rebuild>,
     rebuilt: OnceLock<Table>,
     is_checked: AtomicBool,
@@ -33,8 +36,8 @@ impl StoredSlots {
         }
     }
 
-    /// Calls `read` with the stored table. `None` if that meets damage or has been replaced, and the caller must start over with
-    /// the [rebuilt](Self::rebuilt) one.
+    /// Calls `read` with the stored table. Returns `None` if `read` meets damage or the table has been replaced. The caller must then
+    /// start again with the [rebuilt](Self::rebuilt) table.
     #[inline]
     pub(super) fn read<T>(&self, read: impl FnOnce(&StoredTable) -> Result<T, Mismatch>) -> Option<T> {
         if self.rebuilt.get().is_some() {
@@ -54,7 +57,8 @@ impl StoredSlots {
         Ok(())
     }
 
-    /// The first call scans the log, and concurrent ones wait for it. After an error, the next call tries again.
+    /// The table as rebuilt from the log. The first call scans the log, and concurrent calls wait for it. After an error, the next call
+    /// tries again.
     #[cold]
     pub(super) fn rebuilt(&self) -> Result<&Table, Error> {
         if let Some(table) = self.rebuilt.get() {

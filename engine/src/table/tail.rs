@@ -1,4 +1,6 @@
-//! Scans the part of a log that a table does not cover yet.
+//! Scans the *tail* of a log, the part that a table's state does not cover yet, into a new layer of its index.
+//!
+//! Both a load and a catch-up end here. This file sets up the shared scan for that range.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ pub(super) fn scan_tail(state: &mut State, memory_budget: Option<u64>) -> Result
             state.scanned.layers.push(Arc::new(layer));
         }
     } else {
-        // A checkpoint alone can exceed it.
+        // Check the budget even so, because the layer of a checkpoint alone can exceed it.
         budget_after(state, memory_budget)?;
     }
     debug_assert!(state.scanned.layers.is_sorted_by_key(|layer| layer.end_offset), "layers are in log order");
@@ -54,7 +56,7 @@ fn unscanned_bytes(state: &State) -> u64 {
     last.address + last.len - state.segments.parts()[from.part].address - from.position
 }
 
-/// Returns a layer of the unscanned batches, and the offset after the last. See [`ScannedRange`] for `only`.
+/// Returns a layer of the unscanned batches, and the offset after the last of them. See [`ScannedRange`] for `only`.
 pub(super) fn scan_layer(
     state: &State,
     memory_budget: Option<u64>,

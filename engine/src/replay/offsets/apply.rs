@@ -1,6 +1,7 @@
-//! Applies updates to a table so that their cache misses overlap.
+//! Applies a chunk's updates to a table of offsets, so that their cache misses overlap.
 //!
-//! It has the effect of this loop:
+//! An *update* is one record. A *row* holds up to 16 neighbouring partitions of a group's topic, and a *cell* holds one
+//! partition's value. This file has the effect of this loop:
 //!
 //! ```text
 //! for each update:
@@ -8,9 +9,9 @@
 //!     table.update(row, update)
 //! ```
 //!
-//! An update reads a bucket, then a row, then a cell. So each step of the loop takes four updates through one stage each, and
-//! the first three stages prefetch what the next one reads. They only guess the row. The last stage compares the whole key
-//! with it, so a wrong or outdated guess costs only time.
+//! An update reads a hash bucket, then a row, then a cell, and each read depends on the one before. So the loop is a pipeline:
+//! each step takes four different updates through one stage each, and the first three stages prefetch what the next one reads.
+//! They only guess the row. The last stage compares the whole key with it, so a wrong or outdated guess costs only time.
 //!
 //! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
 
@@ -29,7 +30,7 @@ const DISTANCE: usize = 12;
 const GUESS_LAG: usize = DISTANCE;
 const CELL_LAG: usize = 2 * DISTANCE;
 const APPLY_LAG: usize = 3 * DISTANCE;
-/// The guesses that are kept: those of the updates between the second stage and the last.
+/// The number of guesses that are kept: those of the updates between the second stage and the last.
 const GUESSES: usize = (APPLY_LAG - GUESS_LAG + 1).next_power_of_two();
 /// A table of this size stays in the L2 cache, where four stages cost more than they save.
 const CACHED_BYTES: usize = 512 << 10;
@@ -48,6 +49,7 @@ impl Work for Apply<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
         let Self { table, mut updates, buffers } = self;
+        // Both loops run the fast path until it meets an update that it cannot apply, and then apply that one in full.
         while table.bytes() <= CACHED_BYTES {
             updates = cpu.call(
                 loops::ApplyCachedOffsets,
@@ -64,6 +66,7 @@ impl Work for Apply<'_> {
             table.update(row_at, update, &buffers)?;
             updates = rest;
         }
+
         let mut pipeline = Pipeline { updates, buffers, step: 0, guesses: [0; GUESSES] };
         loop {
             let stopped = cpu.call(
@@ -92,7 +95,7 @@ fn apply_cached<'u>(
     mut updates: &'u [Update],
     buffers: &Buffers<'_>,
 ) -> &'u [Update] {
-    // Guesses are lost at the slow path, which a new table takes often.
+    // The guesses are lost when an update needs the slow path, which is frequent in a new table. So start with a few at a time.
     let mut count = 2;
     let mut rows = [0; GUESSES];
     while !updates.is_empty() {
@@ -100,11 +103,12 @@ fn apply_cached<'u>(
         for (row_at, update) in rows.iter_mut().zip(next) {
             *row_at = table.guess_row(cpu, update);
             table.prefetch_row(update, *row_at);
-            // A chunk does not fit the L2 cache.
+            // Prefetch the record too, because a chunk does not fit the L2 cache.
             let bytes = buffers[usize::from(update.is_copied)];
             prefetch_at(bytes, update.key_at as usize);
             prefetch_at(bytes, update.end());
         }
+
         for (number, (row_at, update)) in rows.iter().zip(next).enumerate() {
             if table.apply(cpu, update, *row_at, buffers).is_none() {
                 return &updates[number..];
@@ -116,6 +120,7 @@ fn apply_cached<'u>(
     updates
 }
 
+/// The four-stage loop, which can be resumed after an update that needed the slow path.
 struct Pipeline<'a> {
     updates: &'a [Update],
     buffers: Buffers<'a>,
@@ -135,10 +140,11 @@ impl Pipeline<'_> {
             if let Some(update) = updates.get(step) {
                 table.prefetch_bucket(update);
             }
-            // In the first steps these numbers wrap, and there is no such update.
+
+            // In the first steps these subtractions wrap, and `get` finds no update.
             let number = step.wrapping_sub(GUESS_LAG);
             if let Some(update) = updates.get(number) {
-                // A batch usually has several partitions of one topic in a row.
+                // A batch usually has several consecutive partitions of one topic, which share a row.
                 let row_at = if update.hash == guessed_hash {
                     self.guess(number.wrapping_sub(1))
                 } else {
@@ -149,10 +155,12 @@ impl Pipeline<'_> {
                 guessed_hash = update.hash;
                 self.guesses[number % GUESSES] = (row_at / UNIT) as u32;
             }
+
             let number = step.wrapping_sub(CELL_LAG);
             if let Some(update) = updates.get(number) {
                 table.prefetch_cell(update, self.guess(number));
             }
+
             let number = step.wrapping_sub(APPLY_LAG);
             if let Some(update) = updates.get(number)
                 && table.apply(cpu, update, self.guess(number), &self.buffers).is_none()
@@ -169,7 +177,8 @@ impl Pipeline<'_> {
         self.guesses[number % GUESSES] as usize * UNIT
     }
 
-    /// Gives an update's row to those with the same hash that follow it directly. They were guessed before a new row existed.
+    /// Corrects the guesses of the updates that directly follow update `number` and have its hash. They were made before its row
+    /// existed at `row_at`.
     fn correct_guesses(&mut self, number: usize, row_at: usize) {
         let hash = self.updates[number].hash;
         let guessed = self.updates.iter().enumerate().skip(number + 1).take(APPLY_LAG - GUESS_LAG);

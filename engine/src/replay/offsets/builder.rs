@@ -1,7 +1,8 @@
-//! Applies the chunks of a partition from any number of threads.
+//! Fills the map of a partition of `__consumer_offsets`, with chunks from any number of threads.
 //!
-//! If threads share the partition, its keys are divided by hash among several tables, each with its own lock. A thread sorts
-//! a chunk's updates by table, and then locks each table once.
+//! Each record of a chunk is an *update*. The updates of transactions that are still undecided are held back, and the others are
+//! applied. If threads share the partition, its keys are divided by hash among several tables, each with its own lock. A thread
+//! sorts a chunk's updates by table, and then locks each table once.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,7 +21,7 @@ use crate::scan::{Context, MapBuilder, PartitionContext, Scanned};
 const TABLES_PER_THREAD: usize = 4;
 const TABLES_MAX: usize = 64;
 
-/// The number of the table for a hash, among a power of two.
+/// The index of the table for a hash. The number of `tables` must be a power of two.
 pub(super) fn table_of(hash: u64, tables: usize) -> usize {
     hash as usize & (tables - 1)
 }
@@ -29,7 +30,7 @@ pub(super) fn table_of(hash: u64, tables: usize) -> usize {
 #[derive(Debug)]
 pub(crate) struct OffsetsBuilder {
     tables: Vec<Mutex<Table>>,
-    /// The memory and keys of all tables.
+    /// The memory of all tables, in bytes.
     bytes: AtomicUsize,
     keys: AtomicUsize,
     transactions: Mutex<Transactions>,
@@ -38,10 +39,10 @@ pub(crate) struct OffsetsBuilder {
     group_records: AtomicU64,
 }
 
-/// A completely applied partition.
+/// The map of a partition whose whole log was applied.
 pub(crate) struct Built {
     pub(super) tables: Vec<Table>,
-    /// Without repeated keys.
+    /// The transactions without a marker, each with only the last value of a key.
     pub(super) open: Vec<Open>,
     pub(super) transactional_records: u64,
     pub(super) group_records: u64,
@@ -49,6 +50,7 @@ pub(crate) struct Built {
 }
 
 impl OffsetsBuilder {
+    /// Applies updates to their tables. `by_table` is scratch space.
     fn update(
         &self,
         partition: &PartitionContext<'_>,
@@ -65,13 +67,16 @@ impl OffsetsBuilder {
             }
             applied.map_err(|source| self.allocation_failed(partition, &source))
         };
+
         if let [table] = &self.tables[..] {
             return apply(&mut table.lock(), updates);
         }
+
         by_table.resize_with(self.tables.len(), Vec::new);
         by_table.iter_mut().for_each(Vec::clear);
         updates.iter().for_each(|update| by_table[table_of(update.hash, self.tables.len())].push(*update));
-        // Tables that are in use are left for a second round.
+
+        // Skip the tables that another thread has locked, and wait for them only in a second round.
         for waits in [false, true] {
             for (table, updates) in
                 self.tables.iter().zip(&mut *by_table).filter(|(_, left)| !left.is_empty())
@@ -86,6 +91,7 @@ impl OffsetsBuilder {
         Ok(())
     }
 
+    /// Charges the tables and `held_bytes` of open transactions to the memory budget. Returns their total size.
     fn charge(&self, partition: &PartitionContext<'_>, held_bytes: usize) -> Result<usize, Error> {
         let bytes = self.bytes.load(Ordering::Relaxed) + held_bytes;
         let keys = self.keys.load(Ordering::Relaxed);
@@ -110,7 +116,7 @@ impl MapBuilder for OffsetsBuilder {
     type Built = Built;
     type Input = ();
 
-    /// Mapping a segment again for each of its chunks would make the threads wait for each other.
+    /// Keeps the mappings on several threads, which would wait for each other if each chunk mapped its segment again.
     fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
         context.threads > 1 && context.can_keep_mappings(log)
     }
@@ -126,6 +132,7 @@ impl MapBuilder for OffsetsBuilder {
         };
         let tables: io::Result<Vec<_>> = (0..count).map(|_| Table::new()).collect();
         let tables = tables.map_err(|source| charge.allocation_failed(0, &source))?;
+
         let producer_hash = ProducerHash::default();
         let builder = Self {
             bytes: AtomicUsize::new(tables.iter().map(Table::bytes).sum()),
@@ -149,20 +156,24 @@ impl MapBuilder for OffsetsBuilder {
             updates, group_updates, copied, events, group_records, ended, by_table, ..
         } = found;
         let buffers = [scanned.window, &copied[..]];
+        // Apply what the chunk decides by itself. The span takes the commits whose marker is not in the chunk.
         let span = Span::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
+
         let records =
             events.iter().map(|event| if let Event::Data(batch) = event { batch.updates.len() } else { 0 });
         self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
         self.group_records.fetch_add(*group_records, Ordering::Relaxed);
 
+        // Join the span with its neighbours, and apply the transactions that this decides.
         let mut transactions = self.transactions.lock();
         ended.clear();
         let added = span.and_then(|span| transactions.add(span, ended));
         let held_bytes = transactions.bytes();
         drop(transactions);
         added.ok_or_else(|| self.transaction_too_large(partition))?;
+
         self.update(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
         self.charge(partition, held_bytes).map(drop)
     }

@@ -1,4 +1,5 @@
-//! The updates that one thread has read from `__consumer_offsets` and not yet applied.
+//! What one thread has read from `__consumer_offsets` and not yet applied: an *update* for each record, and an *event* for each
+//! transactional batch or marker, from which the outcome of those updates is decided.
 
 use super::shape::Shapes;
 use super::transactions::{DataBatch, Ended, Event};
@@ -11,11 +12,12 @@ pub(crate) struct OffsetCandidates {
     pub(super) updates: Vec<Update>,
     /// The updates of groups and members, which no transaction holds back.
     pub(super) group_updates: Vec<Update>,
-    /// Keys and values that are not in the window.
+    /// Copies of the keys and values that cannot be read in place from the scanned bytes.
     pub(super) copied: Vec<u8>,
-    /// In log order.
+    /// The transactional batches and markers, in log order.
     pub(super) events: Vec<Event>,
     pub(super) group_records: u64,
+    /// The layouts of recent records, with which the fast path validates new ones.
     pub(super) shapes: Shapes,
     /// The transactions that the last chunk ended.
     pub(super) ended: Ended,
@@ -31,7 +33,7 @@ pub(crate) fn awaits_marker(frame: &BatchFrame<'_>) -> bool {
 }
 
 impl OffsetCandidates {
-    /// Notes that the updates from `first` on come from this batch.
+    /// Records that the updates from index `first` on belong to this batch, if they must wait for its marker.
     #[inline(always)]
     pub(super) fn end_batch(&mut self, frame: &BatchFrame<'_>, first: usize) {
         if awaits_marker(frame) {

@@ -1,8 +1,10 @@
-//! The newest value and the newest tombstone of one key.
+//! A *cell* holds the newest value and the newest tombstone of one key of `__consumer_offsets`.
 //!
 //! An offset commit without metadata has 24 bytes, its *head*. Since Kafka 4.1 the topic id adds a *tail* of 18 bytes,
-//! which is the same for all partitions of the topic. A *compact* cell has only the head, and the tail is in its row. Any
-//! other value, and a key with a tombstone, has a *full* cell.
+//! which is the same for all partitions of the topic. A *compact* cell has only the head. Its tail is in the *row* that it shares
+//! with neighbouring partitions. Any other value, and any key with a tombstone, has a *full* cell.
+//!
+//! A *rank* is a log offset plus one, and a *unit* is 32 bytes. Byte 8 is the length of a compact value, or 0 in a full cell.
 //!
 //! ```text
 //!          0          8      9      12       16         24     28          32
@@ -12,11 +14,12 @@
 //!          │ rank     │      │      │ length │ rank       │      │
 //! ```
 //!
-//! A unit of zeros is therefore a full cell without value, tombstone and space. It stands for every key that has no cell.
+//! A unit of zeros is therefore a full cell with no value, no tombstone and no space. It stands for every key that has no cell.
 
 use super::fields::{Rank, UNIT, read_u32, write_u32};
 use crate::types::Offset;
 
+// The positions of the fields in the drawing.
 const COMMITTED: usize = 0;
 /// The length of a compact cell's value, or [`FULL`].
 const FORM: usize = 8;
@@ -77,7 +80,7 @@ impl<'a> Cell<'a> {
         if self.is_compact() { UNIT } else { read_u32(self.bytes, UNITS) * UNIT }
     }
 
-    /// The last committed value, even if a tombstone follows it.
+    /// The rank of the last committed value, even if a tombstone follows it.
     #[inline(always)]
     pub(super) fn value_rank(self) -> Rank {
         Rank::read(self.bytes, COMMITTED)
@@ -102,12 +105,12 @@ impl<'a> Cell<'a> {
         (self.value_rank() > self.tombstone_rank()).then(|| read_u32(self.bytes, VALUE_LEN))
     }
 
-    /// The log offset of that value.
+    /// The log offset of the committed value, unless a tombstone follows it.
     pub(super) fn live_offset(self) -> Option<Offset> {
         self.live_len().and(self.value_rank().offset())
     }
 
-    /// What follows the head of that value, in place.
+    /// The bytes after the head of the committed value, unless a tombstone follows it. They are not copied.
     pub(super) fn live_rest(self) -> Option<&'a [u8]> {
         let rest_len = self.live_len()?.saturating_sub(HEAD_BYTES);
         if self.is_compact() {
@@ -117,7 +120,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// That value with its log offset.
+    /// The committed value with its log offset, unless a tombstone follows it. A compact value is put together in `scratch`.
     pub(super) fn live<'s>(self, Scratch(scratch): &'s mut Scratch) -> Option<(Offset, &'s [u8])>
     where
         'a: 's,
@@ -154,12 +157,12 @@ pub(super) fn full_size(len: usize) -> usize {
 pub(super) struct Full<'a> {
     pub(super) value_rank: Rank,
     pub(super) tombstone_rank: Rank,
-    /// It does not matter if the tombstone is higher.
+    /// The value. If the tombstone has the higher rank, it is never read.
     pub(super) value: &'a [u8],
 }
 
 impl Full<'_> {
-    /// Writes a cell that has all the space of `cell`.
+    /// Writes the cell, which takes all the space of `cell`.
     pub(super) fn write(self, cell: &mut [u8]) {
         self.value_rank.write(cell, COMMITTED);
         cell[FORM] = FULL;

@@ -1,6 +1,8 @@
-//! The fast path for applying updates: commits whose row is known, and whose cell is new or keeps its length.
+//! The fast path for applying the usual update to a table of offsets: a commit whose row exists, and whose value is new or
+//! keeps its length.
 //!
-//! It has the effect of [`Table::update`](super::table::Table::update). It calls nothing and reads through views of fixed
+//! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*. For such commits this
+//! has the effect of [`Table::update`](super::table::Table::update). But it calls no function, and it reads through *views* of fixed
 //! size, in which lengths of one byte need no bounds checks.
 
 use super::cell::{self, Cell};
@@ -72,6 +74,7 @@ impl Common<'_> {
         let key_len = u8::try_from(update.key_len).ok()?;
         let value_len = usize::from(u8::try_from(update.value_len).ok()?);
         let record = view(buffers[usize::from(update.is_copied)], update.key_at as usize)?;
+
         let row_bytes = view(self.arena, row_at)?;
         let row = Row::new(row_bytes, 0);
         let column = row::column(update.last_byte);
@@ -79,12 +82,15 @@ impl Common<'_> {
         {
             return None;
         }
+
         let pointer_at = row::pointer_at(key_len.into(), column);
         let cell_at = row::read_pointer(row_bytes, pointer_at);
         let cell = Cell::new(view(self.arena, cell_at)?, row.tail());
         let value = &record[usize::from(key_len) + usize::from(update.gap)..][..value_len];
         let rank = Rank::of(update.offset);
         let is_newer = rank > cell.value_rank();
+
+        // There are three usual cases: a compact cell, no cell yet (position 0), and a full cell with a value of the same length.
         if cell.is_compact() {
             let head = row.head_of(value).filter(|_| cell.live_len() == Some(value_len))?;
             if is_newer {
@@ -101,6 +107,7 @@ impl Common<'_> {
         } else if is_newer {
             cell::overwrite_full(view_mut(self.arena, cell_at)?, rank, value);
         }
+
         row::count_value(&mut self.arena[row_at..row_at + VIEW]);
         Some(())
     }

@@ -15,9 +15,9 @@
 //!
 //! # Why the code differs
 //!
-//! The outer loop is the same. The inner one compares each record with a [shape](super::shape) instead of parsing it, and its
-//! updates point into the window instead of to copies. It reports no errors: it stops at the first batch that it does not
-//! accept, and takes back that batch's updates.
+//! The outer loop is unchanged. The inner one does not parse each record, but compares it with a [shape](super::shape): the
+//! layout of an earlier record. Its updates point into the *window*, the scanned bytes, instead of to copies. It reports no
+//! errors: it stops at the first batch that it does not accept, and takes back that batch's updates.
 //!
 //! # Why it cannot read past its chunk
 //!
@@ -46,10 +46,10 @@ use crate::machine::prefetch::{fault_ahead, prefetch_far};
 use crate::scan::{FastRead, Scan};
 use crate::types::Offset;
 
-/// How far ahead the log is prefetched.
+/// The bounds of the distance at which the log is prefetched.
 const AHEAD_MIN: usize = 8 << 10;
 const AHEAD_MAX: usize = 256 << 10;
-/// The cache lines that are prefetched for each record: those of a typical one.
+/// The number of cache lines that are prefetched for each record, which is the size of a typical record.
 const AHEAD_LINES: usize = 2;
 /// A lower bound for the size of a record that is cheap to divide by.
 const RECORD_BYTES_BOUND: usize = 16;
@@ -88,6 +88,7 @@ impl Work for ReadBatches<'_, '_> {
             {
                 break;
             }
+
             if frame.is_control() {
                 let Some(committed) = marker(&frame) else { break };
                 found.events.push(Event::Marker { producer_id: frame.producer_id(), committed });
@@ -104,14 +105,16 @@ impl Work for ReadBatches<'_, '_> {
                 found.updates.truncate(first);
                 break;
             }
+
             tracker.accept(&frame, stats);
             at += frame.size();
         }
+
         if at > positions.start { FastRead::Accepted { end: at } } else { FastRead::Declined { until: at } }
     }
 }
 
-/// Whether a control batch of one marker commits.
+/// Reads a control batch of one marker. Returns whether it commits, or `None` if the batch is anything else.
 #[inline(always)]
 fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
     // As a broker writes it: a length of 16, no attributes and deltas; a key of 4 bytes with version 0 and the type; a value
@@ -124,7 +127,7 @@ fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
     }
 }
 
-/// [`marker`] for any encoding. Compaction, for one, gives a marker a timestamp delta.
+/// [`marker`] for any encoding. For example, compaction gives a marker a timestamp delta.
 #[inline(never)]
 fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
     let record = Records::uncompressed(frame).next()?.ok()?;
@@ -132,7 +135,8 @@ fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
     (frame.records_count() == 1 && record.offset == frame.base_offset()).then_some(end.committed)
 }
 
-/// Adds the updates of the batch at `start` in the window, and returns how many are tombstones.
+/// Adds the updates of the batch at `start` in the window, and returns how many are tombstones. Returns `None` if the batch
+/// needs the slow path.
 #[inline(always)]
 fn commits(
     cpu: impl Cpu,
@@ -150,14 +154,17 @@ fn commits(
     let first = updates.len();
     let base = frame.base_offset().0;
     let count = frame.records_count() as usize;
+
     // Deltas stay zigzag-encoded: 2n for n, and odd if negative.
     let mut next_delta = 0;
     let mut all_deltas = 0;
     let mut tombstones = 0;
     let mut done = 0;
+
     // The count is not trusted until the records are read, so it is limited by what the batch can hold.
     updates.resize(first + count.min(frame.size() / RECORD_BYTES_BOUND), Update::NONE);
     let slots = &mut updates[first..];
+
     while done < slots.len() {
         let mut record: &View = window.get(at..)?.first_chunk()?;
         let shape = shapes.find(cpu, record)?;
@@ -165,10 +172,11 @@ fn commits(
         // The cast loses nothing. It shows the compiler that the key starts in the view.
         debug_assert!(shape.update.key_at <= u8::MAX.into());
         let key_at = usize::from(shape.update.key_at as u8);
-        // The same for its last byte, which is hashed separately.
+        // The same cast for the key's last byte. The key without that byte, its stem, is hashed separately.
         let stem_len = shape.update.key_len as usize - 1;
         let last_byte_at = usize::from((key_at + stem_len) as u8);
-        // The records of one topic usually have one shape.
+
+        // Read a run of records with this shape. The records of one topic usually have the same.
         while let Some(slot) = slots.get_mut(done) {
             prefetch_far(record, ahead, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
@@ -190,7 +198,8 @@ fn commits(
                 break;
             }
         }
-        // The rest of `short_hash`. In the loop above, its chain of dependent instructions would stall the next record.
+
+        // Finish the hashes, as `short_hash` would. In the loop above, this chain of dependent instructions would stall the next record.
         for slot in &mut slots[run_start..done] {
             let stem_hash = if stem_len <= BLOCK {
                 finish_quick(slot.hash.wrapping_add(stem_len as u64))
@@ -203,6 +212,7 @@ fn commits(
             tombstones += (done - run_start) as u64;
         }
     }
+
     // The checks that the loop left out: no delta is negative, the last is within the batch, and the records fill it.
     let is_ordered = all_deltas & 1 == 0 && next_delta as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
     (at == end && done == count && is_ordered).then_some(tombstones)

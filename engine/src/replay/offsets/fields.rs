@@ -1,11 +1,11 @@
-//! The numbers in rows and cells.
+//! Reads and writes the numbers inside a table of offsets, whose rows and cells are plain bytes in one arena.
 
 use crate::types::Offset;
 
 /// Rows and cells start at a multiple of this many bytes, so 32 bits can refer to any within 128 GiB.
 pub(super) const UNIT: usize = 32;
 
-/// A log offset plus one, so that 0 means none and is lower than any record's.
+/// A log offset plus one. Zeroed memory thus means "no record", and compares lower than any record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank(u64);
 

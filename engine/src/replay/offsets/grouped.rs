@@ -1,4 +1,7 @@
-//! Lookups by group in the map that a replay has built, without copying its offsets.
+//! Lets a group coordinator read a replayed map of offsets by group, without copying it.
+//!
+//! The map finds a key by its hash, and stores *rows* of up to 16 partitions of one group's topic. To list a group's offsets,
+//! this file adds a small index from the hash of each group id to its rows.
 
 use std::collections::HashSet;
 use std::num::NonZero;
@@ -29,7 +32,7 @@ pub(crate) struct GroupedMap {
     indexes: Vec<Vec<IndexEntry>>,
 }
 
-/// A [slot](super::slot) with the tag of the row's group and its halves swapped, so that it sorts by that tag.
+/// A [slot](super::slot) whose tag is the hash of the row's group. Its halves are swapped, so that entries sort by that tag.
 type IndexEntry = u64;
 
 impl GroupedMap {
@@ -42,6 +45,7 @@ impl GroupedMap {
         Self { map, indexes }
     }
 
+    /// The offsets of the open transactions.
     pub(crate) fn pending(&self) -> Vec<StoredPending> {
         let mut pending = Vec::new();
         self.map.for_each_pending(|open, key, (log_offset, value)| {
@@ -112,6 +116,7 @@ impl CommittedGroups for GroupedMap {
     }
 }
 
+/// Builds the index of one table.
 fn index(table: &Table, hasher: &IdHasher) -> Vec<IndexEntry> {
     let mut slots = table.used_slots();
     for number in 0..slots.len() {
@@ -126,7 +131,8 @@ fn index(table: &Table, hasher: &IdHasher) -> Vec<IndexEntry> {
     slots
 }
 
-/// A member's key is stored as the log has it, so it may not be UTF-8. Its group has a row of its own, so any id will do.
+/// The group id of a row, or an empty id for a member's row. A member's key may not be UTF-8, and it is not needed here,
+/// because the member's group has a row of its own.
 fn group_of(row: Row<'_>) -> &[u8] {
     match Key::parse(row.key()) {
         Ok(Key::Offset(key)) => key.group,
@@ -143,6 +149,7 @@ fn first_key(row: Row<'_>) -> Option<OffsetKey<'_>> {
     }
 }
 
+/// The committed offset in one column of a row. `first` is the key of column 0.
 fn offset_in<'a>(row: Row<'a>, first: OffsetKey<'a>, column: usize) -> Option<OffsetRef<'a>> {
     let cell = row.cell(column);
     let mut scratch = Scratch::default();

@@ -1,4 +1,4 @@
-//! The result of a load of `__consumer_offsets`.
+//! The public results of loading `__consumer_offsets`, and the [`LogKind`] that plugs this log into the generic load.
 
 use std::path::PathBuf;
 use std::sync::Arc;

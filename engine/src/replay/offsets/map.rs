@@ -1,4 +1,7 @@
-//! The loaded state of one partition of `__consumer_offsets`.
+//! [`OffsetMap`], the loaded offsets and groups of one partition of `__consumer_offsets`, and the values that it returns.
+//!
+//! The map keeps records undecoded, in *rows* of up to 16 partitions of one group's topic, with a *cell* for each partition's value.
+//! A query decodes only what it returns.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -46,7 +49,7 @@ impl CommittedOffset {
 pub struct PendingOffset {
     /// The transaction's producer.
     pub producer_id: ProducerId,
-    /// The epoch of its last batch.
+    /// The producer epoch of the transaction's last batch.
     pub producer_epoch: i16,
     /// What a COMMIT marker would commit, unless the key has a committed record with a higher log offset.
     pub offset: CommittedOffset,
@@ -62,7 +65,7 @@ pub struct OpenTransaction {
     pub producer_epoch: i16,
     /// The base offset of its first batch.
     pub first_offset: Offset,
-    /// The largest timestamp of that batch, as Unix time in ms.
+    /// The largest timestamp of its first batch, as Unix time in ms.
     pub first_timestamp_ms: i64,
 }
 
@@ -138,6 +141,7 @@ impl OffsetMap {
             transactional_records,
             group_records,
         };
+
         let mut open_transactions =
             Vec::from_iter(open.iter().filter(|open| open.first.is_transactional).map(|open| {
                 OpenTransaction {
@@ -169,7 +173,7 @@ impl OffsetMap {
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
         let mut groups: BTreeMap<Cow<'_, str>, Parts<'_>> = BTreeMap::new();
         for row in self.tables.iter().flat_map(Table::rows) {
-            // Parsing ignores the byte that gives a group or member a row of its own.
+            // The key of a group or member ends with an extra byte, which gives it a row of its own. Parsing ignores that byte.
             match Key::parse(row.key()) {
                 Ok(Key::Offset(key)) => groups.entry(decode_utf8(key.group)).or_default().offsets.push(row),
                 Ok(Key::Group { record_type, group }) => {
@@ -184,6 +188,7 @@ impl OffsetMap {
                 Ok(Key::Unknown { .. }) | Err(_) => {}
             }
         }
+
         self.for_each_pending(|open, key, value| {
             let pending = CommittedOffset::new(key, value).map(|offset| PendingOffset {
                 producer_id: open.first.producer_id,
@@ -192,6 +197,7 @@ impl OffsetMap {
             });
             groups.entry(decode_utf8(key.group)).or_default().pending.extend(pending);
         });
+
         groups.into_iter().map(|(id, parts)| parts.decode(id.into_owned()))
     }
 
@@ -233,6 +239,8 @@ impl Parts<'_> {
             let y = &b.offset;
             (&x.topic, x.partition, a.producer_id).cmp(&(&y.topic, y.partition, b.producer_id))
         });
+
+        // The group's cell has the record type that decided the group's type, followed by a classic group's metadata.
         let deleted = group.and_then(Cell::deleted);
         let mut scratch = Scratch::default();
         let record = group.and_then(|cell| cell.live(&mut scratch));
@@ -243,6 +251,7 @@ impl Parts<'_> {
         let is_simple = stated.is_none() && rows.iter().any(|row| row.written() > deleted);
         let classic = record.filter(|_| stated == Some(GroupType::Classic));
         let classic = classic.and_then(|(_, value)| ClassicGroup::parse(value).ok());
+
         Group {
             id,
             group_type: stated.or(is_simple.then_some(GroupType::Classic)),

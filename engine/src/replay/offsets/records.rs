@@ -1,12 +1,12 @@
-//! Reads any batch of `__consumer_offsets` into updates.
+//! The slow path that reads any batch of `__consumer_offsets`. Each record becomes an *update* of one key in the map's table.
 //!
-//! The table has three kinds of keys, all in Kafka's format:
+//! That table has three kinds of keys, all in Kafka's format:
 //!
 //! | key | value | deleted by |
 //! |---|---|---|
-//! | an offset commit's, as record type 1 | the commit | its tombstone |
-//! | a classic group's, for a group of any type | the record type, and the value of a classic group | the tombstone of the group |
-//! | a member's, for the other types of group | none | its tombstone |
+//! | the key of an offset commit, as record type 1 | the commit | its tombstone |
+//! | the key of a classic group, used for a group of any type | the record type, and the metadata if the group is classic | the tombstone of the group |
+//! | the key of a member, in the other types of group | empty | its tombstone |
 //!
 //! The last two have [`OWN_ROW`] appended.
 
@@ -32,10 +32,10 @@ use crate::types::Offset;
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
-/// About a twentieth of the records in a short step.
+/// The scan takes short steps only while they end fewer held updates than this, about a twentieth of a short step's records.
 const HELD_UPDATES_MAX: usize = 128;
 
-/// Ends a key that has no partition, so that the whole key names a [row](super::row), and its value is in the first column.
+/// The last byte of a key that has no partition. The whole key then names a [row](super::row), with its value in the first column.
 pub(super) const OWN_ROW: u8 = 0;
 
 /// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
@@ -44,7 +44,7 @@ pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {
 }
 
 impl OffsetCandidates {
-    /// Copies a key and the parts of a value, and returns their update.
+    /// Copies a key, which the closure `key` writes, and the two parts of a value. Returns their update.
     fn copy(
         &mut self,
         hasher: &IdHasher,
@@ -53,13 +53,14 @@ impl OffsetCandidates {
         value: Option<[&[u8]; 2]>,
     ) -> Result<Update, ScanError> {
         let key_at = self.copied.len();
-        // Replacing malformed UTF-8 makes a name up to three times as long.
+        // Encoding can fail, because replacing malformed UTF-8 makes a name up to three times as long.
         key(&mut self.copied).map_err(|fault| undecodable(offset, "key", fault))?;
         let value_at = self.copied.len();
         value.into_iter().flatten().for_each(|part| self.copied.extend_from_slice(part));
         if u32::try_from(self.copied.len()).is_err() {
             return Err(ScanError::Unsupported("more than 4 GiB of records in one batch".to_owned()));
         }
+
         Ok(Update {
             hash: hash_key(hasher, &self.copied[key_at..value_at]),
             offset,
@@ -96,7 +97,7 @@ pub(crate) fn check_record(
             let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
             key_table.visit(0, &stored[2..], &mut ()).map_err(|fault| ("key", fault))?;
             let check = |value| match GroupType::of_record(record_type) {
-                // The map decodes it later, and must not fail then.
+                // Parse a classic group fully, because the map decodes it later and must not fail then.
                 Some(GroupType::Classic) => ClassicGroup::parse(value).map(drop),
                 _ => value_table.check_value(value),
             };
@@ -106,6 +107,7 @@ pub(crate) fn check_record(
     }
 }
 
+/// Validates a record, and adds its updates with copies of its key and value.
 fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
     let offset = record.offset;
     let value = record.value;
@@ -113,6 +115,7 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
     let stored = record.key.ok_or(Reason::NullKey(offset))?;
     let key = Key::parse(stored).map_err(|fault| undecodable(offset, "key", fault))?;
     check_record(key, stored, value).map_err(|(part, fault)| undecodable(offset, part, fault))?;
+
     match key {
         Key::Offset(OffsetKey { group, topic, partition }) => {
             let group = decode_utf8(group);
@@ -150,13 +153,14 @@ fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Re
             return Ok(());
         }
     }
+
     scan.stats.tombstones += u64::from(value.is_none());
     Ok(())
 }
 
 impl Candidates for OffsetCandidates {
-    /// The records are read again when they are applied, so they should still be in the L2 cache. But the end of each step
-    /// copies the commits of all open transactions, which costs more if they are many.
+    /// A short step keeps its records in the L2 cache until they are applied. But the end of each step copies the commits of all open
+    /// transactions, so with many of them a whole chunk is faster.
     fn step_bytes(&self) -> usize {
         if self.ended.copies.updates.len() < HELD_UPDATES_MAX { 256 << 10 } else { usize::MAX }
     }
@@ -182,6 +186,7 @@ impl Candidates for OffsetCandidates {
         let found = &scan.found;
         let before =
             (found.updates.len(), found.group_updates.len(), found.events.len(), found.group_records);
+
         let read = scan.each_record(batch, segment, position, |scan, record| {
             if !frame.is_control() {
                 return read_record(scan, record).map_err(|fault| (fault, None));
@@ -195,6 +200,8 @@ impl Candidates for OffsetCandidates {
                 .extend(control.marker.map(|end| Event::Marker { producer_id, committed: end.committed }));
             Ok(())
         });
+
+        // A batch with an error adds nothing.
         let found = &mut scan.found;
         match read {
             Ok(()) if frame.is_control() => scan.stats.control_batches += 1,

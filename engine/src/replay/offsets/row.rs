@@ -1,8 +1,9 @@
-//! What the keys of up to 16 neighbouring partitions have in common.
+//! A *row* stores once what the offset commits of up to 16 neighbouring partitions have in common.
 //!
 //! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*, and
 //! those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes one slot
-//! of the hash table.
+//! of the hash table. Each column points to a *cell* with the start of that partition's value. The end of the value, with the
+//! topic id, is the row's *tail*.
 //!
 //! ```text
 //! 0        8             16       20      21         22     40
@@ -17,12 +18,12 @@ use crate::hash::IdHasher;
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::types::Offset;
 
-/// The number of values in the log, whatever became of them.
+/// The position of the number of values in the log for this row, including superseded and aborted ones.
 const VALUES: usize = 0;
-/// The last value that was aborted, or is still open.
+/// The position of the rank (log offset plus one) of the last value that was aborted, or is still open.
 const UNCOMMITTED: usize = 8;
 const KEY_LEN: usize = 16;
-/// The number of columns that the row has space for; 0 once it was moved.
+/// The position of the number of columns that the row has space for. That is 0 once the row was moved.
 const WIDTH: usize = 20;
 const HAS_TAIL: usize = 21;
 const TAIL: usize = 22;
@@ -33,7 +34,8 @@ pub(super) const POINTER_BYTES: usize = 4;
 
 /// One more than the longest key that [`Row::is_for_short`] takes.
 const SHORT_KEY_END: usize = 4 * BLOCK;
-/// From position `SHORT_KEY_END - n`, the bits that the keys of `n` bytes in one row have in common.
+/// Comparison masks for keys of any length. The mask for `n` bytes starts at position `SHORT_KEY_END - n`. It selects the bits
+/// that all keys of a row share: all but the last four.
 static KEY_MASKS: [u8; 2 * SHORT_KEY_END] = {
     let mut masks = [0; _];
     let mut at = 0;
@@ -177,7 +179,7 @@ impl<'a> Row<'a> {
         read_u64(self.bytes, VALUES)
     }
 
-    /// The log offset of the last of them, whether or not it was committed.
+    /// The log offset of the last value in the log for this row, whether or not it was committed.
     pub(super) fn written(self) -> Option<Offset> {
         self.cells().map(Cell::value_rank).fold(Rank::read(self.bytes, UNCOMMITTED), Rank::max).offset()
     }
@@ -219,7 +221,7 @@ pub(super) fn fill_width(row: &mut [u8]) {
     row[WIDTH] = COLUMNS.min(pointers.len() / POINTER_BYTES) as u8;
 }
 
-/// Makes a row accept no update.
+/// Marks the old copy of a moved row, so that it accepts no update.
 pub(super) fn mark_moved(row: &mut [u8]) {
     row[WIDTH] = 0;
 }

@@ -1,4 +1,4 @@
-//! Validating a record by comparing it with an earlier one.
+//! Validates an offset commit by comparing it with an earlier one, instead of parsing it.
 //!
 //! Parsing an offset commit takes about a dozen dependent reads of lengths and versions. But records whose names and
 //! metadata have the same lengths differ only in bytes that cannot make them invalid. So one record is parsed into a
@@ -64,7 +64,7 @@ pub(super) struct Shape {
     pub(super) size: usize,
     /// The position of the offset delta, which has one or two bytes.
     pub(super) delta_at: u8,
-    /// The update for a record at position 0, without hash and offset.
+    /// The update for such a record at position 0, without its hash and offset.
     pub(super) update: Update,
 }
 
@@ -82,7 +82,7 @@ impl Shape {
                     && cpu.is_like(&record[3], &expected[3], &mask[3]))
     }
 
-    /// Parses a record. `None` unless it is valid, has no headers, and has a key and value as brokers write them.
+    /// Parses a record into its shape. Returns `None` unless it is valid, has no headers, and has a key and value as brokers write them.
     fn of(record: &View) -> Option<Self> {
         let mut rest = &record[..];
         let length = usize::try_from(read_varint(&mut rest)?).ok()?;
@@ -110,6 +110,7 @@ impl Shape {
             let value = rest.split_off(..usize::try_from(value_len).ok()?)?;
             relax_value(value, &mut mask[value_at..][..value.len()])?;
         }
+
         let update = Update {
             key_at: key_at as u32,
             key_len: key_len as u32,
@@ -130,7 +131,7 @@ fn relax_key(key: &[u8], mask: &mut [u8]) -> Option<()> {
     // After the record type. Each name follows a length of two bytes.
     let mut at = 2;
     for name in [names.group, names.topic] {
-        // Any ASCII text is valid, but other text only as it is.
+        // Any ASCII name is valid, so only the top bits must match. Any other name must match exactly.
         if str::from_utf8(name).ok()?.is_ascii() {
             mask[at + 2..][..name.len()].fill(0x80);
         }
@@ -146,11 +147,12 @@ fn relax_value(value: &[u8], mask: &mut [u8]) -> Option<()> {
     const METADATA_AT: usize = 2 + 8 + 4;
     /// The tagged fields before their data: none, or one with tag 0 and 16 bytes, the topic id.
     const TAGS: [&[u8]; 2] = [&[0], &[1, 0, 16]];
+
     OffsetCommit::check(value).ok()?;
     mask[2..].fill(0);
     match value[1] {
         3 => mask[METADATA_AT..][..2].fill(0xff),
-        // Only with a length of one byte.
+        // Version 4 stores the metadata's length as a varint. Accept it only if that has one byte.
         4 if value[METADATA_AT] < 0x80 => {
             mask[METADATA_AT] = 0xff;
             // The stored length counts its own byte. The commit time follows the metadata.
@@ -177,7 +179,7 @@ impl Shapes {
     /// The shape of a record, if it has one.
     #[inline(always)]
     pub(super) fn find(&mut self, cpu: impl Cpu, record: &View) -> Option<&Shape> {
-        // This only chooses a slot. For a record of another layout it takes other bytes, which may cost a miss.
+        // These bytes only choose a slot. In a record of an unusual layout they are other fields, which at worst costs a cache miss.
         let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
         let lead = lead | u64::from(u16::from_be_bytes(group_length));
@@ -190,6 +192,7 @@ impl Shapes {
     }
 }
 
+/// Parses a record, and stores its shape in a slot of the cache.
 #[inline(never)]
 fn replace(slot: &mut Option<Box<Shape>>, record: &View) -> Option<()> {
     match (slot, Shape::of(record)?) {

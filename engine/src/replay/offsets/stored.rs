@@ -1,4 +1,6 @@
-//! An offset commit that is not decoded, as a group coordinator keeps it.
+//! Committed offsets as a group coordinator keeps them: checked but not decoded.
+//!
+//! [`CommittedGroups`] lets the coordinator read them in the same way from a replayed map and from a checkpoint.
 
 use super::cell::{HEAD_BYTES, Head};
 use crate::offsets_log::OffsetCommit;
@@ -32,7 +34,7 @@ pub(crate) struct StoredPending {
     pub(crate) offset: StoredOffset,
 }
 
-/// A value as its [head](super::cell) and the rest, which the partitions of a topic usually share.
+/// A value in two parts: its first 24 bytes, or [head](super::cell), and the rest, which the partitions of a topic usually share.
 #[derive(Clone, Copy)]
 pub(crate) struct SplitValue<'a> {
     /// Padded with zeros after `head_len` bytes. Only a value of an old version can be that short.
@@ -103,12 +105,12 @@ pub(crate) trait CommittedGroups: Send + Sync {
         false
     }
 
-    /// Whether a quick estimate shows that a group has no more than so many offsets. It needs no [`read`](Self::read).
+    /// Whether a quick estimate shows that a group has at most this many offsets. It needs no [`read`](Self::read).
     fn has_at_most(&self, _group: &[u8], _offsets: usize) -> bool {
         false
     }
 
-    /// The sorted ids of all groups, and perhaps of some that have nothing left.
+    /// The sorted ids of all groups. They may include groups whose records were all deleted.
     fn ids(&self) -> Vec<&[u8]>;
 
     /// The value of a classic group's record.
@@ -118,6 +120,6 @@ pub(crate) trait CommittedGroups: Send + Sync {
 
     fn offsets(&self, group: &[u8]) -> SortedOffsets<'_>;
 
-    /// The memory that it takes once all of it is read, on the heap or mapped.
+    /// The memory that the groups take once all of them are read, on the heap or mapped.
     fn bytes(&self) -> usize;
 }

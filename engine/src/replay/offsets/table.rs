@@ -1,9 +1,10 @@
-//! A hash table from record keys to their newest values and tombstones.
+//! The hash table from the keys of `__consumer_offsets` to their newest values and tombstones.
 //!
-//! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). The row has
-//! the positions of the [cells](super::cell) of up to 16 keys. Rows and cells are appended to one arena, whose fresh pages
-//! are the largest cost of loading a compacted log. Any sequence of updates leaves a bounded number of unused copies: a row
-//! moves at most once, and a cell only to grow by half.
+//! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). A row stands for up to 16
+//! keys that differ only in the partition, and has the position of each key's [cell](super::cell), which holds its value.
+//!
+//! Rows and cells are appended to one arena, whose fresh pages are the largest cost of loading a compacted log. Nothing is freed, but
+//! the unused space is bounded: a row moves at most once, and a cell moves only to grow by at least half.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -18,9 +19,9 @@ use crate::machine::lines::{Lines, WORDS};
 use crate::machine::pages::Pages;
 use crate::machine::prefetch::prefetch_at;
 
-/// The table doubles at this many rows for each bucket.
+/// The table doubles when it has this many rows for each bucket.
 const ROWS_PER_BUCKET: usize = 5;
-/// The arena starts with zeros. They are the cell of every key that has none, and a row without key and cells.
+/// The arena starts with this many zeros. So position 0 reads as an empty cell, or as a row that matches no key.
 const RESERVED_BYTES: usize = row::size(u8::MAX as usize, COLUMNS);
 
 /// The keys that have a committed offset.
@@ -101,7 +102,7 @@ impl Table {
     /// All rows, in the order of their memory.
     pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
         let mut slots = self.used_slots();
-        // The position is the upper half.
+        // The position is a slot's upper half, so this sorts by position.
         slots.sort_unstable();
         slots.into_iter().map(|slot| self.row(position(slot)))
     }
@@ -125,7 +126,7 @@ impl Table {
         Row::new(&self.arena, at)
     }
 
-    /// The number of a row's slot and its position, or the number of the first free slot.
+    /// Searches for a row. Returns its slot's index and its position, or the index of the first free slot and `None`.
     fn find(&self, tag: u32, is_row: impl Fn(usize) -> bool) -> (usize, Option<usize>) {
         let slots = self.buckets.flat();
         let mut number = bucket(tag, self.buckets.len()) * WORDS;
@@ -146,7 +147,7 @@ impl Table {
         let mut common =
             Common { buckets: &mut self.buckets, arena: &mut self.arena, used: self.used, added_bytes: 0 };
         let result = work(&mut common);
-        // It adds only compact cells, each for a new key with a committed offset.
+        // The fast path adds only compact cells of one unit, each for a new key with a committed offset.
         let added = (common.used - self.used) / UNIT;
         self.used = common.used;
         self.cells += added;
@@ -155,13 +156,14 @@ impl Table {
         result
     }
 
-    /// The position of a row that has a place for the key of the first update. A new row also gets the places for the
-    /// updates that follow directly.
+    /// Finds, widens or creates the row for the key of the first update, and returns its position. A new row is made wide enough for
+    /// the updates that follow directly.
     #[inline(never)]
     pub(super) fn prepare_row(&mut self, updates: &[Update], buffers: &Buffers<'_>) -> io::Result<usize> {
         if self.rows >= ROWS_PER_BUCKET * self.buckets.len() {
             self.grow()?;
         }
+
         let update = &updates[0];
         let key = update.key(buffers);
         let tag = tag(update.hash);
@@ -178,18 +180,19 @@ impl Table {
                 at
             }
         };
+
         self.buckets.flat()[number].store(slot::new(tag, at), Ordering::Relaxed);
         Ok(at)
     }
 
-    /// Copies a row to where it has all columns, and returns that position.
+    /// Moves a row to a new position with space for all columns, and returns that position.
     fn widen(&mut self, at: usize) -> io::Result<usize> {
         let key_len = self.row(at).key().len();
         let end = at + row::pointer_at(key_len, self.row(at).width());
         let new = self.allocate(row::size(key_len, COLUMNS))?;
         self.arena.copy_within(at..end, new);
         row::fill_width(&mut self.arena[new..self.used]);
-        // Guesses may still refer to it.
+        // The fast path may have guessed the old position already.
         row::mark_moved(&mut self.arena[at..]);
         Ok(new)
     }
@@ -212,7 +215,7 @@ impl Table {
         Ok(())
     }
 
-    /// The position of a key's cell, and the cell.
+    /// The position of a key's cell, which is 0 if it has none, and the cell.
     #[inline(always)]
     fn cell(&self, place: Place) -> (usize, Cell<'_>) {
         let at = row::read_pointer(&self.arena, place.pointer);
@@ -227,6 +230,7 @@ impl Table {
         if rank <= cell.value_rank() {
             return Ok(());
         }
+
         let before = cell.live_len();
         let tombstone_rank = cell.tombstone_rank();
         match self.row(place.row).head_of(value) {
@@ -246,9 +250,10 @@ impl Table {
         if rank <= cell.tombstone_rank() {
             return Ok(());
         }
+
         let value_rank = cell.value_rank();
         let before = cell.live_len();
-        // A later value may have been applied first.
+        // The value survives if it is later than the tombstone, and was only applied first.
         let after = before.filter(|_| value_rank > rank);
         if at == 0 || cell.is_compact() {
             let kept = after.and_then(|_| Some(cell.live(&mut Scratch::default())?.1.to_vec()));
@@ -304,6 +309,7 @@ impl Table {
         self.arena.grow(bytes)
     }
 
+    /// Doubles the number of buckets.
     fn grow(&mut self) -> io::Result<()> {
         let larger = Lines::populated(2 * self.buckets.len())?;
         let old = std::mem::replace(&mut self.buckets, larger);

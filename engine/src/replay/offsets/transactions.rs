@@ -1,8 +1,9 @@
-//! Matching transactional commits with their markers, while parts of the log arrive in any order.
+//! Matches transactional offset commits with their markers, while the chunks of the log arrive in any order.
 //!
-//! A commit's outcome is its producer's next marker. Most markers are in the same chunk. For the others, a part of the
-//! log is summarized as a [`Span`]: each producer's first marker, and its commits after its last marker. Adjacent spans
-//! are joined as soon as both exist, so memory depends on the open transactions and not on the length of the log.
+//! A commit's outcome is its producer's next marker, which is usually in the same chunk. What a chunk leaves undecided is summarized
+//! as a [`Span`]: each producer's first marker, which decides commits before the span, and its commits after its last marker, which
+//! are *held*. Adjacent spans are joined as soon as both exist, so memory depends on the open transactions and not on the length of
+//! the log.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use crate::types::{Offset, ProducerId};
 const SPARE_MAX: usize = 1024;
 const SPARE_BYTES_MAX: usize = 4 << 10;
 
-/// A batch of a producer.
+/// A batch that has a producer id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Data(DataBatch),
@@ -31,7 +32,7 @@ pub(super) struct DataBatch {
     pub(super) is_transactional: bool,
     pub(super) offset: Offset,
     pub(super) timestamp_ms: i64,
-    /// Its offset values among the updates of its chunk, which may also include tombstones.
+    /// The range of its records among the updates of its chunk. They may include tombstones.
     pub(super) updates: Range<usize>,
 }
 
@@ -52,8 +53,8 @@ impl Copies {
         self.bytes.clear();
     }
 
-    /// Adds updates that follow each other in one buffer, with the effects that `effect` gives them. `None` if the copies
-    /// would exceed 4 GiB.
+    /// Copies updates whose records are consecutive in one buffer. `effect` gives each copy its effect, or `None` to drop it.
+    /// Returns `None` if the copies would exceed 4 GiB.
     fn add(
         &mut self,
         updates: &[Update],
@@ -65,7 +66,8 @@ impl Copies {
         u32::try_from(self.bytes.len() + bytes.len()).ok()?;
         let shift = (self.bytes.len() as u32).wrapping_sub(first.key_at);
         self.bytes.extend_from_slice(bytes);
-        // Usually all are kept, and changing a copy takes fewer instructions than building each update.
+
+        // Usually all are kept, and changing copied updates takes fewer instructions than building each one.
         let start = self.updates.len();
         self.updates.extend_from_slice(updates);
         let mut has_dropped = false;
@@ -82,7 +84,7 @@ impl Copies {
     }
 }
 
-/// One thread's updates from the transactions that it has found the end of.
+/// The updates of the transactions whose marker one thread has just found. They are ready to be applied.
 #[derive(Debug, Default)]
 pub(super) struct Ended {
     pub(super) copies: Copies,
@@ -120,7 +122,7 @@ impl Open {
         Self { first: first.clone(), producer_epoch: first.producer_epoch, held, distinct: 0 }
     }
 
-    /// Adds the updates for one outcome to `ended`.
+    /// Adds the transaction's updates to `ended`, as committed or as aborted.
     fn end(&self, commits: bool, ended: &mut Ended) -> Option<()> {
         let aborted = |effect| (effect == Effect::Commit).then_some(Effect::Uncommitted);
         ended.copies.add(&self.held.updates, &self.held.buffers(), |effect| {
@@ -128,7 +130,8 @@ impl Open {
         })
     }
 
-    /// Has all its values counted, and keeps only the last of each key.
+    /// Keeps only the last value of each key, which bounds the memory of a long transaction. All values so far are first passed to
+    /// `ended` as uncommitted, so that the table counts them.
     fn remove_repeated(&mut self, ended: &mut Ended) -> Option<()> {
         self.end(false, ended)?;
         let Copies { mut updates, bytes } = std::mem::take(&mut self.held);
@@ -165,7 +168,7 @@ impl Span {
         }
     }
 
-    /// Summarizes a chunk. Marks its aborted values, and removes the undecided ones from `updates`.
+    /// Summarizes a chunk. In `updates`, it marks the aborted values as uncommitted, and moves the undecided ones to the span.
     pub(super) fn of(
         addresses: Range<u64>,
         hash: ProducerHash,
@@ -176,8 +179,9 @@ impl Span {
     ) -> Option<Self> {
         let mut span = Self::new(addresses, hash);
         span.first_markers.reserve(events.len() / 2);
+
         let mut undecided = Vec::new();
-        // Going backwards, the first marker so far is the next one.
+        // Go backwards, so that `first_markers` always has each producer's next marker.
         for event in events.iter().rev() {
             match event {
                 Event::Marker { producer_id, committed } => {
@@ -190,6 +194,7 @@ impl Span {
                 },
             }
         }
+
         span.open.reserve(undecided.len());
         let first_held = undecided.last().map_or(updates.len(), |batch| batch.updates.start);
         for batch in undecided.into_iter().rev() {
@@ -202,12 +207,14 @@ impl Span {
             open.held.add(updates, buffers, |effect| (effect == Effect::Commit).then_some(effect))?;
             set_effect(updates, Effect::Held);
         }
+
         updates.extract_if(first_held.., |update| update.effect == Effect::Held).for_each(drop);
         span.bytes = span.open.values().map(Open::bytes).sum();
         Some(span)
     }
 
-    /// Extends the span by a later one. Adds the updates that this decides to `ended`.
+    /// Extends the span by a later one, and adds the updates that this decides to `ended`. `is_first` says that this span starts
+    /// with the log.
     fn join(&mut self, next: Self, is_first: bool, ended: &mut Ended) -> Option<()> {
         self.addresses.end = next.addresses.end;
         for (producer_id, commits) in next.first_markers {
@@ -216,11 +223,12 @@ impl Span {
                 open.end(commits, ended)?;
                 ended.keep(open.held);
             }
-            // Nothing precedes the start of the log.
+            // The first span needs no markers, because no commits precede it.
             if !is_first {
                 self.first_markers.entry(producer_id).or_insert(commits);
             }
         }
+
         for (producer_id, later) in next.open {
             let open = match self.open.entry(producer_id) {
                 Entry::Vacant(entry) => entry.insert(later),
@@ -252,9 +260,9 @@ fn set_effect(updates: &mut [Update], effect: Effect) {
 /// The spans of a partition so far.
 #[derive(Debug)]
 pub(super) struct Transactions {
-    /// From the start of the log.
+    /// The span from the start of the log.
     first: Span,
-    /// By their first address. There is a gap before each.
+    /// The other spans, by their first address. A part of the log that has not arrived yet precedes each.
     later: BTreeMap<u64, Span>,
 }
 
@@ -263,7 +271,7 @@ impl Transactions {
         Self { first: Span::new(start..start, hash), later: BTreeMap::new() }
     }
 
-    /// Adds a span, and the updates that it decides to `ended`.
+    /// Adds a span and joins it with its neighbours. The updates that this decides go to `ended`.
     pub(super) fn add(&mut self, mut span: Span, ended: &mut Ended) -> Option<()> {
         let Range { start, end } = span.addresses;
         if start == end {

@@ -1,15 +1,17 @@
-//! A record that has been read and not yet applied.
+//! An *update*: a record of `__consumer_offsets` that has been read and not yet applied to the map.
+//!
+//! It does not own its key and value. They are either in the *window*, the scanned bytes of the log, or in a buffer of copies.
 
 use crate::types::Offset;
 
 /// What a record does to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// A plain or committed value.
+    /// A value that is not transactional, or whose transaction committed.
     Commit,
     /// An aborted value, or one whose marker has not been found. It is only counted.
     Uncommitted,
-    /// A value that was applied as uncommitted, and has now been committed.
+    /// A committed value that was already counted as uncommitted, and must not be counted again.
     LateCommit,
     Delete,
     /// Moved to its open transaction, and not to be applied now.
@@ -19,14 +21,14 @@ pub(super) enum Effect {
 /// A record. Its value starts `gap` bytes after its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Update {
-    /// The hash of the key's row.
+    /// The hash of the key's row, which it shares with up to 15 neighbouring partitions.
     pub(super) hash: u64,
     pub(super) offset: Offset,
     pub(super) key_at: u32,
     pub(super) key_len: u32,
     pub(super) value_len: u32,
     pub(super) gap: u8,
-    /// The last byte of the key, which selects its column.
+    /// The last byte of the key, which selects its column in that row.
     pub(super) last_byte: u8,
     /// Whether it is in the copied bytes and not in the window.
     pub(super) is_copied: bool,

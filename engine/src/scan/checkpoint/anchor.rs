@@ -1,7 +1,7 @@
-//! Ties a checkpoint without addresses to the history of its log.
+//! Checks that a checkpoint which stores no byte positions still belongs to its log.
 //!
-//! Compaction below the end of such a checkpoint does not outdate it. So it covers only one segment, its *anchor*, which holds its
-//! last batch.
+//! Such a checkpoint stays valid when earlier segments are compacted. So it records the identity of only one segment, its
+//! *anchor*, which holds the last batch that it covers.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    /// Reads the part of the segment that `earlier` does not cover. `None` if the log has lost the batch before `end`.
+    /// Creates the anchor of a checkpoint that ends at offset `end`. It reads the segment, except for any part that
+    /// `earlier` already covers. Returns `None` if the log has lost the batch before `end`.
     pub(crate) fn new(
         log: &Log,
         end: Offset,
@@ -48,14 +49,14 @@ impl Anchor {
         Ok(Self { version: view.version(), covered })
     }
 
-    /// The bytes that were appended after it, unless its segment is no longer the active one.
+    /// The bytes that were appended after the anchor, or `None` if its segment is no longer the active one.
     pub(crate) fn bytes_after_in_active(&self, view: &LogView) -> Option<u64> {
         let active = view.pinned_segments().last()?;
         let is_active = active.base_offset() == self.covered.base_offset && self.is_in(view);
         is_active.then(|| active.size().saturating_sub(self.covered.len))
     }
 
-    /// Whether the segment has not been replaced.
+    /// Whether the log still has the anchor's segment, not compacted or truncated.
     pub(crate) fn is_in(&self, view: &LogView) -> bool {
         let base_offset = self.covered.base_offset;
         view.version().change_since(&self.version, base_offset).keeps_segments_from(base_offset)

@@ -1,4 +1,6 @@
-//! Where checkpoints are kept, and whether a load used one.
+//! The public side of index checkpoints: where they are kept, and whether a load used one.
+//!
+//! An index checkpoint is a saved copy of a partition's map, which spares the next load from scanning the log that it covers.
 
 use std::path::{Path, PathBuf};
 
@@ -42,7 +44,7 @@ use crate::types::{Offset, TopicPartition};
 ///
 /// # Validation
 ///
-/// After any mismatch, also one that a query finds, the reason is logged and the log is replayed.
+/// After any mismatch, including one that a query finds later, the reason is logged and the log is replayed.
 ///
 /// | change | detected by |
 /// |---|---|

@@ -34,11 +34,13 @@ pub(crate) struct CoveredSegment {
     /// Inode number and birth time in ns; zeros if the storage has none.
     pub(crate) inode: [u64; 2],
     pub(crate) modified_ms: i64,
-    /// Position and leader epoch of the last batch.
+    /// The position of the last batch.
     pub(crate) last_batch: u64,
+    /// The leader epoch of the last batch.
     pub(crate) leader_epoch: i32,
-    /// Covers the last batch, and at least [`END_BYTES`].
+    /// The checksum of the end of the range: the last batch, and at least [`END_BYTES`]. It is cheap to compare.
     pub(crate) end_crc: u32,
+    /// The checksum of all `len` bytes.
     pub(crate) crc: u32,
 }
 
@@ -72,6 +74,7 @@ impl CoveredSegment {
         let mut reader = SegmentReader::open(storage, path, base_offset, len, access)?;
         let (inode, modified_ms) = stamp(reader.file());
         let mut covered = Self { base_offset, len, inode, modified_ms, ..earlier };
+
         let mut crc = crc32fast::Hasher::new_with_initial(earlier.crc);
         let mut end = earlier.len;
         let mut paced = end;
@@ -86,13 +89,14 @@ impl CoveredSegment {
             crc.update(bytes);
             visit(bytes);
             covered.last_batch = found.position;
-            // A message of an old format has its CRC there, which serves as well.
+            // A message of an old format has its CRC at this position, which identifies it just as well.
             covered.leader_epoch = (&bytes[EPOCH_AT as usize..]).get_i32();
             end = found.position + found.size;
             if end - paced >= READ_BYTES && pace(end - std::mem::replace(&mut paced, end)).is_break() {
                 return Err(Error::Cancelled);
             }
         }
+
         if end != len {
             let reason = "the batch is not valid".to_owned();
             return Err(Error::Changed { path: path.clone(), position: end, reason });
@@ -154,7 +158,9 @@ impl CoveredSegment {
         if self.len == 0 {
             return Ok(true);
         }
+
         let file = storage.open(&info.path).map_err(Error::io("open", &info.path))?;
+        // The last segment may have been truncated and appended to again, which would leave its inode unchanged.
         if is_last {
             let mut epoch = [0; 4];
             read_full_at(&*file, self.last_batch + EPOCH_AT, &mut epoch)
@@ -165,6 +171,8 @@ impl CoveredSegment {
             )?;
             self.ensure(crc_of(&*file, info, self.end_range(), pace)? == self.end_crc, "was rewritten")?;
         }
+
+        // The same file needs no comparison of its content.
         let (inode, modified_ms) = stamp(&*file);
         if inode != [0; 2] && inode == self.inode && (is_last || modified_ms == self.modified_ms) {
             return Ok(false);
@@ -192,6 +200,7 @@ impl CoveredSegment {
     }
 }
 
+/// A file's inode number and birth time, and its modification time. All are zero if the storage cannot report them.
 fn stamp(file: &dyn StorageFile) -> ([u64; 2], i64) {
     file.id().and_then(|id| id.of_content()).zip(file.modified_ms().ok()).unwrap_or_default()
 }

@@ -1,4 +1,8 @@
-//! Reads the records of `__transaction_state` into candidates for the index.
+//! Reads the records of `__transaction_state` into *candidates* for the index: each record's id, address and state.
+//!
+//! `read_fast` passes runs of usual batches to the fast path. `read_batch` accepts any other batch. A record's *address* is
+//! the byte position of its batch in the log. That is not enough to find a record in a compressed or multi-record batch, so
+//! such a record also gets a *side entry* with its index in the batch.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,14 +21,14 @@ use crate::state_record::{self, StateValue};
 use crate::transaction_log::{Key, decode_utf8};
 use crate::types::Offset;
 
-/// Candidates after which they must be applied: more than a default chunk has.
+/// The candidates must be applied once there are this many, which is more than a default chunk has.
 const CANDIDATES_MAX: usize = 1 << 15;
-/// A step of this size takes one positioned read.
+/// The bytes that are scanned at a time while records are not being merged. They take one positioned read.
 const UNMERGED_STEP_BYTES: usize = 224 << 10;
-/// The range of the temporary record numbers.
+/// While a batch is read, its candidates hold record numbers instead of addresses. The numbers wrap at this mask.
 const NUMBER_MASK: u64 = (1 << 33) - 1;
 
-/// The address, records and ids of a batch that needs side entries.
+/// A batch whose side entries are not in the index yet: its address, and its records with their ids.
 type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
 
 /// The records that may be the newest of their transactional ids.
@@ -35,8 +39,9 @@ pub(crate) struct IdCandidates {
     pub(crate) extent: Extent,
     pub(crate) sizes: BatchSizes,
     side: Vec<SideBatch>,
+    /// The addresses of the multi-record batches that have only tombstones.
     tombstone_batches: Vec<u64>,
-    /// Allocated on first use, since a load from checkpoints may have nothing to scan.
+    /// The fast path's memory. It is allocated on first use, because a load from checkpoints may have nothing to scan.
     scratch: Option<Box<Scratch>>,
 }
 
@@ -68,6 +73,7 @@ impl Candidates for IdCandidates {
         // A segment holds offsets below its base offset plus 2³¹.
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
         let scratch = scratch.get_or_insert_with(Scratch::boxed);
+
         let run = match rules.cpu.run(ReadRun { input, len, positions, offsets, scratch }) {
             RunResult::Accepted(run) => run,
             RunResult::Declined { until } => return FastRead::Declined { until },
@@ -75,6 +81,7 @@ impl Candidates for IdCandidates {
         if rules.keeps_sizes {
             sizes.push(segment.address + window_at + start as u64, scratch.sizes(run.end - start));
         }
+
         let [expected, expected_before] = run.next_offsets.map(Offset);
         stats.batches += run.batches;
         stats.records += run.batches;
@@ -99,6 +106,8 @@ impl Candidates for IdCandidates {
             scan.stats.control_batches += 1;
             return Ok(());
         }
+
+        // Id expiry writes batches of many tombstones, which have a fast path of their own.
         if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
             let hasher = scan.hasher;
             let list = &mut scan.found.list;
@@ -111,14 +120,17 @@ impl Candidates for IdCandidates {
                 return Ok(());
             }
         }
+
         let before = scan.found.list.used();
         let number_before = scan.stats.records & NUMBER_MASK;
         let is_alone = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
         let mut limit = before.0 + CANDIDATES_MAX;
         let mut is_refused = false;
+
         scan.each_record(batch, segment, position, |scan, record| {
             let Some((id, mark)) = scan.record(record)? else { return Ok(()) };
-            // A compressed batch may have millions of records. If it has too many ids, it is refused below.
+            // A compressed batch may have millions of records, so drop the superseded ones as the list grows. A batch with
+            // more ids than bytes is refused by `assign_addresses`, so stop collecting them.
             if scan.found.list.len >= limit {
                 let ids = keep_last_of_each_id(&mut scan.found.list, before.0);
                 limit = before.0 + CANDIDATES_MAX.max(2 * ids);
@@ -141,7 +153,7 @@ impl Candidates for IdCandidates {
         }
     }
 
-    /// A long step finds more records to merge. Without merges, the candidates of a chunk would not fit the L2 cache.
+    /// A long step finds more records to merge. Without merging, the candidates of a whole chunk would not fit the L2 cache.
     fn step_bytes(&self) -> usize {
         if self.scratch.as_ref().is_none_or(|scratch| scratch.is_merging()) {
             usize::MAX
@@ -172,7 +184,7 @@ impl Candidates for IdCandidates {
     }
 }
 
-/// Drops the candidates from `first` on that a later one supersedes, and returns the number of the others.
+/// Keeps only the last candidate of each id among those from index `first` on. Returns the number that are kept.
 fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
     let mut last = BTreeMap::new();
     for (number, candidate) in list.candidates().iter().enumerate().skip(first) {
@@ -186,7 +198,8 @@ fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
 }
 
 impl Scan<'_, IdCandidates> {
-    /// Replaces the record numbers of a batch's candidates with addresses. Keeps only the last record of each id.
+    /// Replaces the record numbers of a batch's candidates, which start at index `first`, with addresses. Keeps only the last
+    /// record of each id. `is_single` says that the batch is uncompressed and has one record, and `size` is its size.
     fn assign_addresses(
         &mut self,
         first: usize,
@@ -205,6 +218,8 @@ impl Scan<'_, IdCandidates> {
             }
             return Ok(());
         }
+
+        // Each id gets one of the batch's byte addresses, so a batch cannot have more ids than bytes.
         let count = keep_last_of_each_id(list, first);
         if count > size {
             let reason = format!(
@@ -212,6 +227,7 @@ impl Scan<'_, IdCandidates> {
             );
             return Err((ScanError::Unsupported(reason), None));
         }
+
         let mut records = Vec::with_capacity(count);
         let mut copies = Vec::with_capacity(count);
         for (rank, candidate) in list.slots[first..list.len].iter_mut().enumerate() {
@@ -226,7 +242,7 @@ impl Scan<'_, IdCandidates> {
         Ok(())
     }
 
-    /// The id and mark of a record; `None` for an unknown version.
+    /// Validates a record, and returns its id and its state or tombstone mark. Returns `None` for an unknown version.
     fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, BatchFailure> {
         let offset = record.offset;
         let id = match state_record::key(record).map_err(|reason| (reason.into(), None))? {

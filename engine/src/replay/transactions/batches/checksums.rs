@@ -1,8 +1,8 @@
-//! The loop of the fast path that checks CRCs.
+//! The second loop of the fast path, which checks the CRCs of a run of batches.
 //!
-//! The simple loop computes the CRC of each batch from byte 21 to its end, with branches for the last bytes. Here the range is
-//! extended at its *start* to whole blocks, and the CRC masks that padding. So all batches of a size class take the same
-//! instructions:
+//! A simple loop would compute each batch's CRC from byte 21 to its end, with branches for the last bytes. Here the range is
+//! extended at its *start* to whole blocks of 32 bytes, and that padding is masked out. So all batches with the same number of
+//! blocks, called a *size class*, take the same instructions:
 //!
 //! ```text
 //!        first    start + CRC_START                                end
@@ -22,13 +22,13 @@ const TOGETHER: usize = 3;
 const CRC_AT: usize = CRC_START - size_of::<u32>();
 /// The bytes that [`Cpu::crc32c_padded`] is given, of which it uses the first blocks.
 const PADDED_BYTES: usize = 512;
-/// The cache lines of a batch that the other loops prefetch, with one step each. This loop prefetches the rest.
+/// The other loops each prefetch one cache line of the next run per batch. For larger batches, this loop prefetches the rest.
 const LINES_OF_OTHER_LOOPS: usize = Ahead::LOOPS - 1;
 
 const _: () = assert!(CRC_BLOCK - 1 <= LEAD + CRC_START, "the padding of the first batch starts in the view");
 const _: () = assert!(CRC_BLOCK * (CLASSES - 2) <= PADDED_BYTES && is_in_view(PADDED_BYTES));
 
-/// `None` unless all batches have correct CRCs.
+/// Checks the CRCs of a run. Returns the advanced prefetcher, or `None` if any CRC is wrong.
 #[inline(always)]
 pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ahead) -> Option<Ahead> {
     let mut wrong = 0;
@@ -55,13 +55,15 @@ pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ah
     (wrong == 0).then_some(ahead)
 }
 
-/// The bits in which any CRC differs from the stored one, for batches with this many blocks under it.
+/// Checks the batches of one size class, whose CRCs cover `blocks` blocks. Returns 0 if all are correct, and otherwise the bits
+/// in which any CRC differs from the stored one.
 #[inline(always)]
 fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], blocks: usize) -> u32 {
     let mut wrong = 0;
     let (groups, rest) = spans.as_chunks::<TOGETHER>();
-    // The last batch fills up the last group.
+    // Fill an incomplete last group with repeats of the last batch.
     let last = rest.last().map(|last| std::array::from_fn(|number| *rest.get(number).unwrap_or(last)));
+
     for group in groups.iter().chain(&last) {
         let mut messages = [Padded { bytes: bytes(view, 0), padding: 0 }; TOGETHER];
         let mut stored = [0; TOGETHER];
@@ -70,7 +72,7 @@ fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], bl
             let start = usize::from(start);
             let first = usize::from(end.wrapping_sub((CRC_BLOCK * blocks) as u16));
             let padding = (start + CRC_START).wrapping_sub(first);
-            // So nothing has wrapped, and the remainder below only tells the compiler so.
+            // For a batch of this size class, nothing above has wrapped. The remainder below only tells the compiler so.
             debug_assert!(padding < CRC_BLOCK, "the batch is of this size class");
             messages[number] =
                 Padded { bytes: bytes::<PADDED_BYTES>(view, first), padding: padding % CRC_BLOCK };
@@ -78,6 +80,7 @@ fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], bl
             let lines = blocks / (BLOCK / CRC_BLOCK);
             (0..lines.max(Ahead::LOOPS) - LINES_OF_OTHER_LOOPS).for_each(|_| ahead.step(view));
         }
+
         let sums = cpu.crc32c_padded(messages, blocks);
         for number in 0..TOGETHER {
             wrong |= sums[number] ^ stored[number];

@@ -23,7 +23,7 @@
 //! 4. `recent`: merging the records of recent ids, and hashing the ids that are left.
 //!
 //! The loops share the prefetching of the next run, into the L2 cache because L1 cannot hold both. They report no errors:
-//! if one of them has a doubt, the whole run is declined, and the slow path reads it again. A test compares the two paths on
+//! if one of them cannot accept a batch, the whole run is declined, and the slow path reads it again. A test compares the two paths on
 //! batches with each byte changed.
 //!
 //! # Why it cannot read past its chunk
@@ -79,20 +79,24 @@ pub(crate) struct Scratch {
     tail: Tail,
     tags: TagPatterns,
     recent: RecentIds,
-    /// The mean size of the last run's batches.
+    /// The mean size of the last run's batches, which sets the step of the prefetches.
     batch_bytes: usize,
 }
 
 impl Scratch {
-    /// It is built on the stack. Inlined, it would make the caller touch dozens of pages of its frame for every run.
+    /// Allocates the scratch memory. It is large and is built on the stack first, so this must not be inlined: the caller
+    /// would then touch dozens of pages of its frame for every run.
     #[cold]
     #[inline(never)]
     pub(crate) fn boxed() -> Box<Self> {
         Box::default()
     }
 
-    /// Only the first two loops, for the run at `at` in a window of a log that was loaded. Its first batch is at [`LEAD`] in
-    /// the view. `None` if another kind of batch is there, or a CRC is wrong. The caller prefetches for the other loops.
+    /// Runs only the framing and CRC loops, for readers of a log that is already loaded. The run starts at `at` in the window,
+    /// which is at [`LEAD`] in the returned view.
+    ///
+    /// Returns `None` if the first batch is of another kind, or if a CRC is wrong. The caller takes the prefetch steps of the
+    /// other two loops.
     #[inline(always)]
     pub(crate) fn frame<'a>(
         &'a mut self,
@@ -105,6 +109,7 @@ impl Scratch {
         let rest = &window.log()[at..];
         single_header_on(rest, cpu)?;
         fault_ahead(rest, 0);
+
         let view = tail.view_in(window.bytes, at..window.len, window.at);
         let log_end = LEAD + rest.len().min(SPAN);
         let (end, mut ahead) = cpu.call(
@@ -113,6 +118,7 @@ impl Scratch {
             || batches.find(cpu, view, log_end, log_end, Ahead::new(*batch_bytes)),
         );
         *batch_bytes = end / batches.singles().len().max(1);
+
         if checks_crcs {
             ahead = cpu.call(
                 loops::CheckCrcs,
@@ -135,7 +141,7 @@ impl Scratch {
         self.recent.is_merging()
     }
 
-    /// Call it before bytes at the same address may be different ones.
+    /// Invalidates the copy of the window's end. Call this before scanning a window that may have other bytes at the same address.
     pub(crate) fn forget_window(&mut self) {
         self.tail.addresses = 0..0;
     }
@@ -158,7 +164,7 @@ impl Tail {
         }
     }
 
-    /// A view in which the first [`SPAN`] bytes of `rest`, which is at `address`, follow [`LEAD`].
+    /// A view with a copy of the first [`SPAN`] bytes of `rest` at position [`LEAD`]. `address` is that of `rest` in the log.
     fn view(&mut self, rest: &[u8], address: u64) -> &View {
         // One copy serves several runs.
         if address < self.addresses.start || address + rest.len().min(SPAN) as u64 > self.addresses.end {
@@ -179,9 +185,9 @@ impl Tail {
 /// Reads one run of single-record batches.
 pub(crate) struct ReadRun<'a> {
     pub(crate) input: Input<'a>,
-    /// The bytes of the window that belong to the segment.
+    /// The number of bytes in the window that belong to the segment.
     pub(crate) len: usize,
-    /// The positions in the window at which a batch may start. The first one is at the start.
+    /// The positions in the window at which a batch may start. The run's first batch is at the start of this range.
     pub(crate) positions: Range<usize>,
     /// The permitted offsets, below `i64::MAX`. Gaps are counted from the start.
     pub(crate) offsets: RangeInclusive<i64>,
@@ -198,7 +204,7 @@ pub(crate) enum RunResult {
     },
 }
 
-/// At least one batch, all valid.
+/// The counts of an accepted run, which has at least one batch.
 #[derive(Debug)]
 pub(crate) struct Run {
     /// The position after the last batch.
@@ -273,7 +279,8 @@ impl Work for ReadRun<'_> {
         let before = list.used();
         let address = address.wrapping_add(view_at as u64);
         if recent.add(cpu, Records { view, address, singles, hasher, ahead }, list).is_none() {
-            // An id is not UTF-8. The slow path adds the merged records again, to no effect.
+            // An id is not UTF-8. Merges into earlier candidates are not undone, which is harmless: the slow path adds
+            // the same records again.
             list.truncate(before);
             return declined;
         }
@@ -323,6 +330,7 @@ mod tests {
                 hasher.cpu().run(ReadTombstones { input, frame, at: 0 }).then_some((frame.size(), false))?
             }
         };
+
         let candidates = list.candidates();
         let long_ids = &list.long_ids;
         assert!(candidates.iter().all(|found| found.hash == hasher.hash(found.id(long_ids))));
@@ -333,6 +341,7 @@ mod tests {
     fn slow_path(bytes: &[u8]) -> Option<Parsed> {
         let (frame, _) = BatchFrame::parse(bytes).ok()?;
         let batch = frame.verify().ok().filter(|_| !frame.is_control())?;
+
         let mut found = Vec::new();
         let mut is_odd = false;
         let mut next = frame.base_offset();
@@ -352,6 +361,7 @@ mod tests {
             };
             found.push((str::from_utf8(id).ok()?.into(), mark));
         }
+
         (found.len() > 1 || frame.last_offset() == frame.base_offset()).then_some((
             found,
             frame.size(),
@@ -392,6 +402,7 @@ mod tests {
             };
             metadata.encode(version, &mut value).unwrap();
         }
+
         let mut builder = BatchBuilder::new(Offset(77));
         let value = state.is_some().then_some(&value[..]);
         builder.push(&NewRecord { timestamp: 5, key: Some(&key), value, headers: &[] }).unwrap();
@@ -407,9 +418,11 @@ mod tests {
                 let states = [None, Some(TransactionState::Empty), Some(TransactionState::CompleteCommit)];
                 samples.extend(states.map(|state| batch(id, &[], state, version)));
                 samples.push(batch(id, &["orders", "b"], Some(TransactionState::Ongoing), version));
+
                 samples.push(batch(id, &[&long], Some(TransactionState::PrepareAbort), version));
             }
         }
+
         let mut tombstones = BatchBuilder::new(Offset(77));
         for (timestamp, id) in [(5, "a"), (700, "käse"), (5, &long[..]), (5, "")] {
             let mut key = Vec::new();

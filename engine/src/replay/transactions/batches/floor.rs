@@ -1,4 +1,4 @@
-//! The least work of a checked load, against which the benchmarks measure a whole one.
+//! A baseline for the benchmarks: only the framing and CRC checks of a load, which no checked load can avoid.
 
 use super::fast_path::Scratch;
 use super::layout::{Ahead, LEAD, LENGTH_AT, bytes};
@@ -32,13 +32,14 @@ impl Work for CheckRuns<'_> {
             if let Some((view, singles @ [.., last], mut ahead)) =
                 scratch.frame(cpu, Window::exact(segment, 0), position, true)
             {
-                // The prefetches of the loops that do not run.
+                // A load has two more loops, which also prefetch. Take their steps here.
                 (0..singles.len() * (Ahead::LOOPS - FRAME_LOOPS)).for_each(|_| ahead.step(view));
                 let last_start = last.start();
                 let last_length = u32::from_be_bytes(*bytes(view, last_start + LENGTH_AT));
                 position += last_start - LEAD + LOG_OVERHEAD + last_length as usize;
                 continue;
             }
+            // The fast path declined, so check one batch of any kind.
             match BatchFrame::new(&segment[position..]) {
                 Ok(frame) if frame.verify().is_ok() => position += frame.size(),
                 _ => return position,

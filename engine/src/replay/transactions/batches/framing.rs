@@ -1,9 +1,9 @@
-//! The first loop of the fast path. It checks the headers, offsets and record framing of a run of batches, and sorts
-//! them for the later loops.
+//! The first loop of the fast path. It checks the headers, offsets and record framing of a *run* of single-record batches,
+//! and sorts the batches into *classes* by size and by number of topics, so that the later loops have predictable branches.
 //!
-//! The simple way decodes each varint of a record, and checks at the end that they add up to the size of the batch. Each
+//! A simple loop would decode each varint of a record, and check at the end that they add up to the size of the batch. Each
 //! read then depends on the one before. But in the [common batch](super::layout) the size and the id length determine all
-//! other lengths, so their bytes are looked up in tables and compared.
+//! other lengths, so their expected bytes are looked up in tables and compared.
 
 use std::hint::black_box;
 
@@ -16,15 +16,15 @@ use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::transactions::index::{Mark, Newest};
 
-/// The most batches in a run: about as many as [`RUN_BYTES`] holds of the smallest with values.
+/// The most batches in a run. About this many of the smallest batches with a value fit in [`RUN_BYTES`].
 const BATCHES: usize = 256;
-/// The lists into which batches are sorted, by size and by topics. The last takes all larger numbers.
+/// The number of lists into which batches are sorted, by size and by topics. The last list takes all larger numbers.
 pub(super) const CLASSES: usize = 16;
 /// The unit in which the CRC advances, and so the difference between two size classes.
 pub(super) const CRC_BLOCK: usize = 32;
 /// Common batches are smaller than this, so that their size class is below the last without a check.
 const COMMON_BYTES: usize = CRC_START + CRC_BLOCK * (CLASSES - 2) + 1;
-/// The distance of the prefetches into the L1 cache, and the lines of a usual batch.
+/// For each batch, `NEAR_LINES` cache lines are prefetched into the L1 cache from this far ahead. That is a usual batch's size.
 const NEAR_BYTES: usize = 768;
 const NEAR_LINES: usize = 3;
 /// The smallest length whose zigzag varint has two bytes.
@@ -54,7 +54,7 @@ const _: () =
 // `any_record` loads the topic count of a value that starts within its batch, however short the value is.
 const _: () = assert!(is_in_view(TOPIC_COUNT_AT + 1));
 
-/// Where the fields of a batch are in its [`View`].
+/// A batch of one record, by the positions of its fields in the [`View`].
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(crate) struct Single {
@@ -62,7 +62,7 @@ pub(crate) struct Single {
     pub(crate) newest: u32,
     pub(crate) id_at: u16,
     pub(crate) id_len: u16,
-    /// The start of the batch for a tombstone.
+    /// The start of the value. For a tombstone, it is the start of the batch.
     pub(crate) value_at: u16,
 }
 
@@ -81,7 +81,7 @@ pub(super) struct Classes {
     items: [Span; ITEMS],
 }
 
-/// A power of two, so that a mask replaces the bounds check of a position in the lists.
+/// The capacity of all lists together. It is a power of two, so that a mask replaces the bounds check.
 const ITEMS: usize = (CLASSES * Classes::STRIDE).next_power_of_two();
 
 const _: () = assert!(BATCHES <= Classes::STRIDE, "a full list ends before the next begins");
@@ -132,9 +132,9 @@ pub(super) struct Batches {
     /// The base offsets as they are stored, from index 1. Index 0 has the first permitted offset minus one.
     offsets: [[u8; 8]; BATCHES + 1],
     len: usize,
-    /// Their starts and ends, by [`size_class`].
+    /// The start and end of each batch, by [`size_class`].
     pub(super) by_size: Classes,
-    /// The starts of their values and their ends, by the byte at [`TOPIC_COUNT_AT`].
+    /// The start of each value and the end of its batch, by the byte at [`TOPIC_COUNT_AT`].
     pub(super) by_topics: Classes,
     pub(super) tombstones: u64,
 }
@@ -230,8 +230,9 @@ impl Batches {
         self.by_size.clear();
         self.by_topics.clear();
         self.tombstones = 0;
-        // Otherwise the address is computed again for each use.
+        // Hide the table's address from the compiler, which would otherwise compute it again for each use.
         let expected = black_box(&EXPECTED);
+
         let mut start = LEAD;
         let mut count = 0;
         let until = until.min(RUN_BYTES);
@@ -239,18 +240,20 @@ impl Batches {
             ahead.step(view);
             // The run is in the L2 cache, and the next length must be in L1 when the loop gets there.
             (0..NEAR_LINES).for_each(|line| prefetch_at(view, start + NEAR_BYTES + line * BLOCK));
+
             // The mask below checks that the high half of the length is 0.
             let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
             let end = start + size;
-            // A batch that is not completely in the window stops here, whatever was loaded after `log_end`.
+            // Stop at a batch that is not completely in the window. The bytes after `log_end` are arbitrary.
             if end > log_end || !cpu.is_like(bytes(view, start), &SINGLE_HEADER.0, &HEADER_MASK) {
                 break;
             }
+
             self.offsets[count + 1] = *bytes(view, start);
             if let Some((id_len, value_at)) = common_record(expected, view, start, size)
                 && let stored_count @ ..CLASSES = usize::from(view[value_at + TOPIC_COUNT_AT])
             {
-                // The status is not valid yet. If it is not a state, `values` declines the run before it is used.
+                // The status byte is not validated yet. If it is no state, `values` declines the run before it is used.
                 let single = &mut self.singles[count];
                 single.id_at = (start + COMMON_ID_AT) as u16;
                 single.id_len = id_len as u16;
@@ -261,14 +264,17 @@ impl Batches {
             } else if self.any_record(view, start, size, count).is_none() {
                 break;
             }
+
             start = end;
             count += 1;
         }
+
         self.len = count;
         (start, ahead)
     }
 
-    /// The number of gaps from `first_offset` on, and the offsets after the last two batches. `None` unless the offsets rise.
+    /// Checks that the offsets rise from `first_offset` on. Returns the number of gaps, and the offsets after the last batch and
+    /// after the batch before it.
     #[inline(always)]
     pub(super) fn gaps(&mut self, first_offset: i64) -> Option<(u64, [i64; 2])> {
         self.offsets[0] = (first_offset - 1).to_be_bytes();
@@ -284,7 +290,8 @@ impl Batches {
         is_rising.then(|| (gaps, [last.wrapping_add(1), before + 1]))
     }
 
-    /// Adds a tombstone, a large batch or one with a long id. `None` leaves it to the slow path.
+    /// Adds a batch that is not a common one: a tombstone, a large batch or one with a long id. Returning `None` leaves the
+    /// batch to the slow path.
     #[inline(never)]
     #[cold]
     fn any_record(&mut self, view: &View, start: usize, size: usize, number: usize) -> Option<()> {
@@ -292,6 +299,7 @@ impl Batches {
         let ((key_at, key_len), value) = only_record(batch)?;
         let id_at = (start + key_at + ID_IN_KEY_AT) as u16;
         let id_len = id_len(batch, key_at, key_len)? as u16;
+
         let (value_at, status) = match value {
             Some((at, _)) => (start + at, view[start + at + STATUS_AT]),
             // `Newest::at` adds one to a status to get its mark.
@@ -299,6 +307,7 @@ impl Batches {
         };
         self.singles[number] =
             Single { newest: Newest::relative(start, status), id_at, id_len, value_at: value_at as u16 };
+
         let span = [start as u16, (start + size) as u16];
         self.by_size.push(size_class(size).min(CLASSES - 1), span);
         match value {

@@ -1,4 +1,6 @@
-//! Where the fast path expects the fields of a batch, and the view through which it reads them.
+//! Where the fast path expects the fields of a batch, and the [`View`] through which it reads them.
+//!
+//! The fast path checks a *run* of adjacent batches at a time. It is quickest for the layout that coordinators usually write.
 //!
 //! # The common batch
 //!
@@ -65,7 +67,7 @@ pub(super) const PRODUCER_ID_AT: usize = 2;
 pub(super) const STATUS_AT: usize = PRODUCER_ID_AT + 8 + 2 + 4;
 pub(super) const TOPIC_COUNT_AT: usize = STATUS_AT + 1;
 
-// The drawings above.
+// Check the positions against the drawings at the top of this file.
 const _: () = assert!(COMMON_ID_AT == 71 && STATUS_AT == 16 && LENGTH_AT + 4 == LOG_OVERHEAD);
 
 /// The position of a run's first batch in its view. The CRC may load the bytes before it as padding.
@@ -105,8 +107,8 @@ pub(crate) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
     &view[at..at + N].as_chunks().0[0]
 }
 
-/// Prefetches the next run into the L2 cache, a little in every turn of the main loops. In ascending order, this is a sixth
-/// faster than prefetching at a distance from each batch.
+/// Prefetches the next run into the L2 cache, one cache line in every turn of the four loops. Fetching in ascending order
+/// like this is a sixth faster than prefetching at a fixed distance from each batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ahead {
     at: usize,
@@ -119,8 +121,8 @@ impl Ahead {
     /// The first position to prefetch: a page into the next run, where the previous run's prefetches have ended.
     const FIRST: usize = RUN_BYTES + (4 << 10);
 
-    /// For batches of about `size` bytes, so that the steps for one batch advance by its size. A step fetches one cache line, so
-    /// it must not be longer. The loop over the CRCs takes more steps for larger batches.
+    /// A prefetcher for batches of about `size` bytes: the steps for one batch together advance by that size. A step fetches
+    /// one cache line, so it never advances further than that. The CRC loop takes extra steps for larger batches.
     pub(crate) fn new(size: usize) -> Self {
         Self { at: Self::FIRST, step: size.div_ceil(Self::LOOPS).min(BLOCK) }
     }

@@ -1,11 +1,11 @@
-//! A small cache of recent ids in front of the index.
+//! The last loop of the fast path, which turns a run's records into *candidates* for the index, and merges those of one id.
 //!
-//! The records of a transaction are close together in the log. Merging their candidates while both ids are in the CPU
-//! cache costs about a third of an index update.
+//! The records of a transaction are close together in the log, and only the last one matters. Merging their candidates while
+//! both ids are in the CPU cache costs about a third of an index update.
 //!
-//! The simple loop hashes each id and adds a candidate. This one first looks for an earlier candidate by the producer id, which
-//! needs no hash of the id. That is only a guess: two candidates are merged only if their ids are equal, and a missed merge
-//! is made by the index.
+//! A simple loop would hash each id and add a candidate. This one first looks for an earlier candidate in a small cache, by
+//! the producer id, which needs no hash of the id. A hit is only a guess: two candidates are merged only if their ids are
+//! equal. If the cache misses a merge, the index makes it later.
 
 use super::framing::Single;
 use super::layout::{Ahead, PRODUCER_ID_AT, View, bytes, is_in_view};
@@ -26,15 +26,18 @@ const PAUSE: usize = 32 * SAMPLE;
 // tombstone, the bytes that stand in for the producer id are those of the batch header.
 const _: () = assert!(is_in_view(BLOCK) && is_in_view(PRODUCER_ID_LOW_AT + 4));
 
-/// By the top bits of a hash of the producer id: its 16 low bits, and the index of a candidate. A stale index only costs a
-/// comparison.
+/// A slot is selected by the top bits of a hash of the producer id. It holds a tag, which is the 16 low bits of that hash, and
+/// the index of a candidate. A stale index only costs a comparison.
 type Cache = [u32; 1 << SLOT_BITS];
 
+/// The cache, and the hit rate that decides whether to use it.
 #[derive(Debug)]
 pub(crate) struct RecentIds {
     cache: Cache,
+    /// The records in the current sample, and how many of them were merged.
     sampled: usize,
     merged: usize,
+    /// The number of records that will still bypass the cache.
     paused_for: usize,
 }
 
@@ -61,8 +64,8 @@ impl RecentIds {
         self.paused_for == 0
     }
 
-    /// Adds records to a list. One replaces an earlier candidate with its id if the cache finds that. `None` if an id is not
-    /// valid UTF-8.
+    /// Adds a run's records to a list. A record replaces an earlier candidate with its id if the cache finds that candidate.
+    /// Returns `None` if an id is not valid UTF-8.
     #[inline(always)]
     pub(super) fn add(
         &mut self,
@@ -75,11 +78,13 @@ impl RecentIds {
         // A slot of the cache has 16 bits for the index of a candidate.
         let merges = self.is_merging() && before + count <= usize::from(u16::MAX);
         list.may_have_merged |= merges;
+        // A new list makes all indexes in the cache stale.
         if merges && before <= 1 {
             self.cache.fill(u32::MAX);
         }
         // `add_short` writes each record to the slot after the last candidate, and then decides whether to keep it.
         list.reserve(count);
+
         // Without merges every id is hashed, which is cheapest while it is in registers.
         if !merges && let Some(keys) = records.hasher.short_keys() {
             records = cpu.call(
@@ -88,6 +93,8 @@ impl RecentIds {
                 || records.add_hashed(cpu, *keys, list),
             );
         }
+
+        // Add the other records without hashes. Short and long ids have separate loops, which alternate.
         let unhashed = list.len;
         while !records.singles.is_empty() {
             let cache = &mut self.cache;
@@ -111,6 +118,7 @@ impl RecentIds {
                 records.singles = rest;
             }
         }
+
         self.paused_for = self.paused_for.saturating_sub(count);
         if merges {
             self.sampled += count;
@@ -122,6 +130,8 @@ impl RecentIds {
             self.sampled = 0;
             self.merged = 0;
         }
+
+        // Hash only the ids that are left after merging.
         let CandidateList { slots, len, long_ids, .. } = list;
         cpu.call(
             loops::HashIds,
@@ -137,7 +147,7 @@ impl<'a> Records<'a> {
         Newest::at(self.address, single.newest)
     }
 
-    /// A record's slot in the cache, and the bits that it has above the index if it is the record's.
+    /// A record's slot in the cache, and its tag, shifted to its place above the index.
     #[inline(always)]
     fn slot<'c>(self, single: &Single, cache: &'c mut Cache) -> (&'c mut u32, u32) {
         let producer_id =
@@ -147,7 +157,7 @@ impl<'a> Records<'a> {
         (&mut cache[hash as usize >> (32 - SLOT_BITS)], hash << 16)
     }
 
-    /// Adds the records before the first id that is long or not ASCII, with their hashes, and returns the others.
+    /// Adds records with their hashes, up to the first id that is long or not ASCII. Returns the remaining records.
     #[inline(always)]
     fn add_hashed(mut self, cpu: impl Cpu, keys: [u64; 8], list: &mut CandidateList) -> Self {
         let mut added = 0;
@@ -166,7 +176,7 @@ impl<'a> Records<'a> {
         Self { singles: &self.singles[added..], ..self }
     }
 
-    /// Adds the records before the first long id, without hashes, and returns the others.
+    /// Adds records without hashes, up to the first id that is longer than a block. Returns the remaining records.
     #[inline(always)]
     fn add_short<const MERGES: bool>(
         mut self,
@@ -186,10 +196,12 @@ impl<'a> Records<'a> {
             let slots = &mut slots[..=next];
             slots[next].head = head;
             slots[next].id_len = len as u32;
+
             if MERGES {
-                // Hits are unpredictable, so a miss is merged with itself. Only a wrong hit takes a branch.
+                // Hits are unpredictable, so there is no branch for them: after a miss, the record is "merged" with its own
+                // copy in `slots[next]`. Only a hit on another id takes a branch.
                 let (slot, tag) = self.slot(single, cache);
-                // With the right tag, this leaves the index. With another it is at least 2¹⁶, which is above `next`.
+                // If the tag matches, the XOR leaves the index. Otherwise it is at least 2¹⁶, and `min` selects `next`.
                 let at = next.min((*slot ^ tag) as usize);
                 let old = &mut slots[at];
                 if old.id_len as usize == len && cpu.is_like(&old.head, &head, prefix_mask(len)) {
@@ -208,6 +220,7 @@ impl<'a> Records<'a> {
         Self { singles: rest.as_slice(), ..self }
     }
 
+    /// Adds or merges a record whose id is longer than a block.
     #[inline(always)]
     fn add_long(
         self,
@@ -232,7 +245,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// `None` if an id is not valid UTF-8.
+/// Hashes the ids of the candidates. Returns `None` if one is not valid UTF-8.
 #[inline(always)]
 fn hash_all(cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [Candidate], long_ids: &[u8]) -> Option<()> {
     let short_keys = hasher.short_keys().copied();

@@ -1,6 +1,7 @@
-//! The sizes of the single-record batches that a load has scanned, from which it counts the live bytes.
+//! Keeps the sizes of the single-record batches that a load has scanned, to count the *live bytes* afterwards.
 //!
-//! The index has no space for sizes, and reading them from the log again costs a cache miss for each id.
+//! The live bytes are the total size of each id's newest record. The index has no space for sizes, and reading them from the
+//! log again costs a cache miss for each id.
 
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::index::Index;
@@ -9,7 +10,7 @@ use crate::scan::Budget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;
-/// The least mean length of the runs, and the number of runs that may be shorter.
+/// Keeping sizes stops if the runs have fewer batches than this on average. `SHORT_RUNS_MAX` shorter runs are tolerated.
 const RUN_BATCHES_MIN: usize = 16;
 const SHORT_RUNS_MAX: usize = 1024;
 /// Sizes are not charged to the memory budget, so they are kept only if it is this many times larger.
@@ -20,10 +21,11 @@ const BUDGET_PER_BYTE: u64 = 8;
 pub(crate) struct BatchSizes {
     runs: Vec<Run>,
     batches: usize,
-    /// Once set, nothing is kept.
+    /// Whether keeping the sizes has become too expensive, so that none are kept.
     has_given_up: bool,
 }
 
+/// The sizes of adjacent batches, of which the first is at `address`.
 #[derive(Debug)]
 struct Run {
     address: u64,
@@ -51,7 +53,8 @@ impl BatchSizes {
         self.batches = 0;
     }
 
-    /// Takes the sizes that a thread has found in a partition with this many ids so far, or tells it to keep no more.
+    /// Moves a thread's sizes from `found` into the partition's, which has `ids` ids so far. If keeping sizes no longer pays,
+    /// drops them all and tells the thread to stop too.
     pub(crate) fn take_from(&mut self, found: &mut Self, ids: usize) {
         self.runs.append(&mut found.runs);
         self.batches += std::mem::take(&mut found.batches);
@@ -69,6 +72,7 @@ impl BatchSizes {
         if self.runs.is_empty() {
             return None;
         }
+
         let mut live = LiveRecords::new(index, Vec::new(), log_bytes);
         self.runs.sort_unstable_by_key(|run| run.address);
         let mut batches = 0;

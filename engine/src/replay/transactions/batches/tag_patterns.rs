@@ -1,15 +1,16 @@
 //! Validates the tagged fields of values by comparing them with earlier ones.
 //!
-//! The simple loop walks the fields, which is [`is_plain_tags`]. But a log has few combinations of fields, and they alternate
-//! unpredictably. So the length of the fields selects a pattern instead of a branch:
+//! A simple loop walks the fields: that is [`is_plain_tags`]. But a log has few combinations of fields, and they alternate
+//! unpredictably, so that loop mispredicts its branches. Here the length of the fields selects a pattern to compare with:
 //!
 //! ```text
 //! count │ tag size data                    │ tag size data  │ tag size data  │ header count
 //! 03    │ 00  08   ·· ·· ·· ·· ·· ·· ·· ·· │ 02  02   00 02 │ 04  02   ·· ·· │ 00
 //! ```
 //!
-//! A pattern is copied from the last fields of that length that the simple loop accepted, and omits only data that may have any
-//! value. Whatever matches it would be accepted too. No tag is built in, so those of a later Kafka are as fast as today's.
+//! A pattern is a copy of the last fields of that length that the simple loop accepted. It omits only data that may have any
+//! value, so the simple loop would also accept whatever matches it. No tag is built in, so the tags of a later Kafka are as
+//! fast as today's.
 
 use crate::machine::cpu::cold_path;
 use crate::transaction_log::is_plain_tags;
@@ -39,8 +40,8 @@ impl Default for TagPatterns {
 }
 
 impl TagPatterns {
-    /// Whether the first `len` bytes are valid tagged fields without warnings, and a zero follows them, as the header count of a
-    /// record does. False decides nothing.
+    /// Whether the first `len` bytes are valid tagged fields without warnings, followed by a zero: the record's header count.
+    /// False does not mean that they are invalid, only that the caller must parse them.
     #[inline(always)]
     pub(super) fn accepts(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
         let Some(Pattern { expected, mask }) = self.patterns.get(len) else { return false };
@@ -53,12 +54,12 @@ impl TagPatterns {
         self.learn(bytes, len)
     }
 
-    /// [`accepts`](Self::accepts) by the simple loop. Valid fields become the pattern of their length.
+    /// Decides [`accepts`](Self::accepts) with the simple loop. Valid fields become the pattern of their length.
     #[inline(never)]
     fn learn(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
         let mut mask = [0; PATTERN_BYTES];
         mask[..=len].fill(0xff);
-        // Data that ends after the fields makes them invalid.
+        // A range beyond the mask can be ignored: data that ends after the fields makes them invalid anyway.
         let omit = |_, data| mask.get_mut(data).map_or((), |data: &mut [u8]| data.fill(0));
         let is_valid = bytes[len] == 0 && is_plain_tags(&bytes[..len], omit);
         if is_valid {

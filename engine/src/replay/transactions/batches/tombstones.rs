@@ -1,7 +1,8 @@
-//! The fast path for the batches that id expiry writes.
+//! The fast path for the batches that id expiry writes: many tombstones in one uncompressed batch.
 //!
-//! It is the simple loop over the records of one batch, without side entries. Every length is checked against the batch. Only
-//! the id is taken from the whole window, so that a block can be loaded for it; the bytes after its end are masked.
+//! Each tombstone becomes a candidate for the index with an address of its own, so these records need no side entries, as other
+//! multi-record batches do. Every length is checked against the batch. Only the id is taken from the whole window, so that 64
+//! bytes can be loaded for it; the bytes after its end are masked.
 //!
 //! ```text
 //! length │ attributes │ timestamp delta │ offset delta │ key length │ key │ value length −1 │ header count 0
@@ -60,6 +61,8 @@ impl ReadTombstones<'_> {
             read_varlong(&mut rest)?;
             let delta = i64::from(read_varint(&mut rest)?);
             let (key_len, key_at) = short_varint(bytes, bytes.len() - rest.len())?;
+
+            // The lengths are still zigzag-encoded, which doubles them.
             let end = body_at + record_len / 2;
             if (record_len | key_len) & !SHORT_LENGTH_BITS != 0
                 || !(next_delta..=last_delta).contains(&delta)
@@ -67,6 +70,8 @@ impl ReadTombstones<'_> {
             {
                 return None;
             }
+
+            // The address is one batch header before the record, so that its key is found like that of a single record.
             let newest = Newest::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
             let id = self.input.window.get(key_at + ID_IN_KEY_AT..)?;
             let len = id_len(bytes, key_at, key_len / 2)?;

@@ -1,6 +1,6 @@
-//! The loop of the fast path that validates values.
+//! The third loop of the fast path, which validates the values of a run of batches.
 //!
-//! The simple loop parses each value, with a bounds check for every field: that is [`has_warnings`]. But in the
+//! A simple loop parses each value, with a bounds check for every field: that is [`has_warnings`]. But in the
 //! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to topic, and
 //! checks once that they lead to the end of the batch. The values are sorted by their number of topics, so the
 //! end of that inner loop is predictable.
@@ -17,7 +17,7 @@ const STATUSES: u8 = TransactionState::ALL.len() as u8;
 const TOPICS_MAX: usize = CLASSES - 2 - 1;
 /// The largest varint of one byte.
 const STORED_LENGTH_MAX: usize = i8::MAX as usize;
-/// The largest topic with such lengths: the name with its length, the partition count, the partitions and the tag count.
+/// The largest topic with one-byte lengths: the name with its length, the partition count, the partitions and the tag count.
 const TOPIC_BYTES_MAX: usize = STORED_LENGTH_MAX + 1 + 4 * (STORED_LENGTH_MAX - 1) + 1;
 /// From the last byte of the topics to the tagged fields: that byte, and two timestamps.
 const TAGS_AT: usize = 1 + 2 * 8;
@@ -27,7 +27,8 @@ const REACH: usize = 10 << 10;
 const _: () = assert!(TOPICS_MAX * TOPIC_BYTES_MAX + TAGS_AT + PATTERN_BYTES <= REACH);
 const _: () = assert!(is_in_view(TOPIC_COUNT_AT + REACH));
 
-/// The number of values with warnings. `None` if one is invalid, or if its record has headers.
+/// Validates a run's values, and returns the number of *odd* ones, which are valid but have warnings. Returns `None` if a value
+/// is invalid, or if its record has headers.
 #[inline(always)]
 pub(super) fn count_odd(
     view: &View,
@@ -50,6 +51,7 @@ pub(super) fn count_odd(
     Some((odd, ahead))
 }
 
+/// Does the work of [`count_odd`] for the values with one topic count. `stored_count` is that count plus one, or 0 for null.
 #[inline(always)]
 fn count_in_class(
     view: &View,
@@ -69,8 +71,10 @@ fn count_in_class(
     Some(odd)
 }
 
-/// [`plain_state`] and no headers, for version 1 with one-byte lengths and short tagged fields. `at..end` is the value and
-/// the header count. False decides nothing.
+/// Whether a value is valid without warnings, as [`plain_state`] would find, and its record has no headers. `at..end` is the
+/// value and the header count.
+///
+/// It accepts only version 1 with one-byte lengths and short tagged fields. After false, the full parser decides.
 #[inline(always)]
 fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_count: usize) -> bool {
     debug_assert!(stored_count <= TOPICS_MAX + 1);
@@ -85,12 +89,13 @@ fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_coun
     if *bytes(view, at) != [0, 1] || !statuses.contains(&status) {
         return false;
     }
+
     // `rest[0]` is the last byte that was read: the topic count, then each topic's count of tagged fields. It may be past the
     // end of the batch, which is found below.
     let mut rest = &view[at + TOPIC_COUNT_AT..][..REACH];
     for _ in 1..stored_count {
-        // As a signed byte, a stored length is 0 if null, and negative if it has more bytes. Being stored plus one, it is
-        // the size of the name and the length byte together.
+        // Read as a signed byte, a stored length is 0 if null, and negative if its varint has more bytes. A length is stored
+        // plus one, so this is the size of the name and its length byte together.
         let name @ 1.. = rest[1].cast_signed() else { return false };
         rest = &rest[name as usize..];
         let ids @ 1.. = rest[1].cast_signed() else { return false };
@@ -100,17 +105,19 @@ fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_coun
             return false;
         }
     }
-    // The one check of all lengths. The tagged fields must fill the bytes before the header count, which ends the batch. If a
-    // length has led past that, the subtraction wraps, and no pattern of tags is so long.
+
+    // This one check covers all the lengths above: the tagged fields must fill the bytes up to the header count, which ends the
+    // batch. If a length has led past that, the subtraction wraps, and no pattern of tags is so long.
     let tags_len = view[end.into()..].as_ptr().addr().wrapping_sub(rest.as_ptr().addr() + TAGS_AT + 1);
     tags.accepts(bytes(rest, TAGS_AT), tags_len)
 }
 
-/// Validates any value, which is followed by its record's header count. `None` if either is invalid.
+/// Validates any value, and the header count after it. Returns whether the value has warnings, or `None` if either is invalid.
 #[inline(never)]
 fn has_warnings(view: &View, tags: &mut TagPatterns, at: u16, end: u16) -> Option<bool> {
     let at = usize::from(at);
     let value = view.get(at..end.into())?.strip_suffix(&[0])?;
+
     // Large transactions come here, so they use the patterns too.
     let state = plain_state(
         value,
@@ -123,6 +130,7 @@ fn has_warnings(view: &View, tags: &mut TagPatterns, at: u16, end: u16) -> Optio
     if state.is_some() {
         return Some(false);
     }
+
     let Ok(Value::Known(fields)) = Value::parse(value) else { return None };
     fields.transaction().ok().map(|_| !fields.warnings.is_empty())
 }

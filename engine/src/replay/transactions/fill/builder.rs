@@ -1,4 +1,12 @@
-//! Fills the index of transactional ids, and decides its form and size.
+//! Fills the index of transactional ids, and decides its size and its [`Form`].
+//!
+//! The index stores no ids, so when two hashes match it needs something to compare the new id with. The form says what that is.
+//! The faster forms keep a *note* for each slot: the position of a copy of the id, or a digest.
+//!
+//! - If the log stays mapped, the index starts by comparing with the older key in the log. Notes are then *optional*: it adds
+//!   them if most records are updates, and gives them up if they take too much memory.
+//! - Otherwise it starts with a list of copies of the ids, and adds notes once searching that list costs more than they would.
+//!   With little memory, or with digests, it has notes from the start.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -15,14 +23,15 @@ use crate::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
-/// Fewer candidates do not pay for changing the form.
+/// An index gets optional notes only after this many candidates. Fewer do not pay for changing the form.
 const NOTES_FROM: usize = 1 << 10;
 /// The limits of an index with optional copies of ids. Larger ones would miss the cache and the TLB as the log does.
 const COPIED_IDS_MAX: usize = 1 << 20;
 const COPIED_BYTES_MAX: usize = 128 << 20;
-/// Optional notes are kept only while this many times their index is free in the budget, for each thread.
+/// Optional notes are kept only while each thread's share of the free budget is this many times the size of the index.
 const FREE_PER_INDEX_BYTE: u64 = 8;
-/// A list that gets notes takes more memory than notes alone. So the free budget per thread must be this multiple of the log.
+/// An index that starts as a list ends up larger than one that starts with notes. So it starts as a list only if each thread's
+/// share of the free budget is this many times the size of the log.
 const FREE_PER_LISTED_BYTE: u64 = 2;
 /// Sorting a candidate takes about as long as writing this many notes.
 const NOTES_PER_SORTED: usize = 4;
@@ -31,15 +40,16 @@ const NOTES_PER_SORTED: usize = 4;
 #[derive(Debug)]
 pub(crate) struct IndexBuilder {
     index: Growing<Index>,
+    /// The entries of compressed and multi-record batches, which an address alone cannot locate.
     side: Side,
     sizes: Mutex<BatchSizes>,
-    /// Candidates so far.
+    /// The number of candidates that were applied so far.
     applied: AtomicUsize,
     /// Whether optional notes were too large, or could not be allocated.
     has_given_up: AtomicBool,
 }
 
-/// A completely applied partition.
+/// The index of a partition whose whole log was applied.
 pub(crate) struct BuiltIndex {
     pub(crate) index: Index,
     pub(crate) side: Side,
@@ -59,6 +69,7 @@ impl MapBuilder for IndexBuilder {
         let PartitionContext { snapshot, context, start, .. } = *partition;
         let capacity =
             initial_capacity(snapshot, start).max(context.budget.likely_keys(start.remaining(snapshot)));
+
         let is_empty = start.remaining(snapshot) == 0;
         let form = if is_empty || context.can_keep_mappings(snapshot) {
             Form::InLog
@@ -70,6 +81,7 @@ impl MapBuilder for IndexBuilder {
         } else {
             form_with_notes(context)
         };
+
         let index = memory::new_index(&partition.charge, form, capacity)?;
         Ok(Self {
             index: Growing::new(index, context.pool()),
@@ -80,7 +92,7 @@ impl MapBuilder for IndexBuilder {
         })
     }
 
-    /// Grows the table as needed.
+    /// Applies one thread's candidates. Grows the table and changes its form as needed.
     fn apply(
         &self,
         partition: &PartitionContext<'_>,
@@ -89,6 +101,7 @@ impl MapBuilder for IndexBuilder {
     ) -> Result<(), Error> {
         let has_side_entries = found.flush_side_entries(&self.side);
         self.prepare_for_list(partition, &mut found.list, has_side_entries)?;
+
         let PartitionContext { context, charge, mappings, .. } = partition;
         let list = found.list.candidates();
         let long_ids = &found.list.long_ids[..];
@@ -113,12 +126,15 @@ impl MapBuilder for IndexBuilder {
             };
             grown.or_else(|error| self.do_without_notes(index, partition, error))
         })?;
+
         let index = self.index.read();
         partition.keys.store(index.len(), Ordering::Relaxed);
         if context.rules.keeps_sizes {
             self.sizes.lock().take_from(&mut found.sizes, index.len());
         }
         memory::charge_for(charge, &index, &self.side)?;
+
+        // With a mapped log, start or give up the optional notes. Check again under the write lock.
         let wants_notes = self.wants_notes(&index, candidates, context);
         let has_notes = |index: &Index| index.form() != Form::InLog;
         if !mappings.are_kept() || wants_notes == has_notes(&index) && !index.is_arena_full() {
@@ -147,7 +163,8 @@ impl MapBuilder for IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// If the index is in [`Form::Listed`], ends that form once it no longer pays, and otherwise puts the candidates in log order.
+    /// Does nothing unless the index is in [`Form::Listed`]. Ends that form if it no longer pays. Otherwise sorts the candidates
+    /// into log order, which the list requires.
     fn prepare_for_list(
         &self,
         partition: &PartitionContext<'_>,
@@ -158,9 +175,11 @@ impl IndexBuilder {
         if !is_listed() {
             return Ok(());
         }
+
         let candidates = &mut list.slots[..list.len];
         let is_sorted = !list.may_have_merged || candidates.is_sorted_by_key(|candidate| candidate.newest);
-        // The updates of side entries take no search. Without a cost, the list would grow with the records instead of the ids.
+        // Sorting is a cost that notes would avoid. Side entries count as a cost too: their updates never search the list, so
+        // nothing else would stop it from growing with the number of records instead of ids.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
         let needs_notes = self.index.read().add_list_cost(cost);
         if needs_notes {
@@ -172,15 +191,16 @@ impl IndexBuilder {
                 Ok(())
             })?;
         }
-        // The change is skipped while another thread grows the index.
+
+        // The index may still be a list, because `change` does nothing while another thread grows it.
         if !is_sorted && is_listed() {
             candidates.cold_sort_by_key(|candidate| candidate.newest);
         }
         Ok(())
     }
 
-    /// Whether an index whose log is mapped should have notes. They are faster than keys in the log if most candidates are
-    /// updates, but optional, so they take only a small part of what is free in the budget.
+    /// Whether an index whose log is mapped should have notes. They are faster than comparing with keys in the log if most
+    /// candidates are updates. But they are optional, so they may take only a small part of the free budget.
     fn wants_notes(&self, index: &Index, candidates: usize, context: &Context<'_>) -> bool {
         let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
         let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
@@ -199,7 +219,8 @@ impl IndexBuilder {
         memory::charge_for(&partition.charge, index, &self.side)
     }
 
-    /// Gives up optional notes after a change has failed. If there are none, it returns the error.
+    /// Recovers from a failed allocation by giving up the optional notes. Returns `error` if the notes are required, or were
+    /// already given up.
     fn do_without_notes(
         &self,
         index: &mut Index,
@@ -218,7 +239,7 @@ fn form_with_notes(context: &Context<'_>) -> Form {
 /// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.
 fn initial_capacity(snapshot: &LogListing, start: &Start) -> usize {
     let bytes = start.remaining(snapshot);
-    // For a short tail, the system calls of growing would cost more than the scan.
+    // Give a short tail enough capacity at once, because the system calls of growing would cost more than its scan.
     let short = if start.is_resumed() { bytes.min(4 << 20) / 192 } else { 0 };
     usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)
 }

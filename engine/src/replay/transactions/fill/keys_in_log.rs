@@ -1,4 +1,4 @@
-//! Lets the index compare an id with the key of an older record in the mapped log.
+//! Lets the index compare an id with the key of an older record in the mapped log, so that it needs no copies of ids.
 
 use crate::batch::{HEADER_LEN, read_varint, read_varlong};
 use crate::replay::transactions::index::{BatchHead, Keys};
@@ -23,17 +23,20 @@ impl Keys for Mappings<'_> {
     }
 }
 
-/// The bytes from the id of the first record of a validated, uncompressed batch, and the id's length.
+/// Finds the id in the first record of a validated, uncompressed batch. Returns the bytes from the id on, and its length.
 #[inline(always)]
 fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
+    // Skip the record's length, attributes, timestamp delta and offset delta.
     let mut rest = batch.get(HEADER_LEN..)?;
     read_varint(&mut rest)?;
     rest = rest.get(1..)?;
     read_varlong(&mut rest)?;
     read_varint(&mut rest)?;
+
     let key_len = read_varint(&mut rest)?;
     let key = rest.get(..usize::try_from(key_len).ok()?)?;
     match Key::parse(key) {
+        // The id follows the key's version and the id's length, of two bytes each.
         Ok(Key::TransactionalId(id)) => Some((&rest[4..], id.len())),
         _ => None,
     }
@@ -93,6 +96,7 @@ mod tests {
                 }
             }
         }
+
         let storage = MemoryStorage::new();
         let bytes: Vec<u8> = batches.iter().flat_map(|(_, batch)| batch.clone()).chain([0; 64]).collect();
         let path = std::path::PathBuf::from("/t-0/00000000000000000000.log");
@@ -108,6 +112,7 @@ mod tests {
         let addresses = Addresses::of(&snapshot).unwrap();
         let mappings = Mappings::new(&storage, &snapshot, &addresses, true);
         mappings.open(0).unwrap();
+
         let step = if cfg!(miri) { 11 } else { 1 };
         for cpu in CpuKind::all() {
             let mut address = 0;

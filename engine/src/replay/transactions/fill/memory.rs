@@ -1,6 +1,7 @@
 //! Allocates, grows and trims an index within its partition's share of the memory budget.
 //!
-//! Every function fails only with [`Error::Memory`].
+//! That share is the partition's [`Charge`]. An index consists of its table, optionally a *note* for each slot, and optionally an
+//! *arena* with copies of the ids, to which the notes point. Every function here fails only with [`Error::Memory`].
 
 use std::io;
 
@@ -17,7 +18,8 @@ fn bytes_of(lines: usize) -> u64 {
 /// Releases the current share and allocates an empty index.
 pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Result<Index, Error> {
     charge.release();
-    // Populating a table above the budget could get the process killed before `charge_for` refuses it.
+    // The budget's own allocation faults its pages in. For a table above the budget, that could get the process killed before
+    // `charge_for` refuses it.
     let allocate = |count: usize| {
         if bytes_of(count) > charge.budget.free() || capacity == 0 {
             Lines::zeroed(count)
@@ -25,6 +27,7 @@ pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Res
             charge.budget.lines(count, charge.threads())
         }
     };
+
     let mut index = Index::new(capacity, allocate).map_err(|fault| charge.cannot_grow(0, &fault))?;
     charge_for(charge, &index, &Side::default())?;
     match form {
@@ -65,7 +68,7 @@ fn grow_to(charge: &Charge<'_>, index: &mut Index, ids: usize) -> Result<(), Err
     charge.add(bytes, index.len())?;
     match index.grow(ids, charge.threads(), |count| charge.budget.lines(count, charge.threads())) {
         Ok(old) => {
-            // The new lines replace the old ones in the share.
+            // The old lines leave this partition's share, and the budget keeps them for reuse.
             charge.subtract(old.iter().map(Lines::bytes).sum::<usize>() as u64);
             old.into_iter().for_each(|lines| charge.budget.keep(lines));
             Ok(())
@@ -91,6 +94,7 @@ pub(super) fn trim(charge: &Charge<'_>, mut index: Index, side: &mut Side) -> Re
     side.drop_keys();
     charge_for(charge, &index, side)?;
     charge.budget.keep(notes);
+
     let ids = index.len();
     let old = index.shrink(charge.threads(), |count| {
         charge.add(bytes_of(count), ids).map_err(|_| io::ErrorKind::OutOfMemory)?;

@@ -1,4 +1,7 @@
-//! How the shared [upsert loop](crate::key_index::Upsert) applies the records of transactional ids.
+//! Connects the index of transactional ids to the shared [upsert loop](crate::key_index::Upsert).
+//!
+//! Of two records of one id, the one with the higher address wins. Comparing ids is left to the index's current form. This file
+//! also counts the ids by state as they change, so that a load needs no final pass over the table.
 
 use super::candidate::Candidate;
 use super::entry::Newest;
@@ -7,9 +10,10 @@ use super::side::Side;
 use crate::key_index::{Entries, Found, Words};
 use crate::machine::cpu::Cpu;
 
-/// By [`Mark::code`](super::Mark::code), the change in the number of entries. It wraps below zero.
+/// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A decrease wraps below zero.
 pub(super) type Changes = [usize; 16];
 
+/// The rules for one call of the upsert loop.
 pub(super) struct IdEntries<'a, I> {
     pub(super) side: &'a Side,
     pub(super) identity: I,

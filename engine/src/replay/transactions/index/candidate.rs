@@ -1,6 +1,6 @@
-//! The records that a thread has read and not yet applied, with copies of their ids.
+//! *Candidates*: the records that a thread has read and not yet applied to the index, with copies of their ids.
 //!
-//! The copies are dense, so they stay in the CPU cache, and they let a reader reuse its buffer.
+//! The copies are packed closely, so they stay in the CPU cache. They also let the scan reuse its read buffer at once.
 
 use super::entry::Newest;
 use crate::machine::cpu::{BLOCK, padded_block};
@@ -9,11 +9,11 @@ use crate::machine::cpu::{BLOCK, padded_block};
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(32))]
 pub(crate) struct Candidate {
-    /// The start of the id. Any bytes after its end are arbitrary.
+    /// The first 64 bytes of the id. If the id is shorter, the rest is arbitrary.
     pub(crate) head: [u8; BLOCK],
     pub(crate) hash: u64,
     pub(crate) newest: Newest,
-    /// Replacement characters can make a malformed id three times as long as its key.
+    /// The id's length. It needs 32 bits, because replacement characters can make a malformed id three times as long as its key.
     pub(crate) id_len: u32,
     /// The position in [`CandidateList::long_ids`] of an id that is longer than the head.
     long_at: u32,
@@ -22,7 +22,7 @@ pub(crate) struct Candidate {
 impl Candidate {
     const NONE: Self = Self { head: [0; _], hash: 0, newest: Newest(0), id_len: 0, long_at: 0 };
 
-    /// The id and at least the rest of its last block.
+    /// The id, followed by at least enough arbitrary bytes to fill its last block of 64.
     #[inline(always)]
     pub(crate) fn blocks<'a>(&'a self, long_ids: &'a [u8]) -> &'a [u8] {
         if self.id_len as usize <= BLOCK { &self.head } else { &long_ids[self.long_at as usize..] }
@@ -34,13 +34,16 @@ impl Candidate {
     }
 }
 
+/// One thread's candidates.
 #[derive(Debug, Default)]
 pub(crate) struct CandidateList {
-    /// It only grows, so that the fast path can write past `len` without initializing a slot first.
+    /// The first `len` are the candidates. The vector never shrinks, so the fast path can write past `len` without
+    /// initializing a slot first.
     pub(crate) slots: Vec<Candidate>,
     pub(crate) len: usize,
+    /// The whole ids that are longer than a candidate's head, each padded to whole blocks.
     pub(crate) long_ids: Vec<u8>,
-    /// Whether a record may have been merged with an earlier candidate. Nothing else disturbs the log order.
+    /// Whether a record may have been merged into an earlier candidate. If not, the candidates are in log order.
     pub(crate) may_have_merged: bool,
 }
 
@@ -49,7 +52,7 @@ impl CandidateList {
         &self.slots[..self.len]
     }
 
-    /// The state to which [`truncate`](Self::truncate) returns.
+    /// The current lengths, for a later [`truncate`](Self::truncate).
     pub(crate) fn used(&self) -> (usize, usize) {
         (self.len, self.long_ids.len())
     }
@@ -72,8 +75,8 @@ impl CandidateList {
         }
     }
 
-    /// Adds a candidate whose id is the first `len` bytes. More bytes after them save a copy. `None` if the long ids would
-    /// exceed 4 GiB.
+    /// Adds a candidate whose id is the first `len` of `bytes`. It is faster if `bytes` has a whole block. Returns `None` if the
+    /// long ids would exceed 4 GiB.
     #[inline(always)]
     pub(crate) fn push(&mut self, bytes: &[u8], len: usize, hash: u64, newest: Newest) -> Option<()> {
         let long_at = self.long_ids.len();

@@ -1,4 +1,7 @@
-//! The values that go into the index.
+//! What the index stores for each id: the address of its newest record, and a *mark* with that record's state.
+//!
+//! An *address* is a byte position in the concatenated segments. The mark lets a query count or select ids by state without
+//! reading the log.
 
 use crate::key_index::{CONTENT_BITS, radix_sort};
 use crate::transaction_log::TransactionState;
@@ -44,7 +47,7 @@ impl Newest {
         Self(address << MARK_BITS | mark.code() as u64)
     }
 
-    /// Packs a position below 2²⁸ and a status byte, for [`at`](Self::at).
+    /// Packs a batch's position within a run, which is below 2²⁸, with its value's status byte. [`at`](Self::at) completes it.
     #[inline(always)]
     pub(crate) fn relative(position: usize, status: u8) -> u32 {
         ((position as u32) << MARK_BITS) + u32::from(status)
@@ -56,8 +59,8 @@ impl Newest {
         relative >> MARK_BITS
     }
 
-    /// The record at a [`relative`](Self::relative) position from `base`, which may have wrapped below zero. Its status must be
-    /// that of a valid value, or the code of a tombstone minus one.
+    /// The entry for a [`relative`](Self::relative) position from the address `base`, which may have wrapped below zero. The mark
+    /// is the status plus one. So the status must be that of a valid value, or the code of a tombstone minus one.
     #[inline(always)]
     pub(crate) fn at(base: u64, relative: u32) -> Self {
         Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))

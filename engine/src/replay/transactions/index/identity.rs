@@ -1,4 +1,11 @@
-//! How each form of the index compares ids.
+//! How the index decides whether a slot belongs to a candidate's id.
+//!
+//! A slot has only 15 bits of the id's hash, so a match must be confirmed. There are two ways:
+//!
+//! - [`InLog`] compares the id with the key of the slot's record, in the log.
+//! - [`Noted`] keeps a *note* for each slot: either the position of a copy of the id, or a [`Digest`] of it.
+//!
+//! Each has a fast comparison for usual ids, which may fail to decide, and an exact one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +20,7 @@ use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::{prefetch, prefetch_at};
 
-/// The start of a batch, including a short id.
+/// The start of a batch: its header, the 10 bytes of a record before its id, and a block with the start of the id.
 pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];
 
 /// The log, for comparing ids with older records.
@@ -31,7 +38,7 @@ pub(crate) trait Keys {
     fn is(&self, address: u64, id: &[u8]) -> bool;
 }
 
-/// One form of the index.
+/// A way to compare ids.
 pub(super) trait Identity {
     /// The location of a slot's id.
     type Location: Copy + Default;
@@ -43,7 +50,7 @@ pub(super) trait Identity {
     /// Locates the id of a slot and prefetches it.
     fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location;
 
-    /// A fast comparison. True means that the ids are equal; false decides nothing.
+    /// A fast comparison. True means that the ids are equal. After false, [`is_key`](Self::is_key) decides.
     fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, location: Self::Location) -> bool;
 
     /// Whether the slot has the candidate's id.
@@ -56,6 +63,7 @@ pub(super) trait Identity {
     }
 }
 
+/// Compares ids with the keys of older records.
 pub(super) struct InLog<'a, K> {
     pub(super) long_ids: &'a [u8],
     pub(super) keys: &'a K,
@@ -69,6 +77,7 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
     fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location {
         let older = Newest(slot.content());
         let head = self.keys.head(older.address()).filter(|_| !older.is_side())?;
+        // Prefetch every cache line of the bytes that `is_common_key` reads, and more of them for a long id.
         prefetch_at(head, HEADER_LEN + 2);
         prefetch_at(head, HEADER_LEN + 66);
         prefetch_at(head, HEADER_LEN + 73);
@@ -78,8 +87,14 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
         Some(head)
     }
 
-    /// After a two-byte record length come three zeros, the key length, the key version and the id length. With a record
-    /// length of any other width, these bytes would mean an empty key, which is never loaded.
+    /// Accepts the usual record, whose length takes two bytes. The eight bytes after that length are then known:
+    ///
+    /// ```text
+    /// attributes │ timestamp delta │ offset delta │ key length    │ key version │ id length
+    /// 00         │ 00              │ 00           │ 2 × (len + 4) │ 00 00       │ 00 len
+    /// ```
+    ///
+    /// With a record length of any other width, these bytes would mean an empty key, which is never loaded.
     #[inline(always)]
     fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, head: Self::Location) -> bool {
         let (Some(head), len @ ..60) = (head, u64::from(candidate.id_len)) else { return false };
@@ -95,6 +110,7 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
         if older.is_side() {
             return self.side.is(older.address(), candidate.id(self.long_ids));
         }
+
         let batch = self.keys.from(older.address());
         // A key is version 0 and the id's length, two bytes each, then the id.
         if let Some(at) = first_key_position(batch)
@@ -109,21 +125,24 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
     }
 }
 
-/// What the notes of a form mean. A note is never 0, and `id` has whole blocks.
+/// A kind of note. A note is never 0, and every `id` is padded to whole blocks.
 pub(super) trait Note {
     type Location: Copy;
 
+    /// Creates the note of an id. Returns `None` if the arena must grow.
     fn make(&mut self, cpu: impl Cpu, id: &[u8], len: usize) -> Option<u64>;
 
     /// Locates and prefetches what the comparison reads.
     fn locate(&self, note: u64, len: usize) -> Option<Self::Location>;
 
-    /// True means that the id is that of the note; false decides nothing.
+    /// A fast comparison. True means that the note is of this id. After false, [`is_of`](Self::is_of) decides.
     fn is_common(&self, cpu: impl Cpu, location: Self::Location, id: &[u8; BLOCK], len: usize) -> bool;
 
+    /// Whether the note is of this id.
     fn is_of(&self, cpu: impl Cpu, note: u64, id: &[u8], len: usize) -> bool;
 }
 
+/// The note is the position and length of a copy of the id in the arena.
 impl<'a> Note for Writer<'a> {
     type Location = &'a [AtomicU64; WORDS];
 
@@ -155,6 +174,7 @@ impl<'a> Note for Writer<'a> {
     }
 }
 
+/// The note is a keyed hash of the id. Its lowest bit is set, so that it is never 0.
 pub(super) struct Digest<'a>(pub(super) &'a IdHasher);
 
 impl Note for Digest<'_> {
@@ -181,12 +201,12 @@ impl Note for Digest<'_> {
     }
 }
 
-/// A form with notes.
+/// Compares ids with the notes of their slots.
 pub(super) struct Noted<'a, K, N> {
     pub(super) notes: &'a [AtomicU64],
     pub(super) meaning: N,
     pub(super) log: InLog<'a, K>,
-    /// Whether the notes began after the first entries. Those are compared in the log once, and then get a note.
+    /// Whether the index had entries before it got notes. Such an entry is compared in the log once, and then gets a note.
     pub(super) is_late: bool,
 }
 
@@ -213,6 +233,7 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
         let note = self.notes[slot.at].load(Ordering::Acquire);
         if note == 0 {
             crate::machine::cpu::cold_path();
+            // The slot has no note yet, so prefetch its key in the log for `is_key`.
             self.log.locate(slot, candidate);
             return None;
         }
@@ -236,6 +257,7 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
                 note => return self.meaning.is_of(cpu, note, id, len),
             }
         }
+
         let is_key = self.log.is_key(cpu, candidate, slot);
         // Without space for a note, the id is compared in the log again.
         if is_key && let Some(note) = self.meaning.make(cpu, id, len) {
@@ -253,7 +275,7 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
         claim: impl FnOnce() -> bool,
     ) -> Option<bool> {
         let (id, len) = self.id(candidate);
-        // Nothing may fail between the claim and the note.
+        // Make the note before claiming the slot. Other threads wait for a claimed slot's note, so it must not fail then.
         let note = self.meaning.make(cpu, id, len)?;
         let is_claimed = claim();
         if is_claimed {

@@ -1,4 +1,7 @@
-//! The index in its four forms.
+//! [`Index`], the hash table from each transactional id to the address of its newest record.
+//!
+//! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two forms keep
+//! a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs neither.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -19,10 +22,13 @@ use crate::pieces::Threads;
 /// How ids are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
+    /// With the key of the older record, in the log.
     InLog,
-    /// It takes only candidates that are in log order.
+    /// With a copy of the id, in a list that is searched by address. The candidates must be applied in log order.
     Listed,
+    /// With a copy of the id, to which the slot's note points.
     Arena,
+    /// With a digest of the id, which is the slot's note.
     ByHash,
 }
 
@@ -36,11 +42,11 @@ pub(crate) struct Index {
     arena: Option<Arena>,
     /// Empty except in [`Form::Listed`].
     list: IdList,
-    /// Entries by [`Mark::code`], as they were applied.
+    /// The number of entries for each [`Mark::code`]. Side entries count as such, and not by their state.
     counts: [AtomicUsize; 16],
 }
 
-/// The context for applying candidates.
+/// What applying a thread's candidates needs besides the index.
 pub(crate) struct ApplyContext<'a, K> {
     pub(crate) hasher: &'a IdHasher,
     pub(crate) long_ids: &'a [u8],
@@ -49,7 +55,7 @@ pub(crate) struct ApplyContext<'a, K> {
     pub(crate) extent: &'a mut Extent,
 }
 
-/// Applies candidates through `Table::exclusive` or `Table::shared`.
+/// Applies candidates through `Table::exclusive` or `Table::shared`. It is a macro because those borrow the index differently.
 macro_rules! apply {
     ($index:ident, $access:ident, $candidates:ident, $with:expr) => {{
         let ApplyContext { hasher, long_ids, keys, side, extent } = $with;
@@ -60,6 +66,7 @@ macro_rules! apply {
         let (words, notes) = $index.table.$access();
         let log = InLog { long_ids, keys, side };
         let changes = &mut [0; 16];
+
         let applied = match ($index.form, &$index.arena) {
             (Form::InLog, _) => {
                 let entries = IdEntries { side, identity: log, changes };
@@ -82,6 +89,7 @@ macro_rules! apply {
                 cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
             }
         };
+
         for (count, change) in $index.counts.iter().zip(*changes).filter(|(_, change)| *change != 0) {
             count.fetch_add(change, Ordering::Relaxed);
         }
@@ -126,7 +134,8 @@ impl Index {
         self.arena = Some(arena);
     }
 
-    /// Adds to the work that notes would have saved, in notes, and returns whether it is time for [`end_list`](Self::end_list).
+    /// Adds to the cost of the list, measured as the number of notes that could be written in the same time. Returns whether
+    /// the list has now cost more than notes for all ids would, so that it is time for [`end_list`](Self::end_list).
     pub(crate) fn add_list_cost(&self, notes: usize) -> bool {
         self.list.add_cost(notes) > self.len()
     }
@@ -173,7 +182,7 @@ impl Index {
         self.arena.as_ref().is_some_and(Arena::is_full)
     }
 
-    /// Only the part of the arena that is in use counts as memory.
+    /// Doubles the arena's address space. Only the part that is in use counts as memory.
     pub(crate) fn grow_arena(&mut self) -> io::Result<()> {
         self.arena.iter_mut().try_for_each(Arena::grow)
     }
@@ -240,7 +249,7 @@ impl Index {
         found
     }
 
-    /// Visits them several at a time, without a branch on each slot.
+    /// Visits the entries with one of `marks`, several at a time.
     pub(crate) fn for_each_with_marks(
         &self,
         marks: impl IntoIterator<Item = Mark>,
@@ -251,6 +260,7 @@ impl Index {
         let mut count = 0;
         self.table.for_each_line(|slots| {
             for entry in slots.iter().map(newest) {
+                // Write every entry, but keep only a wanted one. A branch here would be unpredictable.
                 buffer[count % 256] = entry;
                 count += wanted >> entry.code() & 1;
             }

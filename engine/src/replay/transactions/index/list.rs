@@ -1,8 +1,11 @@
-//! Copies of ids in log order, which are found by their address.
+//! The index's *listed* form: copies of ids in log order, which are found by the address of their record.
 //!
-//! A note costs every new id a second cache miss. But in a compacted log hardly any id is compared again, because only a chance
-//! match of a tag asks for it. So a load first only appends its candidates to the arena, and searches them for those few. Once the
-//! searches have cost as much as the notes would, each slot gets the note of its copy.
+//! To compare ids without the log, the index can keep a *note* for each slot that points to a copy of its id. But writing that
+//! note costs every new id a second cache miss, and in a compacted log it is hardly ever read: only a chance match of two hash
+//! tags leads to a comparison.
+//!
+//! So a load at first only appends its copies to an arena, and searches them for those few comparisons. Once the searches have
+//! cost as much as the notes would, each slot gets the note of its copy.
 //!
 //! ```text
 //! entry   │ address, length of the id │ hash │ id, padded to words │
@@ -49,6 +52,7 @@ struct Run {
     len: usize,
 }
 
+/// An entry of the list, as read from the arena.
 struct Entry {
     address: u64,
     hash: u64,
@@ -86,10 +90,11 @@ impl IdList {
     fn add(&self, cpu: impl Cpu, arena: &Arena, candidates: &[Candidate], long_ids: &[u8]) -> Option<()> {
         debug_assert!(candidates.is_sorted_by_key(|candidate| candidate.newest));
         let Some(last) = candidates.last() else { return Some(()) };
-        // After the table has grown, the rest of a part is applied again.
+        // After the table has grown, the remaining candidates of a call are applied again. They are listed already.
         if self.parts.read().contains_key(&last.newest.address()) {
             return Some(());
         }
+
         let mut at = arena
             .allocate(candidates.iter().map(|candidate| entry_words(candidate.id_len as usize)).sum())?;
         let words = arena.words();
@@ -111,6 +116,7 @@ impl IdList {
                 at += entry_words(id_len);
             }
         }
+
         self.runs.fetch_add(runs.len(), Ordering::Relaxed);
         // The lock also publishes the entries to the threads that find their addresses in the table.
         self.parts.write().insert(last.newest.address(), runs);
@@ -121,7 +127,7 @@ impl IdList {
         self.runs.load(Ordering::Relaxed) * size_of::<Run>()
     }
 
-    /// Adds to the work that notes would have saved, and returns the sum.
+    /// Adds to [`cost`](Self::cost), and returns the new total.
     pub(super) fn add_cost(&self, notes: usize) -> usize {
         self.cost.fetch_add(notes, Ordering::Relaxed) + notes
     }
@@ -135,6 +141,7 @@ pub(super) struct ListedIds<'a> {
 }
 
 impl Keys for ListedIds<'_> {
+    /// The list has no log bytes, so every comparison goes to `is`.
     #[inline(always)]
     fn from(&self, _: u64) -> &[u8] {
         &[]
@@ -150,12 +157,13 @@ impl Keys for ListedIds<'_> {
             run.entries(words).find(|entry| entry.address == address)
         });
         let entry = entry.expect("a candidate is listed before it is applied");
+
         let stored = words[entry.id_at..].iter().map(|word| word.load(Ordering::Relaxed).to_ne_bytes());
         entry.id_len == id.len() && stored.zip(id.chunks(8)).all(|(stored, part)| stored.starts_with(part))
     }
 }
 
-/// Runs [`IdList::add`].
+/// [`IdList::add`], in the form that is compiled for each CPU path.
 pub(super) struct ListIds<'a> {
     pub(super) ids: ListedIds<'a>,
     pub(super) candidates: &'a [Candidate],
@@ -188,6 +196,7 @@ impl Work for WriteNotes<'_> {
         let (mut slots, notes) = self.table.exclusive();
         let words = self.ids.arena.words();
         for run in self.ids.list.parts.read().values().flatten() {
+            // Prefetch the slots and notes of the whole run before writing any.
             for entry in run.entries(words) {
                 prefetch_at(words, entry.id_at + AHEAD_WORDS);
                 slots.prefetch(shape.home(entry.hash));

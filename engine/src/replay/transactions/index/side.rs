@@ -1,7 +1,8 @@
-//! Side entries: the records of compressed and multi-record batches, which a slot alone cannot locate.
+//! *Side entries*: extra data for the records of compressed and multi-record batches.
 //!
-//! The address of such a record is the address of its batch plus its rank among the batch's ids. That is unique, and
-//! still increases in log order.
+//! The index knows a record only by an *address*, normally the byte position of its batch in the log. Several records of one batch
+//! need different addresses. So each gets the address of its batch plus its rank among the batch's ids, which is unique and still
+//! increases in log order. A side entry maps that address back to the batch and the record's index in it.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +57,7 @@ impl Side {
         batches.by_address.insert(batch, entry);
     }
 
-    /// Takes the addresses of batches whose records are [`Mark::BatchedTombstone`].
+    /// Moves here the addresses of batches whose records are [`Mark::BatchedTombstone`].
     pub(crate) fn add_tombstone_batches(&self, batches: &mut Vec<u64>) {
         self.0.write().tombstones.append(batches);
     }
@@ -96,7 +97,7 @@ impl Side {
         found.and_then(|(batch, entry)| entry.ids.get((address - batch) as usize)?.as_deref()) == Some(id)
     }
 
-    /// Releases the older of two records of one id. Idempotent.
+    /// Frees the side entry of the older of two records of one id, if it has one. Repeating the call is harmless.
     #[inline(always)]
     pub(super) fn supersede(&self, one: Newest, other: Newest) {
         let older = one.min(other);
@@ -110,6 +111,7 @@ impl Side {
         let Batches { by_address, bytes, .. } = &mut *self.0.write();
         let Some((&batch, entry)) = by_address.range_mut(..=address).next_back() else { return };
         let Some(id) = entry.ids.get_mut((address - batch) as usize).and_then(Option::take) else { return };
+
         *bytes -= id.len();
         entry.live -= 1;
         if entry.live == 0 {

@@ -1,7 +1,8 @@
-//! Compacting a loaded log while its map stays valid.
+//! Compacts a loaded log while its map stays valid.
 //!
-//! No address is changed in place. The map pins its segments, so queries go on reading the old files during the pass.
-//! Afterwards the compacted log is replayed to the same end, and the new layer replaces the old one in one store.
+//! The map knows records by their byte positions, which compaction changes. So the map first *pins* its segments: it keeps them
+//! open, and queries go on reading the old files during the pass. Afterwards the compacted log is replayed to the same end, and
+//! the new index replaces the old one atomically.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
@@ -44,8 +45,8 @@ impl ReplayedPartition {
     /// # Errors
     /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped, if
     /// the log has producers, or if a loaded record is at or above the last stable offset; [`Error::Changed`] if the log
-    /// was otherwise compacted or truncated; those of [`Cleaner::clean`] and of a load. The map stays usable after any of
-    /// them.
+    /// was otherwise compacted or truncated; the errors of [`Cleaner::clean`] and of a load. The map stays usable after any
+    /// of them.
     pub fn clean(
         &self,
         cleaner: &mut Cleaner,
@@ -56,6 +57,7 @@ impl ReplayedPartition {
         let (map, stats) = self.complete()?;
         let _alone = map.compacting.lock();
         let live = self.find_live_positions()?;
+
         let stable = log.last_stable_offset();
         let loaded = stats.log_end_offset;
         if stable < loaded {
@@ -67,12 +69,15 @@ impl ReplayedPartition {
             );
             return Err(Error::Config { reason });
         }
+
         let end = pin_loaded(&map.stack().whole()?.records, log)?;
-        // A successor may be in a segment that is not compacted. It must be durable before the older record is deleted.
+        // The record that supersedes another may be in a segment that is not compacted, and so not synced by the pass. It must
+        // be durable before the older record is deleted.
         log.sync()?;
         let cleaned = cleaner.clean_by_positions(log, end, &live, now_ms, pace, &mut |_| {});
         drop(live);
-        // A failed pass may have replaced some segments already.
+
+        // Reload even after an error, because a failed pass may have replaced some segments already.
         let reloaded = reload(map, log, end);
         let report = cleaned?;
         reloaded.map(|()| report)
@@ -90,6 +95,7 @@ fn pin_loaded(records: &LogRecords, log: &Log) -> Result<Offset, Error> {
         let is_replaced = records.pinned().get(number).is_some_and(|pinned| !Arc::ptr_eq(pinned, segment));
         (segment.size() == len || has_grown) && !is_replaced
     })?;
+
     let Some(last) = loaded.last() else { return Ok(Offset(0)) };
     let is_last_complete = segments[loaded.len() - 1].size() == last.len;
     match segments.get(loaded.len()) {
@@ -120,6 +126,7 @@ fn after_compaction(old: &LogRecords, log: &Log, end: Offset) -> Result<Option<L
     if pinned.iter().map(Arc::as_ptr).eq(old.pinned().iter().map(Arc::as_ptr)) {
         return Ok(None);
     }
+
     // Only the last loaded segment can have grown, and the map does not cover what was appended.
     let loaded_len = |segment: &Arc<Segment>| match old.pinned().last().zip(old.snapshot.segments.last()) {
         Some((last, info)) if Arc::ptr_eq(last, segment) => info.len,

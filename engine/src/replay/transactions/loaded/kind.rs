@@ -1,4 +1,4 @@
-//! `__transaction_state` as a kind of log: from a scanned index to a [`ReplayedPartition`].
+//! Plugs `__transaction_state` into the generic load, and turns each scanned index into a [`ReplayedPartition`].
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,9 +18,11 @@ use crate::scan::stats::PartitionStats;
 use crate::scan::{Cancel, Context, Finished, Mappings};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
+/// The [`LogKind`] of `__transaction_state`, with its options.
 pub(in crate::replay) struct TransactionLog {
     /// Whether a resumed load counts the ids by state before it publishes a map.
     pub(in crate::replay) counts_states: bool,
+    /// Whether the live bytes are counted when they are first asked for.
     pub(in crate::replay) counts_live_bytes_on_use: bool,
 }
 
@@ -46,11 +48,13 @@ impl LogKind for TransactionLog {
         let mut stats = finished.stats.clone();
         let records = log_records(job, log, context.rules.limits.clone());
         let layer = Layer::new(finished, job.covered.base.end.clone(), Arc::clone(context.hasher), records);
+        // A coordinator loads its open log, and will ask for the unfinished transactions as soon as it is elected.
         if matches!(job.origin, Origin::Open(_)) {
             layer.remember_unfinished();
         }
         let map = PartitionMap::new(Stack::new(job.covered.base.clone(), layer, context.budget.limit()));
-        // A layer that starts with the log has its counts already.
+
+        // Counting is free if the whole log was scanned. After a checkpoint it takes lookups, so it is optional.
         if self.counts_states || !job.covered.base.end.is_resumed() {
             stats.by_state = map.stack().summary(job.covered.access)?.counts;
         }

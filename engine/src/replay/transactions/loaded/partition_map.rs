@@ -1,4 +1,7 @@
-//! Queries on a loaded partition.
+//! [`PartitionMap`], the public queries on one loaded partition of `__transaction_state`.
+//!
+//! The map is a *stack* of layers: one for a full replay, or several if the load continued from a checkpoint or an earlier load.
+//! Lookups and queries for unfinished transactions use the layers as they are. Other queries need one layer for the whole log.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -75,7 +78,7 @@ impl PartitionMap {
     /// Number of ids in each state, computed now if [`Replay::counts_states`](crate::replay::Replay::counts_states) deferred it.
     ///
     /// # Errors
-    /// Those of a load, and only if the map was loaded from a checkpoint.
+    /// The errors of a load, and only if the map was loaded from a checkpoint.
     pub fn try_by_state(&self) -> Result<StateCounts, Error> {
         Ok(self.stack().summary(LogAccess::Positioned)?.counts)
     }
@@ -163,12 +166,15 @@ impl PartitionMap {
         let stack = self.stack();
         let directory = &stack.top.records.snapshot.directory;
         let failed = |source| Error::io("sort the ids of", directory)(source);
+
         if let Some(entries) = self.unfinished(&|state| states.contains(&state)) {
             let mut part = SortedEntries::default();
             let mut kept = entries.filter(|entry| keep(entry.as_ref()));
             kept.try_for_each(|entry| part.push(entry.as_ref())).map_err(failed)?;
             return Ok(SortedEntries::sort(vec![part], threads));
         }
+
+        // Each thread copies a consecutive part of the records, so that it reads the log sequentially.
         let layer = stack.whole()?;
         let wanted = layer.locate(&|state| states.contains(&state));
         let parts = wanted.chunks(wanted.len().div_ceil(threads).max(256)).collect();
@@ -183,6 +189,7 @@ impl PartitionMap {
             })?;
             copied.map(|()| part).map_err(failed)
         });
+
         drop(wanted);
         Ok(SortedEntries::sort(parts.into_iter().collect::<Result<_, _>>()?, threads))
     }
@@ -196,6 +203,7 @@ impl PartitionMap {
         Ok(all.range(0..all.len()).map(EntryRef::to_entry).collect())
     }
 
+    /// The entries in the states that `keep` accepts, in log order.
     pub(crate) fn entries(&self, keep: impl Fn(TransactionState) -> bool) -> Entries {
         self.entries_dyn(&keep)
     }
@@ -218,7 +226,8 @@ impl PartitionMap {
         }
     }
 
-    /// The entries in the accepted states, if the map has several layers and they can supply them.
+    /// The entries in the accepted states, from a map with several layers. Returns `None` if the query needs a layer for the
+    /// whole log instead, as it does for any final state.
     fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<Unfinished> {
         let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
         if states.iter().copied().any(is_final) { None } else { self.stack().unfinished(&states) }
@@ -231,7 +240,7 @@ pub(crate) type Entries = Box<dyn Iterator<Item = Result<TransactionEntry, Error
 /// The bytes of log whose entries an iterator reads at once.
 const RUN_BYTES: u64 = 128 << 10;
 
-/// Reads entries from the log.
+/// An iterator that reads the wanted entries from the log, [`RUN_BYTES`] at a time.
 struct Reader {
     records: Arc<LogRecords>,
     cpu: CpuKind,
@@ -253,7 +262,7 @@ impl Iterator for Reader {
             let read = records.read(*cpu, cursor, &wanted[*next..], &mut |entry| {
                 ready.push_back(entry.to_entry());
                 *next += 1;
-                // A run has whole batches, so that each is decompressed once.
+                // Stop only between batches, so that each is decompressed once.
                 let has_more = wanted.get(*next).is_some_and(|record| record.batch < until);
                 if has_more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });

@@ -1,7 +1,8 @@
-//! Reads the pending completions of many partitions at once.
+//! Reads the *pending completions* of many partitions in parallel: the transactions in PrepareCommit or PrepareAbort, whose
+//! markers a new coordinator must send.
 //!
 //! Each partition costs a scan of its table and reads of its log, which wait for the disk after a load by direct I/O. On one
-//! thread, that part of the load window would not shrink with more cores.
+//! thread, that part of a failover would not shrink with more cores.
 
 use super::partition_map::{Entries, PartitionMap};
 use crate::error::Error;
@@ -14,7 +15,7 @@ use crate::transaction_log::TransactionState;
 const ENTRIES_PER_THREAD: usize = if cfg!(test) { 2 } else { 256 };
 /// The memory for the entries that are read ahead. Each partition has an equal share.
 const AHEAD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 32 << 20 };
-/// A generous size of a typical entry. It keeps a partition from being read ahead only to exceed its share.
+/// A generous estimate of an entry's size. A partition whose entries would exceed its share by this estimate is not read ahead.
 const ENTRY_BYTES: usize = 512;
 
 /// The pending completions of each partition in turn.
@@ -26,6 +27,7 @@ pub(super) fn read(
     let count = |stats: &PartitionStats| stats.by_state.pending_completion() as usize;
     let total: usize = partitions.iter().map(|(_, stats)| count(stats)).sum();
     let threads = threads.min(partitions.len()).min(total / ENTRIES_PER_THREAD);
+
     let ahead = if threads > 1 {
         let share = AHEAD_BYTES / partitions.len();
         map_on_threads(&partitions, threads, |(map, stats)| {
@@ -34,6 +36,8 @@ pub(super) fn read(
     } else {
         Vec::new()
     };
+
+    // The partitions that were not read ahead are read when the caller gets to them.
     let mut ahead = ahead.into_iter();
     partitions.into_iter().map(move |(map, _)| -> Entries {
         match ahead.next().flatten() {
@@ -43,8 +47,8 @@ pub(super) fn read(
     })
 }
 
-/// All pending completions of a map, unless they take more than `bytes`. The reader is then dropped too, because it holds a
-/// file descriptor.
+/// Reads all pending completions of a map, or returns `None` if they take more than `bytes`. A partial result is not kept for
+/// later, because its reader holds a file descriptor.
 fn read_within(map: &PartitionMap, mut bytes: usize) -> Option<Vec<Result<TransactionEntry, Error>>> {
     let mut entries = Vec::new();
     for entry in map.pending_completion() {

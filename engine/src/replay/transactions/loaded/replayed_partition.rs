@@ -1,3 +1,5 @@
+//! The public results of loading `__transaction_state`: a [`ReplayedPartition`] for each partition, and [`Loaded`] for all of them.
+
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -30,12 +32,13 @@ pub struct ReplayedPartition {
     /// The complete map, or the reason for refusing the partition.
     pub result: Result<(PartitionMap, PartitionStats), Error>,
     pub(in crate::replay) decoded: OnceLock<Decoded>,
+    /// Whether `decoded` is computed when it is first needed.
     pub(in crate::replay) counts_on_use: bool,
     /// Where checkpoints are written.
     pub(in crate::replay) storage: Arc<dyn Storage>,
 }
 
-/// Figures computed after the map was published.
+/// The live bytes, which are counted after the map was published, and the time that this took.
 #[derive(Debug)]
 pub(in crate::replay) struct Decoded {
     pub(in crate::replay) live_bytes: Result<u64, Error>,
@@ -43,7 +46,7 @@ pub(in crate::replay) struct Decoded {
 }
 
 impl Decoded {
-    /// `mapped` is the log as it was loaded.
+    /// Counts the live bytes of a map. `mapped` has the load's mappings of the log, if they still exist.
     pub(in crate::replay) fn count(
         map: &PartitionMap,
         mapped: Option<&Mappings<'_>>,
@@ -109,13 +112,14 @@ impl ReplayedPartition {
         self.map().map(|map| map.stack().status()).unwrap_or_default()
     }
 
-    /// Whether the map starts from the id offsets. It then replays the whole log for any query but a lookup and the unfinished
-    /// transactions.
+    /// Whether the map was loaded from the id offsets, a checkpoint that only locates each id's newest record. It then answers
+    /// lookups and queries for unfinished transactions directly, and replays the whole log for any other query.
     pub(crate) fn is_provisional(&self) -> bool {
         self.map().is_some_and(|map| map.stack().is_provisional())
     }
 
-    /// False if the statistics lack the records that id offsets have covered, even if the map is no longer provisional.
+    /// Whether the statistics count every record. They do not if the load began with the id offsets, even once the map is no
+    /// longer provisional.
     pub(crate) fn counts_all_records(&self) -> bool {
         self.map().is_some_and(|map| !map.stack().began_with_id_offsets())
     }
@@ -167,6 +171,7 @@ impl ReplayedPartition {
         Ok((map, stats))
     }
 
+    /// The error for a map that cannot say which records are live.
     fn unknown(&self, reason: &str) -> Error {
         let partition = &self.topic_partition;
         Error::Config { reason: format!("cannot determine the live records of {partition}: {reason}") }
@@ -249,7 +254,7 @@ impl Loaded {
     /// partitions have the id, which no broker writes, the lowest-numbered one wins.
     ///
     /// # Errors
-    /// [`Error::Incomplete`] if the id was not found and a partition was refused; those of [`PartitionMap::get`].
+    /// [`Error::Incomplete`] if the id was not found and a partition was refused; the errors of [`PartitionMap::get`].
     pub fn get(&self, id: impl AsRef<[u8]>) -> Result<Option<TransactionEntry>, Error> {
         let id = id.as_ref();
         for map in self.maps() {

@@ -1,4 +1,7 @@
-//! One sequential pass over a loaded log, which tells the live records from the superseded ones.
+//! One sequential pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of its id.
+//!
+//! The profiler uses this to explain what a log consists of. The walk reuses the first two loops of the replay's fast path for
+//! *runs* of single-record batches, and reads any other batch record by record.
 
 use std::hint::select_unpredictable;
 
@@ -67,8 +70,8 @@ pub struct LogWalk<'a> {
 }
 
 impl<'a> LogWalk<'a> {
-    /// `io` is the mode of the load. If that mapped the files, which requires that they do not change, so does the walk,
-    /// and it relies on the load's checks of single-record batches. Otherwise it checks every CRC again.
+    /// Prepares a walk. `io` is the mode of the load. A load that mapped the files required them not to change, so the walk then
+    /// maps them too, and does not check the CRCs of single-record batches again. In any other mode it checks every CRC.
     pub fn new(map: &'a PartitionMap, io: IoUsed, cancel: &'a Cancel) -> Self {
         Self { map, io, cancel }
     }
@@ -88,8 +91,8 @@ impl<'a> LogWalk<'a> {
         loaded.log_start_offset() == later.log_start_offset() && (0..loaded.segments.len()).all(is_unchanged)
     }
 
-    /// Visits the loaded records in log order, several at a time. Takes at most half as much memory as the map, and 16 bytes for each entry
-    /// in a compressed or multi-record batch.
+    /// Visits the loaded records in log order, several at a time. It needs at most half as much memory as the map, plus 16 bytes
+    /// for each entry in a compressed or multi-record batch.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Cancelled`]. [`Error::Changed`] or [`Error::Corrupt`] if the log has changed, or has corruption
@@ -115,10 +118,12 @@ impl<'a> LogWalk<'a> {
             is_mapped: self.io == IoUsed::Mmap,
             decompressor: Decompressor::new(),
         };
+
         let access =
             if walker.is_mapped { Access::Mapped } else { Access::Positioned { buffer_bytes: HEADER_LEN } };
         let mut scratch = Scratch::boxed();
         let mut buffer = ReadBuffer::default();
+
         let files = layer.records.files();
         let first = log.segments.partition_point(|segment| segment.base_offset <= walker.log_start);
         for (number, segment) in log.segments.iter().enumerate().skip(first.saturating_sub(1)) {
@@ -131,10 +136,13 @@ impl<'a> LogWalk<'a> {
                 break;
             }
         }
+
+        // If the walk did not meet every entry of the map, the log has changed.
         if walker.entries == layer.counts.total() { Ok(()) } else { Err(layer.records.changed(0, REPLACED)) }
     }
 }
 
+/// The state of a walk.
 struct Walker<'a> {
     layer: &'a Layer,
     live: LiveRecords<'a>,
@@ -148,6 +156,7 @@ struct Walker<'a> {
 }
 
 impl Walker<'_> {
+    /// Visits the records of one segment, a window at a time.
     fn segment(
         &mut self,
         mut reader: SegmentReader,
@@ -161,6 +170,7 @@ impl Walker<'_> {
             if cancel.is_cancelled() {
                 return Err(Error::Cancelled);
             }
+
             let position = reader.position();
             let end = reader.len().min(position + WINDOW_BYTES as u64);
             let window = match &mapping {
@@ -177,11 +187,13 @@ impl Walker<'_> {
             if window.at + (window.len as u64) < end {
                 return Err(self.replaced(position));
             }
+
             let walked = self.window(window, (position - window.at) as usize, scratch, visit)?;
             if walked > 0 {
                 reader.skip_to(position + walked as u64);
                 continue;
             }
+
             // The batch is larger than a window, or not valid.
             let Next::Frame(found) = reader.next()? else { return Err(self.replaced(position)) };
             let Frame::Batch(frame) = found.frame else { return Err(self.replaced(position)) };
@@ -190,7 +202,7 @@ impl Walker<'_> {
         Ok(())
     }
 
-    /// Visits the whole batches from `from` on, and returns their size.
+    /// Visits the batches that are completely in the window, from position `from` on. Returns their total size.
     fn window(
         &mut self,
         window: Window<'_>,
@@ -227,6 +239,7 @@ impl Walker<'_> {
             // The header count follows it.
             value_at => Some(view.get(value_at..start + size - 1)?),
         };
+
         let mut record = WalkedRecord {
             position,
             offset: Offset(i64::from_be_bytes(*bytes(view, start))),
@@ -236,7 +249,9 @@ impl Walker<'_> {
             value,
             live: None,
         };
-        // Live records come at random, so this takes no branch. If one has no state, the final count is too low.
+
+        // Live records come at random, so select without a branch. A live record without a valid state is not counted, which
+        // fails the check at the end of the walk.
         let is_live = self.live.has_single(self.segment_start + position);
         record.live = select_unpredictable(is_live, live_of(&record, HEADER_LEN), None);
         self.entries += usize::from(record.live.is_some());
@@ -251,6 +266,7 @@ impl Walker<'_> {
         if frame.is_control() || frame.last_offset() < self.log_start {
             return Ok(());
         }
+
         let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
         let all = batch.records(&mut self.decompressor, &records.limits);
         for (found, ordinal) in all.map_err(|fault| records.changed(address, fault))?.zip(0..) {
@@ -299,6 +315,7 @@ impl Work for WalkRun<'_, '_> {
         let Some((view, singles, mut ahead)) = scratch.frame(cpu, window, at, !walker.is_mapped) else {
             return 0;
         };
+
         let hasher = &*walker.layer.hasher;
         let position = window.at + at as u64;
         let mut records = [WalkedRecord::NONE; RECORDS_PER_VISIT];
@@ -316,16 +333,18 @@ impl Work for WalkRun<'_, '_> {
                 *slot = record;
                 count += 1;
             }
+
             for (hash, single) in hashes.iter_mut().zip(singles) {
                 ahead.step(view);
                 if walker.is_mapped {
-                    // For the loop over the CRCs, which did not run.
+                    // Take the prefetch step of the CRC loop too, which did not run.
                     ahead.step(view);
                 }
                 let id = &view[single.id_at.into()..];
                 let len = usize::from(single.id_len);
                 *hash = hash_text(cpu, hasher, id, len).unwrap_or_else(|| hash_decoded(hasher, &id[..len]));
             }
+
             let first = records[..count].iter().take_while(|record| record.offset < walker.log_start).count();
             visit(&records[first..count], &hashes[first..count]);
             if count < singles.len() {

@@ -1,4 +1,6 @@
-//! Reads entries with the framing and CRC loops of the replay, where most batches of the log are wanted.
+//! Reads entries from a part of the log in which most batches are wanted, as after compaction.
+//!
+//! There it is faster to check every batch with the replay's framing and CRC loops than to parse the wanted ones one by one.
 
 use std::ops::ControlFlow;
 
@@ -15,13 +17,13 @@ use crate::transaction_log::TransactionState;
 use crate::transaction_log::value::status_code;
 use crate::types::Offset;
 
-/// Those loops check every batch, at about a third of the cost of a lone one. They are used while this many wanted records are within
-/// [`DENSE_BYTES`].
+/// The replay's loops check a batch at about a third of the cost of parsing it alone, but they check the unwanted ones too. So
+/// they are used while this many wanted records are within [`DENSE_BYTES`].
 const DENSE_RECORDS: Threshold<usize> = Threshold::new(16, &[1]);
 const DENSE_BYTES: u64 = 6 << 10;
 
-/// Visits and removes the first records of `wanted`, from a window whose position is an address. The caller reads whatever is left,
-/// and reports any error.
+/// Visits the first records of `wanted`, as long as they are dense and in the window, and removes them from it. `window.at` must
+/// be an address in the log. The caller reads the remaining records, and reports any error.
 #[inline(always)]
 pub(super) fn visit_dense(
     cpu: impl Cpu,
@@ -47,6 +49,7 @@ pub(super) fn visit_dense(
             }
             start += size;
         }
+
         if left.len() == wanted.len() {
             break;
         }

@@ -1,4 +1,4 @@
-//! A transactional id with its newest record, owned or borrowed.
+//! The result of a query: a transactional id with its newest record, owned or borrowed. The value is decoded only on request.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::transaction_log::{
 };
 use crate::types::Offset;
 
-/// The bytes of an id as Kafka would write them back.
+/// The *canonical* form of an id: its bytes as Kafka would write them back, with malformed UTF-8 replaced by U+FFFD.
 pub(crate) fn canonical(id: &[u8]) -> Cow<'_, [u8]> {
     if id.is_ascii() {
         return Cow::Borrowed(id);
@@ -84,7 +84,7 @@ impl TransactionEntry {
         Ok(self.view()?.to_metadata())
     }
 
-    /// Like [`metadata`](Self::metadata). An entry does not know its segment, so corruption names its `directory`.
+    /// Like [`metadata`](Self::metadata), with a corruption error. An entry does not know its segment, so the error names `directory`.
     pub(crate) fn decode(&self, directory: &Path) -> Result<TransactionMetadata, Error> {
         let Self { offset, .. } = *self;
         self.metadata().map_err(|fault| {

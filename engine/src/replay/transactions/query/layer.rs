@@ -1,4 +1,7 @@
-//! The index of one replayed range of a log, usually all of it.
+//! A *layer* is the finished index of one replayed range of a log, usually all of it, with the means to read its records.
+//!
+//! A lookup probes the index for the *address* of an id's newest record, which is its byte position in the log, and reads the
+//! record from there. A load that continues from earlier state adds an *upper* layer, which overrides the ones below it.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
@@ -39,7 +42,7 @@ pub(crate) struct Layer {
     live_bytes: Option<u64>,
     pub(crate) counts: StateCounts,
     pub(crate) start: Start,
-    /// Of the whole log, including the part before `start`.
+    /// The statistics of the whole log, including the part before `start`.
     pub(crate) stats: PartitionStats,
     last_batch_end: Option<Offset>,
 }
@@ -52,7 +55,9 @@ impl Layer {
         records: LogRecords,
     ) -> Self {
         let Finished { built: BuiltIndex { index, side, sizes }, stats, last_batch_end, .. } = finished;
+
         let mut by_mark = index.counts();
+        // The index counted side entries without their states, which only `side` knows.
         if by_mark[Mark::Side.code()] > 0 {
             index
                 .with_marks([Mark::Side])
@@ -61,7 +66,8 @@ impl Layer {
         }
         let counts =
             StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
-        // Now the index is in the CPU's cache, and the next partition can reuse the memory of the sizes.
+
+        // Add up the sizes now, while the index is in the CPU's cache. The next partition can then reuse their memory.
         let live_bytes = sizes.live_bytes(&index, counts.total(), records.snapshot.bytes());
         Self {
             index,
@@ -112,11 +118,12 @@ impl Layer {
         found
     }
 
+    /// Calls `is_key` for each slot whose tag matches `id`, until it returns true. Returns whether it did.
     fn find(&self, id: &[u8], is_key: &mut dyn FnMut(Newest) -> bool) -> bool {
         self.index.find(self.hasher.cpu(), self.hasher.hash(id), is_key).is_some()
     }
 
-    /// Reads the record of a slot whose tag matches `id`.
+    /// Reads the record of a slot whose tag matches `id`. Returns `None` for a tombstone, or if the record is of another id.
     fn read_if_id(
         &self,
         newest: Newest,
@@ -127,7 +134,7 @@ impl Layer {
         let found = self.records.entry(self.cpu(), cursor, wanted)?;
         match canonical(found.stored_id()) {
             stored if *stored == *id => Ok(Some(found)),
-            // Another id is a tag collision only if it hashes to this slot too.
+            // A different id is a harmless tag collision if it hashes to this slot too. Otherwise the log has changed.
             other if self.find(&other, &mut |slot| slot == newest) => Ok(None),
             _ => Err(self.records.changed(wanted.batch, REPLACED)),
         }
@@ -150,7 +157,8 @@ impl Layer {
         {
             return Ok(Some(Some(entry)));
         }
-        // The newest record has no value, so any tombstone of the id shows that it is deleted.
+
+        // The layer has no value for the id. So if any of these batches has a tombstone of it, the id is deleted.
         let mut is_deleted = false;
         for batch in batches {
             self.records.read_batch(cursor, batch, |record, _, _| {
@@ -161,7 +169,7 @@ impl Layer {
         Ok(is_deleted.then_some(None))
     }
 
-    /// Visits the canonical ids that an upper layer deletes. May repeat them, and add ids that have an entry in it.
+    /// Visits the canonical ids that an upper layer deletes. It may visit an id twice, or one that the layer has since written again.
     pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
         let cursor = &mut Cursor::default();
         let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
@@ -185,7 +193,7 @@ impl Layer {
         if !states.iter().copied().any(is_final) {
             return self.records.read(self.cpu(), cursor, &self.locate(&keep), visit);
         }
-        // These may be all ids, whose locations would not stay in the cache.
+        // The query may select all ids, whose locations would not stay in the CPU cache. So locate them a chunk at a time.
         let mut flow = ControlFlow::Continue(());
         for entries in self.sorted_entries(&keep).chunks(LOCATED_AT_ONCE.get()) {
             self.records.read(self.cpu(), cursor, &self.locations_of(entries, &keep), &mut |entry| {
@@ -213,6 +221,7 @@ impl Layer {
         self.unfinished.get_or_init(|| self.scan(&|state| !is_final(state)));
     }
 
+    /// Locates the records in the accepted states by scanning the whole table.
     fn scan(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
         self.locations_of(&self.sorted_entries(keep), keep)
     }
@@ -251,7 +260,7 @@ impl Layer {
         entries.into_iter().filter_map(|entry| self.wanted(entry)).collect()
     }
 
-    /// The record of an entry; `None` for a tombstone.
+    /// Where the record of an entry is, or `None` for a tombstone.
     #[inline]
     fn wanted(&self, newest: Newest) -> Option<Location> {
         let (batch, SideRecord { ordinal, mark }) = match newest.mark() {
@@ -267,6 +276,7 @@ impl Layer {
         let mut entries = Vec::with_capacity(self.index.len());
         self.index.for_each(|newest| entries.push(newest));
         sort_by_address(&mut entries);
+
         let mut live = Vec::with_capacity(entries.len());
         let mut cursor = Cursor::default();
         while let Some(&newest) = entries.get(live.len()) {
@@ -278,7 +288,8 @@ impl Layer {
                     let (batch, record) = self.side.get(address).ok_or_else(missing)?;
                     live.push(self.records.position(batch, record.ordinal));
                 }
-                // Only compaction needs the index of such a record in its batch, so the load does not store it.
+                // The load does not store the index of such a record in its batch, because only compaction needs it. Read the
+                // batch to find the indexes of all its live tombstones.
                 Mark::BatchedTombstone => {
                     let batch = self.side.batch(newest).ok_or_else(missing)?;
                     let before = live.len();
@@ -311,7 +322,7 @@ impl Layer {
         if let Some(bytes) = self.live_bytes {
             return Ok(bytes);
         }
-        // The length fields are enough if every record has its own mapped batch and compaction has moved nothing.
+        // If every live record has a mapped batch to itself, and compaction has moved nothing, the batches' length fields are enough.
         if let Some(mapped) = mapped
             && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
             && singles.len() == self.counts.total()
@@ -328,6 +339,7 @@ impl Layer {
                 return Ok(bytes);
             }
         }
+
         let mut bytes = 0;
         self.for_each(&TransactionState::ALL, &mut |entry| {
             bytes += u64::from(entry.stored_bytes);

@@ -1,4 +1,7 @@
-//! Tells a sequential reader of a log which records are the entries of its map, without hashing their ids.
+//! Tells a sequential reader of a log which records are *live*: the newest of their ids.
+//!
+//! A lookup for each record would hash its id and miss the cache. Instead, one scan of the index fills a bitmap with a bit for each
+//! *granule* of 64 bytes of the log, which is set if a live batch starts there.
 
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::index::{Index, Mark};
@@ -9,11 +12,11 @@ use crate::transaction_log::TransactionState;
 const GRANULE: u64 = 64;
 /// A record without a key, a value or headers.
 const RECORD_BYTES_MIN: usize = 7;
-/// The words of the bitmap for each line of the index. It then takes at most half as much memory, and filling it again,
-/// which scans the index, happens once per 16 KiB of log and line.
+/// The size of the bitmap, in words for each line of the index. The bitmap thus takes at most half the index's memory, and covers
+/// 16 KiB of log per line. When the reader passes its end, it is filled again.
 const WORDS_PER_LINE: usize = 4;
 
-// So no two batches with records start in one granule.
+// A batch with a record is at least a granule long, so no two of them start in the same granule.
 const _: () = assert!((HEADER_LEN + RECORD_BYTES_MIN) as u64 >= GRANULE);
 
 /// The live records of a layer. They must be asked for in log order.
@@ -22,7 +25,7 @@ pub(crate) struct LiveRecords<'a> {
     /// A bit for each granule from `first_granule` on: whether a live single-record batch starts in it.
     bits: Vec<u64>,
     first_granule: u64,
-    /// The other live records that have not been asked for.
+    /// The live records of compressed and multi-record batches that have not been asked for yet.
     sides: std::iter::Peekable<std::vec::IntoIter<Location>>,
 }
 
@@ -57,6 +60,7 @@ impl<'a> LiveRecords<'a> {
         is_side || ordinal == 0 && self.has_single(batch)
     }
 
+    /// Fills the bitmap for the part of the log that starts at `first_granule`.
     #[cold]
     fn fill_from(&mut self, first_granule: u64) {
         self.first_granule = first_granule;

@@ -1,4 +1,7 @@
-//! Reading records back from the log after the load.
+//! Reads records back from the log after the load, because the index holds only their addresses.
+//!
+//! An *address* is a byte position in the concatenated segments. A read takes a list of locations in log order, and fetches
+//! neighbouring batches together. The log may have changed since the load, so each record's CRC and state are checked again.
 
 use std::fmt::Display;
 use std::ops::ControlFlow;
@@ -39,7 +42,7 @@ const CACHE_SAMPLES: usize = 4;
 /// How many records ahead a mapped batch is prefetched.
 const PREFETCHED_RECORDS: usize = 8;
 
-/// Fewer records do not pay for the memory of the replay's loops.
+/// A read of this many records may use the replay's loops for runs of batches. Fewer do not pay for allocating their memory.
 const RUNS_FROM_RECORDS: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// The segments that a layer's addresses refer to.
@@ -57,7 +60,7 @@ pub(crate) struct LogRecords {
 /// A reader's open file and buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
-    /// With the log that it belongs to, and its number there.
+    /// The open segment: its log, its number in that log, and its file.
     file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
@@ -84,7 +87,7 @@ enum Method {
     /// One read for records that are at most [`GAP_MAX`] apart.
     #[default]
     ShortReads,
-    /// The same up to [`DENSE_GAP`], so that a disk reads sequentially.
+    /// One read for records that are at most [`DENSE_GAP`] apart, so that a disk reads sequentially.
     LongReads,
     Mapped(Region),
 }
@@ -111,8 +114,8 @@ impl LogRecords {
         self.pinned.get().map_or(&[], |pinned| pinned)
     }
 
-    /// Pins the first of `segments`, so that they stay readable when their files are replaced. `is_same` gets each with
-    /// its number.
+    /// Pins the loaded segments, which must be the first of `segments`, so that they stay readable when their files are replaced.
+    /// `is_same` checks each segment, given its number.
     ///
     /// # Errors
     /// [`Error::Changed`] if they are not the loaded segments.
@@ -140,11 +143,11 @@ impl LogRecords {
         }
         let path = &self.snapshot.segments[number].path;
         let opened = self.storage.open(path);
-        // If the segments are still not pinned, no compaction pass has replaced the file.
+        // Check again after opening. If the segments are still not pinned, no compaction pass can have replaced the file.
         pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
-    /// Chooses how to read a segment, whose wanted records start `next`.
+    /// Chooses how to read a segment. `next` has the wanted records from the first one in this segment on.
     fn method(&self, file: &dyn StorageFile, number: usize, next: &[Location], access: LogAccess) -> Method {
         let len = self.snapshot.segments[number].len;
         let end = self.addresses.start(number) + len;
@@ -153,6 +156,7 @@ impl LogRecords {
         if wanted.len() < DENSE_RECORDS_MIN || last.batch - first.batch > wanted.len() as u64 * DENSE_GAP {
             return Method::ShortReads;
         }
+
         match (file.cached(len, CACHE_SAMPLES), access) {
             (Cache::Warm, LogAccess::MayMap) => {
                 file.map_prefix(len).map_or(Method::ShortReads, Method::Mapped)
@@ -162,8 +166,8 @@ impl LogRecords {
         }
     }
 
-    /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
-    /// changed the log. The result may go on with the bytes that were read ahead.
+    /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The result may continue with the bytes
+    /// that were read ahead. The batch's length is checked again, because a broker may have changed the log.
     fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
         let (number, position) = self.addresses.locate(address);
         let segment = &self.snapshot.segments[number];
@@ -172,6 +176,7 @@ impl LogRecords {
             .len
             .checked_sub(position)
             .ok_or_else(|| self.changed(address, "the position is past the end"))?;
+
         let is_open = cursor
             .file
             .as_ref()
@@ -184,6 +189,7 @@ impl LogRecords {
             *file = Some((Arc::clone(&self.snapshot), number, opened));
             buffer.begin(0);
         }
+
         let gap_max = match method {
             Method::ShortReads => GAP_MAX,
             Method::LongReads => DENSE_GAP,
@@ -198,13 +204,16 @@ impl LogRecords {
                 return Ok(&rest[..prefix.map_err(|fault| self.changed(address, fault))?.size as usize]);
             }
         };
+
         let Some((.., file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
+        // The batch's size is not known yet, so first ask for its header, and then for all of it.
         let mut want = (left.min(HEADER_LEN as u64)) as usize;
         loop {
             let skip = position
                 .checked_sub(buffer.start)
                 .filter(|skip| skip + want as u64 <= buffer.bytes().len() as u64);
             if skip.is_none() {
+                // The buffer lacks those bytes. Read them, and the wanted batches that follow closely.
                 buffer.begin(position);
                 let mut last = address;
                 for Location { batch, .. } in next {
@@ -219,6 +228,7 @@ impl LogRecords {
                     return Err(self.changed(address, "the file was truncated"));
                 }
             }
+
             let from = (position - buffer.start) as usize;
             let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
                 .map_err(|fault| self.changed(address, fault))?;
@@ -310,6 +320,7 @@ pub(crate) type Visitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>
 /// The reason of an [`Error::Changed`].
 pub(crate) const REPLACED: &str = "a different record is at this position";
 
+/// [`LogRecords::read`], in the form that is compiled for each CPU path.
 struct Read<'a> {
     records: &'a LogRecords,
     cursor: &'a mut Cursor,
@@ -327,7 +338,7 @@ impl Work for Read<'_> {
         let Self { records, cursor, mut scratch, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
         while let Some(&Location { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
-            // The fast path takes the single-record batches that are in the buffer.
+            // Take the single-record batches that are in the buffer: in whole runs where they are dense, and then one by one.
             let buffered = records.batch(cursor, address, wanted)?;
             let left_before = wanted.len();
             if let Some(scratch) = &mut scratch
@@ -335,6 +346,7 @@ impl Work for Read<'_> {
             {
                 return Ok(());
             }
+
             while let [Location { batch: next, ordinal: 0, state }, rest @ ..] = wanted
                 && let Some(batch) = buffered.get(next.wrapping_sub(address) as usize..)
                 && let Some(record) = single_record(batch, cpu)
@@ -355,6 +367,8 @@ impl Work for Read<'_> {
             if wanted.len() < left_before {
                 continue;
             }
+
+            // The next record is in a batch of another kind.
             records.read_batch(cursor, address, |record, ordinal, share| {
                 if let [next, rest @ ..] = wanted
                     && (next.batch, next.ordinal) == (address, ordinal)

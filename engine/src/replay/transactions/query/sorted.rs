@@ -1,7 +1,8 @@
-//! Entries sorted by id.
+//! Copies of entries, sorted by id, for listings of millions of ids.
 //!
-//! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So each round skips
-//! the common prefix of a run, sorts the run on an inline copy of the next seven bytes, and leaves ties to the next round.
+//! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So the sort works in rounds on
+//! *runs* of ids that are still tied. A round skips the common prefix of a run, copies the next seven bytes of each id into the
+//! array, and sorts on those.
 
 use std::ops::Range;
 use std::{fmt, io};
@@ -20,15 +21,17 @@ use crate::types::Offset;
 /// │ sort key length 4 │ id length 4 │ value length 4 │ stored bytes 4 │ offset 8 │ state 1 │ sort key │ id │ value │
 /// ```
 ///
-/// The sort key is the canonical id. The id length is 0 if the stored id is the same.
+/// The sort key is the canonical id, in which malformed UTF-8 is replaced. If the stored id is the same, it is omitted, and its
+/// length is 0.
 const HEADER: usize = 25;
-/// Id bytes in [`Item::prefix`]. Its last byte counts them.
+/// The number of id bytes in [`Item::prefix`]. The eighth byte says how many of them the id has.
 const PREFIX: usize = 7;
 /// Prefetch distance, in entries.
 const AHEAD: usize = 16;
 /// Size of a buffer: two huge pages.
 const BUFFER_BYTES: usize = 4 << 20;
 
+/// What is sorted in place of an entry: its current prefix, and its position in the buffers.
 #[derive(Clone, Copy)]
 struct Item {
     prefix: u64,
@@ -80,6 +83,7 @@ impl SortedEntries {
         let key = canonical(entry.id);
         let id = if std::ptr::eq(&*key, entry.id) { &[] } else { entry.id };
         let size = HEADER + key.len() + id.len() + entry.value.len();
+
         if self.buffers.last().is_none_or(|buffer| buffer.len() - self.used < size) {
             let buffer = MmapMut::map_anon(size.max(if self.is_empty() { 64 << 10 } else { BUFFER_BYTES }))?;
             // Without huge pages this only takes more page faults.
@@ -88,6 +92,7 @@ impl SortedEntries {
             self.buffers.push(buffer);
             self.used = 0;
         }
+
         let buffer = self.buffers.len() - 1;
         self.items.push(Item { prefix: 0, buffer: buffer as u32, at: self.used as u32 });
         let (header, body) = self.buffers[buffer][self.used..][..size].split_at_mut(HEADER);
@@ -111,6 +116,7 @@ impl SortedEntries {
             all.items.extend(part.items.iter().map(|item| Item { buffer: before + item.buffer, ..*item }));
             all.buffers.extend(part.buffers);
         }
+
         let mut runs = vec![(&mut all.items[..], 0)];
         while !runs.is_empty() {
             let ties = map_on_callers_pool(runs, threads, |(run, depth)| {
@@ -133,7 +139,8 @@ pub(crate) fn callers_threads() -> usize {
     rayon::current_thread_index().map_or(1, |_| rayon::current_num_threads())
 }
 
-/// With more than one thread, the caller runs its pool's other tasks while it waits. So it must hold no lock of the engine.
+/// Maps `items` on the caller's rayon pool. With more than one thread, the caller runs that pool's other tasks while it waits,
+/// so it must hold no lock of the engine.
 pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
     items: Vec<T>,
     threads: usize,
@@ -159,6 +166,8 @@ fn sort_run<'a>(
     if run.is_empty() {
         return Vec::new();
     }
+
+    // Skip the bytes that all ids of the run share.
     let mut common = key(run, 0, depth);
     for number in 1..run.len() {
         let key = key(run, number, depth);
@@ -170,6 +179,7 @@ fn sort_run<'a>(
         }
     }
     depth += common.len();
+
     for number in 0..run.len() {
         let key = key(run, number, depth);
         let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
@@ -177,7 +187,9 @@ fn sort_run<'a>(
         run[number].prefix = u64::from_be_bytes(bytes) & !0xff | key.len().min(PREFIX) as u64;
     }
     sort_by_prefix(run, threads);
+
     depth += PREFIX;
+    // Ids with the same full prefix are still tied. A few are compared directly, and more go to the next round.
     let mut ties = Vec::new();
     for tie in run.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| tie[0].prefix as u8 == PREFIX as u8)
     {
@@ -199,7 +211,7 @@ fn sort_by_prefix(items: &mut [Item], threads: usize) {
     rayon::join(|| sort_by_prefix(low, threads.div_ceil(2)), || sort_by_prefix(high, threads.div_ceil(2)));
 }
 
-/// The bytes from the start of an entry. Prefetches a later one.
+/// The bytes from the start of entry `number` on. Also prefetches a later entry.
 #[inline(always)]
 fn packed<'a>(buffers: &'a [MmapMut], items: &[Item], number: usize) -> &'a [u8] {
     if let Some(next) = items.get(number + AHEAD) {
@@ -208,6 +220,7 @@ fn packed<'a>(buffers: &'a [MmapMut], items: &[Item], number: usize) -> &'a [u8]
     &buffers[items[number].buffer as usize][items[number].at as usize..]
 }
 
+/// One of the four 32-bit fields at the start of a packed entry.
 #[inline(always)]
 fn field(packed: &[u8], number: usize) -> usize {
     u32::from_be_bytes(packed.as_chunks().0[number]) as usize

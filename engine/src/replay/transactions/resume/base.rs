@@ -1,4 +1,8 @@
-//! Decides which part of a partition a load can skip: the part that an earlier load, the index checkpoint or the id offsets cover.
+//! Decides which part of a partition a load can skip, called its *base*. In order of preference, that is what is covered by:
+//!
+//! 1. an earlier load of the same open log;
+//! 2. the id offsets, a file that locates each id's newest record, if they leave enough less to scan than the next choice;
+//! 3. the index checkpoint.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -51,6 +55,7 @@ pub(in crate::replay) fn resume(settings: &Settings, job: &mut Job<'_, Resumed>,
         job.covered.base = base;
         return;
     }
+
     let pace = |_| if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     let may_map = matches!(settings.io, IoChoice::Auto | IoChoice::Mmap);
     resume_checkpoint(job, &settings.checkpoints, may_map, settings.lenient, &pace);
@@ -59,7 +64,7 @@ pub(in crate::replay) fn resume(settings: &Settings, job: &mut Job<'_, Resumed>,
     }
 }
 
-/// What an earlier map of the same open log covers. The log has had only appends since.
+/// The base that an earlier map of the same open log provides. The log must have had only appends since.
 fn base_after(job: &Job<'_, Resumed>, earlier: &PartitionMap) -> Option<Base> {
     let (Origin::Open(_), Some(log)) = (job.origin, &job.snapshot) else { return None };
     earlier.stack().base_for(log)
@@ -76,6 +81,7 @@ fn resume_checkpoint(
     let Some((log, path)) = job.snapshot.as_ref().and_then(|log| Some((log, checkpoints.path(log)?))) else {
         return;
     };
+
     let begun = Instant::now();
     let image = match lenient {
         true => Err(Mismatch::Unsuitable("a lenient load reads the whole log")),
@@ -93,7 +99,7 @@ fn resume_checkpoint(
         Err(reason) => {
             match reason {
                 Mismatch::Absent => {}
-                // Every compaction pass causes this.
+                // Every compaction pass of an open log causes this, so it is no reason for a warning.
                 Mismatch::Segment(..) if matches!(job.origin, Origin::Open(_)) => {
                     tracing::info!(?path, %reason, "the checkpoint is outdated; replaying the log");
                 }

@@ -1,4 +1,7 @@
-//! The checkpoint at the bottom of a stack: opening one, and writing one from a layer.
+//! Opens an index checkpoint as the base of a load, and writes one from a full replay.
+//!
+//! A checkpoint is a saved map of a partition. It also records the identity of the segments that it covers, so that a load can
+//! tell whether it is outdated.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,14 +17,16 @@ use crate::scan::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
 use crate::scan::stats::PartitionStats;
 use crate::throttle::Pacer;
 
-/// Records that the writer reads between two calls of its pace.
+/// The number of records that the writer reads between two calls of `pace`.
 const RECORDS_PER_STEP: usize = 1024;
 
 /// A checkpoint that matched the log when it was opened.
 #[derive(Debug)]
 pub(crate) struct OpenCheckpoint {
     pub(crate) image: Image,
+    /// Whether every covered byte of the log has been compared with the checkpoint's checksums.
     pub(crate) is_verified: AtomicBool,
+    /// The first mismatch that a query found, after which the checkpoint is no longer used.
     pub(crate) damage: Damage,
 }
 
@@ -78,6 +83,7 @@ pub(crate) fn write(
     let locations = layer.locate(&|_| true);
     let log = &records.snapshot;
     let mut end = layer.end();
+
     let refuse =
         |reason| Error::Config { reason: format!("cannot checkpoint {}: {reason}", log.topic_partition) };
     let path =
@@ -85,10 +91,12 @@ pub(crate) fn write(
     if end.stats.skipped.any() || layer.is_by_hash() {
         return Err(refuse("the map may lack records; load it with exact identity and without lenient mode"));
     }
-    // A later release may understand them, and would then get a different map from a replay.
+    // A later release may understand these records. Its replay would then give a different map than this checkpoint.
     if end.stats.unknown_records > 0 {
         return Err(refuse("it has records of unknown versions; use a newer release of redrive"));
     }
+
+    // Add the newest record of each id.
     let mut writer =
         ImageWriter::new(&locations).ok_or_else(|| refuse("it is too large; compact it first"))?;
     let mut unwritten = locations.iter().copied();
@@ -110,6 +118,8 @@ pub(crate) fn write(
             return Err(Error::Cancelled);
         }
     }
+
+    // Record which bytes of the log the checkpoint covers.
     let header = &mut writer.header;
     let files = records.files();
     for (number, info) in log.segments.iter().enumerate() {
@@ -120,6 +130,7 @@ pub(crate) fn write(
     header.end_offset = end.stats.log_end_offset;
     header.last_batch_end = end.last_batch_end;
     header.counters = end.stats.counters().map(|count| *count);
+
     let file = writer.finish();
     Checkpoint::Index.replace(storage, &path, &[&file])?;
     tracing::info!(partition = %log.topic_partition, bytes = file.len(), "wrote a checkpoint");

@@ -1,7 +1,7 @@
-//! The ids that the upper layers of a stack replace or delete, and their entries at its bottom.
+//! Finds the old entries of the ids that have changed since a checkpoint or an earlier load, to correct its counts by state.
 //!
 //! A checkpoint stores only a part of each id's hash, so an exact answer needs the key in the log. One lookup after another
-//! would wait for memory or the disk twice per id. Here the blocks of all ids are searched first, and then all records
+//! would wait for memory or the disk twice per id. Here the checkpoint is first searched for all ids, and then all their records
 //! are read in log order, so both steps know what to fetch ahead.
 
 use std::collections::HashSet;
@@ -58,7 +58,7 @@ impl ChangedIds {
         Ok(())
     }
 
-    /// The same for a checkpoint, whose log `top` reads.
+    /// Visits each entry of a checkpoint that has one of the ids, once. Its records are read through the layer `top`.
     pub(super) fn find_in_checkpoint(
         &self,
         image: &Image,
@@ -113,12 +113,12 @@ fn sort_by_location(candidates: &mut Vec<(Location, usize)>) {
             std::mem::swap(candidates, &mut sorted);
         }
     }
-    // This takes one pass if they are in order already.
+    // Finish by comparison, which also orders the records of one batch. This takes one pass if they are in order already.
     candidates.sort_unstable_by_key(|(location, _)| (location.batch, location.ordinal));
 }
 
-/// Checks a candidate whose record has another id than the one that was looked up. That is a tag collision only if this id
-/// hashes to the slot too.
+/// Checks a record whose id, `found`, is not the one that was looked up. That is a harmless tag collision if `found` hashes to the
+/// same slot. Otherwise the log has changed.
 pub(super) fn check_collision(
     image: &Image,
     top: &Layer,

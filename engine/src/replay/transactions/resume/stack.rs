@@ -1,8 +1,14 @@
-//! A map in layers: a checkpoint or a replay of the start of the log, and above it replays of what was appended.
+//! A map in layers, for a load that did not scan the whole log.
 //!
-//! The layers answer lookups, the counts and the ids in non-final states. A query that reads every id costs as much as
-//! a replay anyway, so it replays the whole log into one layer. So does any query that meets a mismatch, and a count above the
-//! [id offsets](IdOffsets), which can stand in for the checkpoint.
+//! The *bottom* covers the start of the log. It is a checkpoint, the [id offsets](IdOffsets) or an earlier replay. Each *upper* layer
+//! is the index of a range that was appended later, and overrides the layers below it.
+//!
+//! The layers answer lookups, the counts, and queries for ids in non-final states. In three cases the stack instead replays the
+//! whole log into one layer, which then answers everything:
+//!
+//! - A query reads every id, which costs as much as a replay anyway.
+//! - A query finds that the checkpoint does not match the log.
+//! - A query needs counts, and the bottom is the id offsets, which have none.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -30,7 +36,7 @@ use crate::transaction_log::TransactionState;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.
 const RECORDS_PER_LOOKUP: u64 = 12;
-/// Lookups that are too few to matter.
+/// Up to this many lookups are always made, because they cost too little to be worth a replay.
 const FREE_LOOKUPS: Threshold<u64> = Threshold::new(256, &[0]);
 /// The memory that a batch of lookups takes for a typical id: its copy, and its place in the lists of candidates.
 const BYTES_PER_LOOKUP: u64 = 128;
@@ -39,11 +45,11 @@ const BYTES_PER_LOOKUP: u64 = 128;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Base {
     pub(crate) checkpoint: Option<Arc<OpenCheckpoint>>,
-    /// In place of a checkpoint.
+    /// The id offsets, if they are used in place of a checkpoint.
     pub(crate) id_offsets: Option<Arc<IdOffsets>>,
     /// Why there is no checkpoint.
     pub(crate) rejected: Option<String>,
-    /// Oldest first. They follow the checkpoint, unless the first one starts with the log.
+    /// The layers of earlier loads, oldest first. They follow the checkpoint, unless the first one starts with the log.
     pub(crate) layers: Vec<Arc<Layer>>,
     /// Where the load continues.
     pub(crate) end: Start,
@@ -53,7 +59,7 @@ pub(crate) struct Base {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Summary {
     pub(crate) counts: StateCounts,
-    /// Known only if it follows from a checkpoint.
+    /// Known only if the bottom is a checkpoint, which stores it.
     pub(crate) live_bytes: Option<u64>,
 }
 
@@ -61,6 +67,7 @@ pub(crate) struct Summary {
 #[derive(Debug)]
 pub(crate) struct Stack {
     base: Base,
+    /// The layer that this load scanned.
     pub(crate) top: Arc<Layer>,
     /// One layer for the whole log. Once it exists, it answers everything.
     whole: OnceLock<Arc<Layer>>,
@@ -77,8 +84,10 @@ impl Stack {
         Self { base, top, whole, replaying: Mutex::default(), summary: OnceLock::new(), memory_budget }
     }
 
-    /// The base for a load of `log`, which extends this map's. Layers that are not much larger than what follows them
-    /// are replayed again, so there are only logarithmically many.
+    /// The base for a later load of `log`, which must have had only appends since this map was loaded.
+    ///
+    /// A layer is dropped, and so replayed again, unless it is more than twice as large as the log after it. The number of layers
+    /// thus stays logarithmic.
     pub(crate) fn base_for(&self, log: &LogListing) -> Option<Base> {
         let mut layers: Vec<_> = match self.whole.get() {
             Some(whole) => vec![Arc::clone(whole)],
@@ -87,6 +96,7 @@ impl Stack {
         };
         let mut end = layers.last()?.end();
         log.segments.get(end.segment).filter(|segment| segment.len >= end.position)?;
+
         while let Some(last) = layers.pop_if(|last| last.start.remaining(log) <= 3 * end.remaining(log)) {
             end = last.start.clone();
         }
@@ -98,7 +108,7 @@ impl Stack {
         self.whole.get().unwrap_or(&self.top)
     }
 
-    /// Oldest first.
+    /// All layers, oldest first.
     fn layers(&self) -> impl DoubleEndedIterator<Item = &Arc<Layer>> {
         self.base.layers.iter().chain([&self.top])
     }
@@ -117,6 +127,7 @@ impl Stack {
         self.base.id_offsets.is_some()
     }
 
+    /// Whether the map still depends on the id offsets.
     pub(crate) fn is_provisional(&self) -> bool {
         self.id_offsets().is_some() && self.whole.get().is_none()
     }
@@ -153,6 +164,7 @@ impl Stack {
             (None, Some(found)) => return Err(Error::Corrupt(found.clone())),
             (None, None) => {}
         }
+
         let replayed = self.replay(LogRecords::clone(&self.top.records), self.memory_budget);
         if let Err(error @ Error::Corrupt(found)) = &replayed {
             *corruption = Some(found.clone());
@@ -165,7 +177,7 @@ impl Stack {
 
     /// The stack that replaces this one after a compaction pass has left `records`.
     pub(crate) fn reloaded(&self, records: LogRecords) -> Result<Self, Error> {
-        // The budget admitted these ids already. It must not refuse them now that the files have changed.
+        // Use no memory budget. It has admitted these ids already, and must not refuse them now that the files have changed.
         let layer = self.replay(records, None)?;
         layer.remember_unfinished();
         // The checkpoint is kept only for its status: the new layer starts with the log.
@@ -195,6 +207,7 @@ impl Stack {
         Ok(Layer::new(finished, start.clone(), Arc::clone(&self.top.hasher), records.clone()))
     }
 
+    /// Stops using the checkpoint or the id offsets, after a mismatch.
     fn reject(&self, reason: &dyn std::fmt::Display) {
         let records = &self.top.records;
         let partition = &records.snapshot.topic_partition;
@@ -222,6 +235,7 @@ impl Stack {
             .map_or_else(|| self.whole()?.get(id, &mut cursors[0]), Ok)
     }
 
+    /// Looks up an id from the top layer down. The two cursors keep the files of the upper layers and of the bottom open.
     fn get_layered(
         &self,
         id: &[u8],
@@ -235,7 +249,7 @@ impl Stack {
         self.get_bottom(id, bottom)
     }
 
-    /// The lowest layer above the checkpoint, if there is one.
+    /// The oldest layer. It is the bottom unless there is a checkpoint.
     fn first(&self) -> &Layer {
         self.base.layers.first().unwrap_or(&self.top)
     }
@@ -268,6 +282,8 @@ impl Stack {
             if let Some(id_offsets) = self.id_offsets() {
                 found.entries = id_offsets.unfinished(states, &self.top.records, cursor)?.into_iter();
             }
+
+            // From the bottom up, each layer replaces or deletes some of the entries so far, and adds its own.
             for layer in self.layers().filter(|layer| layer.index.len() > 0) {
                 let mut entries = Vec::new();
                 for entry in std::mem::take(&mut found) {
@@ -301,6 +317,7 @@ impl Stack {
         {
             return Ok(*summary);
         }
+
         let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
         let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
         let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
@@ -335,6 +352,7 @@ impl Stack {
             layer.deleted_ids(&mut |id| own.push(id))?;
             changed.append(own);
         }
+
         let subtract = &mut |entry: EntryRef<'_>| summary.add(entry, -1);
         match self.checkpoint() {
             Some(checkpoint) => changed.find_in_checkpoint(&checkpoint.image, &self.top, access, subtract)?,
@@ -349,6 +367,7 @@ impl Stack {
         let Some(checkpoint) = self.checkpoint() else {
             return if self.is_provisional() { self.whole().map(drop) } else { Ok(()) };
         };
+
         let records = &self.top.records;
         let image = &checkpoint.image;
         let files = records.files();
@@ -358,6 +377,7 @@ impl Stack {
                 true => Ok(()),
                 false => segments.try_for_each(|(covered, info)| covered.check_content(&*files, info, pace)),
             });
+
         match checked {
             Ok(()) => checkpoint.is_verified.store(true, Ordering::Relaxed),
             Err(Mismatch::Log(Error::Cancelled)) => return Err(Error::Cancelled),
@@ -367,7 +387,8 @@ impl Stack {
     }
 }
 
-/// Entries in log order: a checkpoint's, which are copied one at a time, or those of all layers.
+/// Unfinished transactions in log order. They come either straight from a checkpoint's records, which are copied one at a time,
+/// or from a list that combines all layers.
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished {
     stored: StoredRecords,
@@ -389,6 +410,7 @@ impl Iterator for Unfinished {
 }
 
 impl Summary {
+    /// Adds an entry to the totals, or subtracts it if `sign` is −1.
     fn add(&mut self, entry: EntryRef<'_>, sign: i64) {
         let count = &mut self.counts.0[entry.state() as usize];
         *count = count.saturating_add_signed(sign);

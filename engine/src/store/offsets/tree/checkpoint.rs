@@ -1,6 +1,7 @@
-//! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset.
+//! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset, so that a restart need not replay it.
 //!
-//! The file grows by [updates](crate::checkpoint::Updatable), and is replaced once most of it is dead.
+//! The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks of the tree and a new *linked header*.
+//! The file is replaced once most of its blocks are outdated.
 //!
 //! ```text
 //! first header   "RDRVOFFS" │ version u32 │ 0 u32 │ 0 u32
@@ -12,8 +13,9 @@
 //! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads only the headers.
 //! Each block of the [tree](super::tree) is checked when it is first read.
 //!
-//! It has values and no addresses, so it needs only an [`Anchor`] in the log.
-//! Compaction may have removed tombstones and markers after its end: the caller must check that no offset is missing there.
+//! The file has the values themselves, and no positions in the log. So compaction does not outdate it, and only the segment of its
+//! last batch, its [`Anchor`], must be unchanged. But compaction may have removed tombstones and markers after the checkpoint's end,
+//! so the caller must check that no offset is missing there.
 
 use std::sync::Arc;
 
@@ -53,7 +55,7 @@ pub(crate) struct OffsetsCheckpoint {
 }
 
 impl OffsetsCheckpoint {
-    /// Reads a log's checkpoint, unless `is_too_old` rejects its end offset and the size of its tree.
+    /// Reads a log's checkpoint. `is_too_old` gets its end offset and the size of its tree, and can reject it.
     pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset, u64) -> bool) -> Result<Self, Mismatch> {
         let path = Checkpoint::Offsets.path_in(&log.directory());
         let HeaderBytes { file, end, .. } = Checkpoint::Offsets.open(&*log.storage(), &path)?;
@@ -91,10 +93,10 @@ impl OffsetsCheckpoint {
         Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending })
     }
 
-    /// Updates or replaces a log's checkpoint, and returns the groups and the file as they are then, and the blocks that were written. The caller keeps the
-    /// directory in place.
+    /// Updates or replaces a log's checkpoint. Returns the tree with its blocks' new positions, the file, and whether all blocks or
+    /// only the unwritten ones were written. The caller must keep the log's directory from being moved or deleted.
     ///
-    /// The log need not be durable: if a power loss takes its last records, the anchor no longer matches.
+    /// The log need not be durable. If a power loss takes its last records, the anchor no longer matches, and the file is rejected.
     ///
     /// # Errors
     /// [`Error::Io`]. [`Error::Cancelled`] if `pace` breaks or the groups turn out to be damaged, which leaves the file as it was.
@@ -115,6 +117,7 @@ impl OffsetsCheckpoint {
             tracing::debug!(target: "redrive::replay::offsets", partition = %log.topic_partition(), "updated the offsets checkpoint");
             return Ok((groups, file, Placement::Unwritten));
         }
+
         let groups = self.groups.clone().fully_loaded(pace).map_err(|_| Error::Cancelled)?;
         let (groups, blocks) = placed(groups, Placement::All, LINK_BYTES);
         let first_header = Checkpoint::Offsets.format().with_prefix(&[]);
@@ -131,11 +134,13 @@ impl OffsetsCheckpoint {
         Ok((groups, file, Placement::All))
     }
 
+    /// Whether to append to the file instead of replacing it.
     fn is_worth_updating(&self, file: &Updatable) -> bool {
-        // A replacement may take longer than the process lives. With one update first, the tail does not grow from crash to crash.
+        // Allow the first write after a load to leave a larger file. A replacement may take longer than the process lives, and
+        // repeated crashes would then never shorten the tail.
         let is_first = self.groups.source.as_ref().is_some_and(|source| source.blocks.len() == file.len);
         let factor = FILE_FACTOR.get() + u64::from(is_first);
-        // An update takes two syncs and a new file one, so the update must save some writes.
+        // An update takes two syncs and a replacement only one, so a small tree is replaced.
         self.groups.written_bytes as u64 > SMALL_TREE_BYTES.get()
             && file.len + self.groups.unwritten_bytes as u64 <= factor * self.groups.bytes() as u64
     }

@@ -1,4 +1,5 @@
-//! The order of a [tree](super::tree) of groups. The summary of a block is its first key:
+//! The keys by which a [tree](super::tree) of groups is sorted: by group id, then the group's metadata, then its offsets by topic and
+//! partition. A parent block finds a child by the child's first key, which it stores like this:
 //!
 //! ```text
 //! key   group │ whether an offset's name follows u8 │ topic │ partition i32
@@ -15,11 +16,14 @@ pub(super) enum Place<'a> {
     Metadata,
     /// A topic and partition.
     Offset(&'a [u8], i32),
+    /// After everything in the group. It is only the upper bound of a range.
     End,
 }
 
+/// A group id, and a place within that group.
 pub(super) type Key<'a> = (&'a [u8], Place<'a>);
 
+/// An owned copy of a block's first key.
 #[derive(Clone, Debug)]
 pub(crate) struct FirstKey {
     group: Box<[u8]>,

@@ -1,4 +1,7 @@
-//! Builds a [tree](super::tree) of groups, and merges changes into it. A merge reads and replaces only the blocks with a changed key.
+//! Builds a [tree](super::tree) of groups, and merges changes into it.
+//!
+//! The tree is copy-on-write. A merge reads and replaces only the blocks with a changed key, and shares the others with the old tree.
+//! The new blocks are *unwritten* until a checkpoint stores them.
 
 use std::sync::Arc;
 
@@ -13,15 +16,17 @@ use crate::types::TopicPartition;
 
 /// Committed groups that can be turned into one tree.
 pub(crate) trait Mergeable: CommittedGroups {
+    /// Returns the groups as one tree.
+    ///
     /// # Errors
     /// `pace` has cancelled the merge, or a block of the checkpoint is damaged.
     fn merged(&self, pace: Pacer<'_>) -> Result<GroupTree, Mismatch>;
 
-    /// About the size of that tree's blocks that no checkpoint has.
+    /// The approximate size of the blocks of that tree that no checkpoint has yet.
     fn unwritten_bytes(&self) -> usize;
 }
 
-/// A group's id, and a new value of the group. `None` deletes the old one.
+/// A new value for a group's metadata or for one of its offsets, after the group's id. `None` deletes the old value.
 #[derive(Clone, Copy)]
 pub(crate) enum Change<'a> {
     Metadata(&'a [u8], Option<&'a [u8]>),
@@ -63,7 +68,7 @@ impl Mergeable for GroupTree {
 }
 
 impl GroupTree {
-    /// The tree after some changes, which are sorted by group, and within a group have the metadata first and then the offsets by name.
+    /// The tree after some changes. They must be sorted by group, and within a group have the metadata first and then the offsets by name.
     pub(crate) fn with_changes(&self, changes: &[Change<'_>], pace: Pacer<'_>) -> Result<Self, Mismatch> {
         debug_assert!(changes.is_sorted_by(|one, next| one.key() < next.key()));
         let mut replaced_bytes = 0;
@@ -81,7 +86,8 @@ impl GroupTree {
         }
     }
 
-    /// Returns the blocks that take the place of some siblings, and adds the size of the written ones that are dropped to `replaced_bytes`.
+    /// Applies changes to some sibling blocks, and returns the blocks that take their place. Adds the size of the dropped blocks that
+    /// were in a checkpoint to `replaced_bytes`.
     fn change_blocks(
         &self,
         blocks: &Blocks<PackedGroups>,
@@ -104,6 +110,7 @@ impl GroupTree {
                 changed.push(Arc::clone(block));
                 continue;
             }
+
             let content = self.read_block(block)?;
             if matches!(content, Content::Leaf(leaf) if can_start_next_leaf(own, leaf)) {
                 changed.extend(writer.finish()?);
@@ -111,6 +118,7 @@ impl GroupTree {
                 own.iter().try_for_each(|change| writer.push_change(*change))?;
                 continue;
             }
+
             if block.is_written() {
                 *replaced_bytes += block.bytes();
             }
@@ -122,6 +130,7 @@ impl GroupTree {
                 }
             }
         }
+
         // Changes are left only if the tree is empty.
         changes.iter().try_for_each(|change| writer.push_change(*change))?;
         changed.extend(writer.finish()?);
@@ -129,7 +138,7 @@ impl GroupTree {
     }
 }
 
-/// Whether changes are of groups after those of a leaf, and are enough for a leaf of their own. The old one can then stay.
+/// Whether all changes are of groups after those of a leaf, and are enough for a leaf of their own. The old leaf can then stay.
 fn can_start_next_leaf(changes: &[Change<'_>], leaf: &PackedGroups) -> bool {
     let (first_group, _) = changes[0].key();
     changes.len() * ENTRY_BYTES >= BLOCK_BYTES.get() / 2 && leaf.groups().all(|(id, ..)| id < first_group)
@@ -138,8 +147,8 @@ fn can_start_next_leaf(changes: &[Change<'_>], leaf: &PackedGroups) -> bool {
 /// Packs values that are given in order into unwritten leaves.
 struct LeafWriter<'a> {
     pace: Pacer<'a>,
-    /// A leaf ends between two groups once it has this size, and within a group once it has half as much again. So a commit of a
-    /// whole group seldom changes the leaves of its neighbours.
+    /// A leaf ends between two groups once it has this size. It ends inside a group only at one and a half times the size. So a commit
+    /// of a whole group seldom changes the leaves of its neighbours.
     leaf_bytes: usize,
     leaves: Blocks<PackedGroups>,
     leaf: PackedWriter,
@@ -161,6 +170,7 @@ impl<'a> LeafWriter<'a> {
         }
     }
 
+    /// Writes the contents of an old leaf, with its changes merged in.
     fn push_leaf(&mut self, leaf: &PackedGroups, mut changes: &[Change<'_>]) -> Result<(), Mismatch> {
         for (id, metadata, offsets) in leaf.groups() {
             if !self.push_changes_up_to((id, Place::Metadata), &mut changes)? {
@@ -177,7 +187,7 @@ impl<'a> LeafWriter<'a> {
         changes.iter().try_for_each(|change| self.push_change(*change))
     }
 
-    /// Takes the changes up to a key off the front, and returns whether the last one has that key.
+    /// Writes and removes the leading changes up to a key. Returns whether the last of them has that key, and so replaces its old value.
     fn push_changes_up_to(&mut self, key: Key<'_>, changes: &mut &[Change<'_>]) -> Result<bool, Mismatch> {
         while let Some((change, later)) = changes.split_first() {
             let order = change.key().cmp(&key);
@@ -206,7 +216,7 @@ impl<'a> LeafWriter<'a> {
     }
 
     fn push_offset(&mut self, group: &[u8], offset: OffsetRef<'_>) -> Result<(), Mismatch> {
-        // Each leaf repeats the id, which does not count, so that a long one cannot leave a leaf for each offset.
+        // Each leaf repeats the group id. Do not count it, or a very long id would give each offset a leaf of its own.
         let is_full = self.leaf.len() >= self.leaf_bytes.saturating_add(self.leaf_bytes / 2 + group.len());
         if self.first.is_none() || self.group != group || is_full {
             self.begin_group((group, Place::Offset(offset.topic, offset.partition)), &[])?;
@@ -216,7 +226,7 @@ impl<'a> LeafWriter<'a> {
     }
 
     fn begin_group(&mut self, key @ (group, _): Key<'_>, metadata: &[u8]) -> Result<(), Mismatch> {
-        // Lookups of the earlier groups would have to read large metadata too.
+        // Count the metadata, so that large metadata starts a new leaf. Otherwise lookups of the earlier groups would read it too.
         if self.leaf.len() + metadata.len() >= self.leaf_bytes {
             self.end_leaf()?;
         }
@@ -286,6 +296,7 @@ mod tests {
         let seed = &mut 1;
         let mut tree = GroupTree::default();
         let mut model = Commits::new();
+
         for round in 0..40 {
             let mut commits = Commits::new();
             for _ in 0..=random(seed, 12) {
@@ -296,6 +307,7 @@ mod tests {
                 let offset = (random(seed, 3) > 0).then_some(round);
                 commits.extend((first..first + count).map(|partition| ((group.clone(), partition), offset)));
             }
+
             if round == 30 {
                 commits = model.keys().map(|key| (key.clone(), None)).collect();
             }
@@ -304,6 +316,7 @@ mod tests {
                 let found = tree.get(group, &TopicPartition::new("t", *partition));
                 assert_eq!(found.map(|found| found.log_offset.0), *offset);
             }
+
             model.extend(commits);
             model.retain(|_, offset| offset.is_some());
             let all = tree.ids().into_iter().flat_map(|id| {

@@ -1,4 +1,4 @@
-//! Committed offsets and groups as sorted bytes, which are searched in place: a leaf of a [tree](super::tree).
+//! The format of one leaf of a [tree](super::tree) of groups: committed offsets and groups as sorted bytes, which are searched in place.
 //!
 //! ```text
 //! │ n × group, by id │ n × position of a group u64 │ n u64 │
@@ -8,8 +8,9 @@
 //! shared   topic │ length of the head u8 │ rest of the value
 //! ```
 //!
-//! A field without a type is a u32 length and that many bytes. Neighbouring entries use one shared part if they can, so
-//! an offset in a topic of ten partitions takes about 45 bytes.
+//! A field without a type is a u32 length and that many bytes. The *head* of a value is its first 24 bytes. The topic and the rest of
+//! the value are usually equal for neighbouring entries, which then point to one *shared* part. So an offset in a topic of ten
+//! partitions takes about 45 bytes.
 //!
 //! Every read checks its bounds. Detecting damage is left to the checkpoint's checksum.
 
@@ -27,6 +28,7 @@ pub(crate) const ENTRY_BYTES: usize =
 type Entry = [u8; ENTRY_BYTES];
 type Position = [u8; size_of::<u64>()];
 
+/// The bytes of one leaf.
 #[derive(Clone)]
 pub(crate) struct PackedGroups(Region);
 
@@ -46,7 +48,7 @@ struct PackedGroup<'a> {
 }
 
 impl PackedGroups {
-    /// `None` if the positions are missing.
+    /// Returns `None` if the bytes do not end with the groups' positions.
     pub(super) fn new(bytes: Region) -> Option<Self> {
         Some(Self(bytes)).filter(|groups| groups.positions().is_some())
     }
@@ -171,7 +173,7 @@ impl PackedWriter {
         self.positions.iter().for_each(|position| self.bytes.put_u64(*position));
         self.bytes.put_u64(self.positions.len() as u64);
         self.positions.clear();
-        // The copy has no spare capacity.
+        // Copy the bytes, so that the leaf has no spare capacity and the buffer can be reused.
         let groups = PackedGroups(Region::from(self.bytes.clone()));
         self.bytes.clear();
         groups
@@ -192,7 +194,7 @@ fn take_shared<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], u8, &'a [u8])> {
     Some((take_sized(bytes)?, bytes.try_get_u8().ok()?, take_sized(bytes)?))
 }
 
-/// Every field is from one record, whose length is an i32.
+/// Writes a field with its length. That fits in a u32, because every field comes from one record.
 pub(super) fn put_sized(out: &mut Vec<u8>, field: &[u8]) {
     out.put_u32(field.len() as u32);
     out.put_slice(field);

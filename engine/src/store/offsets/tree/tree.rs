@@ -1,7 +1,7 @@
-//! Committed offsets and groups in a [tree of blocks](crate::checkpoint), on the heap or in a checkpoint.
+//! The committed offsets and groups of a partition in a sorted [tree of blocks](crate::checkpoint), on the heap or in a checkpoint.
 //!
-//! Each leaf is a run of [packed groups](super::packed). A large group continues in the next leaves, and only its first has its
-//! metadata.
+//! A checkpoint's blocks are read only when a query needs them, so a store can serve a group without loading all others. Each leaf
+//! has consecutive [packed groups](super::packed). A large group continues in the next leaves, and only the first has its metadata.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct GroupTree {
     pub(super) source: Option<Arc<TreeSource>>,
     /// The size of the blocks that have a position in a file.
     pub(super) written_bytes: usize,
-    /// The size of the others.
+    /// The size of the blocks that are only in memory.
     pub(super) unwritten_bytes: usize,
 }
 
@@ -56,7 +56,7 @@ impl GroupTree {
     fn read_all(&self, pace: Pacer<'_>) -> Result<(), Mismatch> {
         let mut level = Vec::from_iter(&self.root);
         while self.source.is_some() && !level.is_empty() {
-            // Updates scatter the blocks. In the order of the file, they still get the kernel's read-ahead.
+            // Updates scatter the blocks. Reading them in the order of the file still gets the kernel's read-ahead.
             level.cold_sort_by_key(|block| block.position());
             for block in std::mem::take(&mut level) {
                 if block.content().is_none() {
@@ -70,6 +70,7 @@ impl GroupTree {
         Ok(())
     }
 
+    /// Reads the blocks that can have any of the keys.
     fn read_keys(&self, blocks: &Blocks<PackedGroups>, keys: &Keys<'_>) -> Result<(), Mismatch> {
         for block in covering(blocks, Some(keys)) {
             if let Content::Inner(children) = self.read_block(block)? {
@@ -79,7 +80,7 @@ impl GroupTree {
         Ok(())
     }
 
-    /// A failure marks every tree with this source as damaged.
+    /// Reads a block, unless it is in memory. A failure marks every tree with this source as damaged.
     pub(super) fn read_block<'b>(&self, block: &'b Block) -> Result<&'b Content<PackedGroups>, Mismatch> {
         let Some(source) = &self.source else { return Ok(content(block)) };
         block.read(&source.blocks).map_err(|error| {
@@ -125,7 +126,7 @@ impl CommittedGroups for GroupTree {
         loop {
             match covering(blocks, keys.as_ref()) {
                 leaves if leaves.iter().all(|block| block.is_leaf()) => {
-                    // Most of the first leaf usually belongs to other groups.
+                    // Leave out the first leaf, because most of it usually belongs to other groups.
                     return leaves.iter().skip(1).map(|leaf| leaf.bytes()).sum::<usize>() / ENTRY_BYTES
                         <= offsets;
                 }
@@ -168,7 +169,7 @@ fn key_of<'a>(group: &'a [u8], name: &'a TopicPartition) -> Key<'a> {
     (group, Place::Offset(name.topic.as_bytes(), name.partition))
 }
 
-/// `None` for all keys.
+/// The range of the wanted keys, or `None` for all keys.
 fn keys_of(wanted: Wanted<'_>) -> Option<Keys<'_>> {
     match wanted {
         Wanted::Offset(group, name) => Some(key_of(group, name)..=key_of(group, name)),

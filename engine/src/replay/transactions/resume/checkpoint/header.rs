@@ -1,4 +1,5 @@
-//! The header of a checkpoint file.
+//! The header of an index checkpoint. It has the parameters of the hash table, the totals of the map, and the identity of each
+//! covered segment, so a load can accept or reject the file after reading only this.
 //!
 //! ```text
 //! prefix   "RDRVCKPT" │ version u32 │ body length u32 │ CRC-32C of the body u32
@@ -29,12 +30,12 @@ pub(crate) struct Header {
     pub(super) layout: Layout,
     pub(crate) log_start_offset: Offset,
     pub(crate) end_offset: Offset,
-    /// Below `end_offset` if a gap precedes an empty last segment.
+    /// The offset after the last batch. It is below `end_offset` if a gap precedes an empty last segment.
     pub(crate) last_batch_end: Option<Offset>,
     pub(crate) live_bytes: u64,
     /// Replay's statistics of the covered part.
     pub(crate) counters: [u64; 8],
-    /// By state code.
+    /// The number of ids in each state, by state code.
     pub(crate) ids: [u64; 8],
     /// Length and CRC of the stored records, by state code.
     pub(super) sections: [(u64, u32); 8],
@@ -77,6 +78,7 @@ impl Header {
             live_bytes: count(body)?,
             ..Self::default()
         };
+
         for counter in &mut header.counters {
             *counter = count(body)?;
         }
@@ -87,6 +89,7 @@ impl Header {
         while !body.is_empty() {
             header.segments.push(CoveredSegment::parse(body)?);
         }
+
         let last = header.segments.last();
         let end = header.end_offset;
         let is_valid = header.layout.is_valid()

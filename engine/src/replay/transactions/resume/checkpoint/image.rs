@@ -1,4 +1,7 @@
-//! An open checkpoint file.
+//! An open index checkpoint, called its *image*, which is queried in place without being loaded.
+//!
+//! A lookup searches the file's hash table for the locations of records in the log. The records of unfinished transactions are
+//! also copied into the file, in one section for each state, in this format:
 //!
 //! ```text
 //! stored record   offset i64 │ size in the log u32 │ id length u32 │ value length u32 │ id │ value
@@ -57,7 +60,7 @@ impl<'a> StoredRecord<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct StoredRecords {
     bytes: Vec<u8>,
-    /// In log order, with their positions in `bytes`.
+    /// The offset and state of each record, and its position in `bytes`, in log order.
     records: Vec<(Offset, TransactionState, usize)>,
 }
 
@@ -75,7 +78,7 @@ pub(crate) struct Image {
     file: Box<dyn StorageFile>,
     /// Mapped without read-ahead by the first lookup; `None` to use positioned reads.
     lookup_mapping: OnceLock<Option<Region>>,
-    /// The same with read-ahead, for work that needs much of the table.
+    /// A second mapping, with read-ahead, for work that needs much of the table.
     scan_mapping: OnceLock<Option<Region>>,
     sections_at: u64,
     table_at: u64,
@@ -133,8 +136,10 @@ impl Image {
         let Some((first, last)) = numbers.clone().min().zip(numbers.max()) else {
             return Ok(StoredRecords::default());
         };
+
         let start = |number: usize| self.header.sections[..number].iter().map(|(len, _)| len).sum::<u64>();
         let bytes = read(&*self.file, self.sections_at + start(first), start(last + 1) - start(first))?;
+
         let mut records = Vec::new();
         for &state in states {
             let [at, end] = [0, 1].map(|next| (start(state as usize + next) - start(first)) as usize);
@@ -189,6 +194,7 @@ impl Image {
     }
 }
 
+/// [`Image::candidates_of_all`], in the form that is compiled for each CPU path.
 struct Search<'a> {
     image: &'a Image,
     ids: &'a [&'a [u8]],
@@ -216,6 +222,7 @@ impl Work for Search<'_> {
                     (0..BLOCK_LEN).step_by(BLOCK).for_each(|line| prefetch_at(mapping, position + line));
                 }
             }
+
             let Some(index) = step.checked_sub(PREFETCHED_BLOCKS) else { continue };
             let visit = |location| found.push((location, index));
             match mapping {

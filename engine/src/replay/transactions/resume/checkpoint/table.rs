@@ -1,12 +1,15 @@
-//! The hash table of a checkpoint.
+//! The hash table of an index checkpoint, which maps an id to the location of its newest record in the log.
 //!
 //! ```text
 //! block   63 × slot u64 │ used slots u32 │ checksum u32
 //! slot    │ tag │ ordinal │ address │ state, 3 bits │
 //! ```
 //!
+//! The *address* is the byte position of the record's batch, and the *ordinal* is its index in that batch. Both take only as many
+//! bits as the log needs, and the *tag* gets the rest. The table stores no ids, so a match must be confirmed in the log.
+//!
 //! An id's SipHash-2-4 selects a block with its low 32 bits, and supplies the tag from its high bits. A full block
-//! overflows into the next. The hash is independent of replay's, so the format does not change when that is tuned.
+//! overflows into the next. The hash is independent of replay's, so the format does not change when replay's is tuned.
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -24,7 +27,7 @@ const FILL: usize = 54;
 const USED_AT: usize = SLOTS * 8 + 3;
 const CHECKSUM_AT: usize = BLOCK_LEN - 4;
 const STATE_BITS: u32 = 3;
-/// With fewer, most lookups would read another id's record first.
+/// The fewest bits of a tag. With fewer, most lookups would read another id's record first.
 const TAG_BITS_MIN: u32 = 6;
 
 pub(super) type Block = [u8; BLOCK_LEN];
@@ -48,7 +51,7 @@ pub(super) struct Probe {
 /// The parameters of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Layout {
-    /// Random, because clients choose the ids.
+    /// The hash key. It is random, so that clients cannot choose ids that collide.
     pub(super) key: [u64; 2],
     pub(super) blocks: u32,
     pub(super) address_bits: u8,
@@ -96,7 +99,7 @@ impl Layout {
         (home..self.blocks).chain(0..home)
     }
 
-    /// Includes the key and the block number, to detect a block of another file or position.
+    /// A block's checksum. It includes the key and the block number, to detect a block from another file or position.
     fn checksum(&self, number: u32, block: &Block) -> [u8; 4] {
         (crc32c(&block[..CHECKSUM_AT]) ^ number ^ self.key[0] as u32).to_be_bytes()
     }
@@ -146,7 +149,7 @@ impl Layout {
             let block = read(number)?;
             let slots = self.slots(number, block.borrow())?;
             let mut alike = self.alike(cpu, block.borrow(), probe.tag);
-            // With no bit left, the index is 64.
+            // Once no bit is left, the index is 64, which is past the slots and ends the loop.
             while let Some(slot) = slots.get(alike.trailing_zeros() as usize) {
                 alike &= alike - 1;
                 let slot = u64::from_be_bytes(*slot);
@@ -158,6 +161,7 @@ impl Layout {
                     });
                 }
             }
+            // Only a full block can have overflowed into the next.
             if slots.len() < SLOTS {
                 break;
             }
@@ -165,8 +169,8 @@ impl Layout {
         Ok(())
     }
 
-    /// A bit for each word of a block whose first four bytes fit a tag. Comparing all words at once is faster than a loop
-    /// that ends at an unpredictable slot.
+    /// A first filter: a bit for each word of a block whose first four bytes match a tag. Comparing all words at once is faster
+    /// than a loop that ends at an unpredictable slot.
     #[inline(always)]
     #[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
     fn alike(&self, cpu: impl Cpu, block: &Block, tag: u64) -> u64 {

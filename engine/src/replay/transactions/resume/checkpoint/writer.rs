@@ -1,4 +1,4 @@
-//! Building a checkpoint file in memory.
+//! Builds an index checkpoint in memory: its header, the copies of unfinished transactions' records, and its hash table.
 
 use super::header::{Header, is_final};
 use super::image::StoredRecord;
@@ -9,6 +9,7 @@ use crate::machine::crc::crc32c;
 pub(crate) struct ImageWriter {
     /// The caller fills in the offsets, counters and segments.
     pub(crate) header: Header,
+    /// The copied records, by state code.
     sections: [Vec<u8>; 8],
     table: Vec<Block>,
 }
@@ -31,10 +32,12 @@ impl ImageWriter {
         }
     }
 
+    /// Returns the bytes of the file.
     pub(crate) fn finish(self) -> Vec<u8> {
         let Self { mut header, sections, mut table } = self;
         header.sections = sections.each_ref().map(|section| (section.len() as u64, crc32c(section)));
         header.layout.seal(&mut table);
+
         let mut file = header.encode();
         sections.into_iter().for_each(|section| file.extend(section));
         file.resize(file.len().next_multiple_of(BLOCK_LEN), 0);

@@ -1,4 +1,7 @@
-//! The format of `redrive-id-offsets`, a file that grows by [updates](crate::checkpoint::Updatable).
+//! The format of `redrive-id-offsets`, the file that maps each id's hash to the offset of its newest record.
+//!
+//! The file grows by [updates](crate::checkpoint::Updatable). Each appends a *run*, which is a tree of the entries for one range of
+//! the log, and a new *linked header* that lists all runs.
 //!
 //! ```text
 //! first header   "RDRVIDOF" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ hash key 2 × u64
@@ -30,7 +33,7 @@ pub(super) const ENTRY_BYTES: usize = 2 * FIELD_BYTES;
 /// An entry can hold the offsets below this.
 pub(super) const OFFSET_LIMIT: Offset = Offset(1 << (8 * FIELD_BYTES));
 
-/// Random, because clients choose the ids.
+/// The key of the ids' hashes. It is random, so that clients cannot choose ids that collide.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HashKey([u64; 2]);
 
@@ -51,7 +54,7 @@ impl HashKey {
     }
 }
 
-/// Sorts by hash, and then in log order.
+/// An id's hash and the offset of its record. Entries sort by hash, and then in log order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
     pub(super) hash: u64,
@@ -65,7 +68,7 @@ impl Entry {
     }
 }
 
-/// A leaf.
+/// A leaf of a run's tree: encoded entries, sorted by hash.
 pub(super) struct Entries(Region);
 
 impl Entries {
@@ -88,6 +91,7 @@ impl Leaf for Entries {
     }
 }
 
+/// The summary by which a tree finds a block: the lowest hash in it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FirstHash(pub(super) u64);
 
@@ -127,17 +131,19 @@ impl Run {
         (Self { entries: entries.len() as u64, root: tree.root }, tree.blocks)
     }
 
+    /// The blocks below the root of the run's tree.
     pub(super) fn blocks(&self) -> Result<Blocks<Entries>, Mismatch> {
         TreeBlock::parse_root(&self.root).ok_or(TRUNCATED)
     }
 }
 
-/// A linked header.
+/// A linked header, which describes the file as of one update.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Header {
     pub(super) log_start_offset: Offset,
     /// The offset after the last covered batch.
     pub(super) end_offset: Offset,
+    /// The identity of the segment with the last covered batch, which ties the file to its log.
     pub(super) anchor: CoveredSegment,
     pub(super) runs: Vec<Run>,
     /// The canonical ids in non-final states, with the offsets of their records.

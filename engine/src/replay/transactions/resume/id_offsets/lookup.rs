@@ -1,4 +1,7 @@
-//! Answers lookups from the id offsets.
+//! Answers lookups from the *id offsets*: the file that maps each id's hash to the offset of its newest record.
+//!
+//! The file has several *runs*, each for one range of the log. A lookup searches them from the newest on, and then reads the record
+//! to confirm its id. If the log has no such record, the file is a mismatch, and the caller replays the log instead.
 
 use std::fmt::{self, Debug};
 
@@ -36,13 +39,14 @@ impl Debug for IdOffsets {
 }
 
 impl IdOffsets {
-    /// Also returns where the load continues.
+    /// Opens the file and checks it against the log. Also returns the point at which the load continues.
     pub(crate) fn open(storage: &dyn Storage, log: &LogListing) -> Result<(Self, Start), Mismatch> {
         let Opened { key, header, source, .. } =
             Opened::new(storage, &log.directory, log.log_start_offset())?;
         let anchor = header.anchor;
         let segment = log.segments.partition_point(|segment| segment.base_offset < anchor.base_offset);
         CoveredSegment::check_all(&[anchor], storage, &log.segments[segment..], UNPACED)?;
+
         let end = Start {
             segment,
             position: anchor.len,
@@ -54,7 +58,7 @@ impl IdOffsets {
         Ok((Self { key, header, runs, source, covered_bytes, damage: Damage::default() }, end))
     }
 
-    /// Removes the file after a mismatch, which its writer would not notice and every later load would meet again.
+    /// Removes the file after a mismatch. Its writer would not notice the mismatch, and every later load would meet it again.
     pub(in crate::replay) fn discard(records: &LogRecords) {
         let _ = Checkpoint::IdOffsets.discard(&*records.storage, &records.snapshot.directory);
     }
@@ -104,6 +108,7 @@ impl IdOffsets {
         Ok(entries)
     }
 
+    /// Searches one run's tree for a hash.
     fn find(&self, mut blocks: &Blocks<Entries>, hash: u64) -> Result<Option<Offset>, Mismatch> {
         loop {
             let starting_up_to = blocks.partition_point(|block| block.summary().0 <= hash);
@@ -132,6 +137,7 @@ fn entry_at(
     let number = segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1);
     let number = number.ok_or(NO_RECORD)?;
     let position = position_of(offset, &segments[number])?;
+
     let mut found = None;
     records.read_batch(cursor, records.addresses.start(number) + position, |record, _, share| {
         if record.offset == offset {

@@ -1,8 +1,8 @@
-//! Extends the id offsets of an open log.
+//! Extends the *id offsets* of an open log: the file that maps each id's hash to the offset of its newest record.
 //!
-//! Each step reads the records after the file's end into a new run. The newest runs are merged once they are much larger than the
-//! one before them, so there are logarithmically many. Merged runs stay in the file until it is mostly dead, and is then
-//! replaced by one with a single run.
+//! Each *step* reads the records after the file's end, and appends their entries as a new sorted *run*. The newest runs are merged
+//! once they are much larger than the run before them, so there are logarithmically many. The old copies of merged runs stay in the
+//! file as dead bytes. Once it is mostly dead, it is replaced by a file with a single run.
 
 use std::ops::ControlFlow;
 
@@ -29,14 +29,14 @@ const MERGE_FACTOR: Threshold<u64> = Threshold::new(7, &[1, 2]);
 /// A file is not replaced for fewer dead bytes.
 const DEAD_BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[0, 2000]);
 
-/// The state of a log's file, of which this is the only writer.
+/// The only writer of a log's file, with the file's current state.
 #[derive(Debug)]
 pub(crate) struct IdOffsetsWriter {
     key: HashKey,
     header: Header,
     /// A version of the log that has all covered records.
     version: LogVersion,
-    /// `None` before the first step.
+    /// The file on disk, and the anchor that ties it to the log. It is `None` until a file is opened or written.
     stored: Option<(Updatable, Anchor)>,
 }
 
@@ -75,7 +75,7 @@ impl IdOffsetsWriter {
         self.stored.as_ref().map(|(_, anchor)| anchor)
     }
 
-    /// It counts the ids that were deleted too. Only a new file drops those.
+    /// The entries in the oldest run, as a lower bound for the ids in the file. It includes deleted ids: only a new file drops those.
     pub(crate) fn oldest_run_entries(&self) -> u64 {
         self.header.runs.first().map_or(0, |run| run.entries)
     }
@@ -90,26 +90,29 @@ impl IdOffsetsWriter {
         log.change_since(&self.version, self.header.end_offset).keeps_state()
     }
 
-    /// Covers some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
+    /// Extends the file by some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
     ///
-    /// Returns `None` if the log has changed concurrently, or it or the file is damaged. The caller then starts with another writer.
+    /// Returns the writer for the next step. Returns `None` if the log changed concurrently, or if the log or the file is damaged.
+    /// The caller must then open a new writer.
     pub(crate) fn step(mut self, log: &Log, until: Offset, pace: Pacer<'_>) -> Result<Option<Self>, Error> {
         let from = self.header.end_offset;
         let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT), pace)?;
         let Some(entries) = entries else { return Ok(None) };
         if entries.is_empty() {
-            // It may have passed empty batches, but the end must stay that of the anchor.
+            // The read may have passed empty batches. Undo that, because the end must stay that of the anchor.
             self.header.end_offset = from;
             return Ok(Some(self));
         }
+
         let anchor = Anchor::new(log, self.header.end_offset, self.anchor(), pace)?;
-        // Checked after the anchor was read, which could otherwise be of other records at the same offsets.
+        // Check the log only after reading the anchor. A truncation in between could have put other records at its offsets.
         let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
         self.header.anchor = anchor.covered;
         Ok(self.write(log, entries, pace)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
     }
 
-    /// Reads whole batches from the end on, and advances the header past them. `None` if one is damaged or of an old format.
+    /// Reads whole batches from the file's end offset on, and advances the header past them. Returns `None` if a batch is damaged or
+    /// of an old format.
     fn read_entries(
         &mut self,
         view: &LogView,
@@ -123,6 +126,7 @@ impl IdOffsetsWriter {
         let mut paced_bytes = 0;
         let mut is_intact = true;
         let mut is_done = false;
+
         for segment in &view.pinned_segments()[view.segment_number(from)..] {
             segment.visit_from(from, |found| {
                 is_done = found.frame.last_offset() >= until
@@ -145,6 +149,7 @@ impl IdOffsetsWriter {
         Ok(is_intact.then_some(entries))
     }
 
+    /// Adds an entry for each record of a batch, and updates the header's end and its unfinished ids.
     fn add_batch(
         &mut self,
         frame: &Frame<'_>,
@@ -154,10 +159,11 @@ impl IdOffsetsWriter {
     ) -> Option<()> {
         let Header { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
         let Frame::Batch(batch) = frame else { return None };
-        // Only the batch with the log start offset may begin earlier. A replay applies all of that one too.
+        // Only the batch that contains the log start offset may begin before the end. A replay applies that whole batch too.
         if batch.base_offset() < *end_offset && *end_offset > *log_start_offset {
             return None;
         }
+
         *end_offset = batch.last_offset().next();
         for record in batch.verify().ok()?.records(decompressor, limits).ok()? {
             let record = record.ok()?;
@@ -174,7 +180,8 @@ impl IdOffsetsWriter {
         Some(())
     }
 
-    /// Stores the header with a run of `entries`, into which it merges the runs that are due. `None` if the file is gone or damaged.
+    /// Writes a run of `entries` and the new header. Runs that are due for a merge become part of the new run. Returns `None` if the
+    /// file is gone or damaged.
     fn write(
         &mut self,
         log: &Log,
@@ -208,6 +215,7 @@ impl IdOffsetsWriter {
             keep_newest(&mut entries);
             tracing::debug!(partition = %log.topic_partition(), kept, "merged runs of the id offsets");
         }
+
         if kept == 0 {
             return self.replace(log, &entries, pace).map(Some);
         }
