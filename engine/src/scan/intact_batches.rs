@@ -7,6 +7,11 @@ use crate::error::Error;
 use crate::io::storage::read_full_at;
 use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
 
+/// Positions in a batch header.
+const LENGTH_AT: usize = 8;
+const CRC_AT: usize = 17;
+const LAST_OFFSET_DELTA_AT: usize = 23;
+
 /// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.
 pub(crate) struct Inspection {
     /// The bytes that may still be checksummed.
@@ -55,14 +60,14 @@ impl Inspection {
         position: u64,
     ) -> Result<Option<Whole>, Error> {
         let io = |source| Error::Io { operation: "read", path: reader.path().to_path_buf(), source };
-        let mut prefix = [0; 27];
+        let mut prefix = [0; LAST_OFFSET_DELTA_AT + 4];
         let read = read_full_at(reader.file(), position, &mut prefix).map_err(io)?;
         let Some(left) = reader.len().checked_sub(position).filter(|_| read == prefix.len()) else {
             return Ok(None);
         };
 
         let int = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
-        let size = LOG_OVERHEAD as u64 + int(8).max(0) as u64;
+        let size = LOG_OVERHEAD as u64 + int(LENGTH_AT).max(0) as u64;
         if size < HEADER_LEN as u64 || size > left || !self.spend(size) {
             return Ok(None);
         }
@@ -70,8 +75,8 @@ impl Inspection {
         let crc_start = position + crate::batch::CRC_START as u64;
         let computed = crc_of_range(reader.file(), crc_start, position + size).map_err(io)?;
         let base = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
-        let crc = int(17).cast_unsigned();
-        let delta = int(23);
+        let crc = int(CRC_AT).cast_unsigned();
+        let delta = int(LAST_OFFSET_DELTA_AT);
         Ok((computed == crc).then_some(Whole { last_offset: base.wrapping_add(i64::from(delta)) }))
     }
 }

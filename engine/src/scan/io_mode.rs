@@ -166,7 +166,7 @@ mod tests {
             .args([
                 "--include-ignored",
                 "--exact",
-                "replay::scan::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position",
+                "scan::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position",
             ])
             .env(CHILD, "1")
             .output()

@@ -316,31 +316,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let begun = Instant::now();
         let PartitionContext { snapshot, context, .. } = self.partition;
         let segment_ends = self.chunks.segment_ends(snapshot);
-        let result = self.join_segments().and_then(|slow_path| {
-            let end = slow_path.scan.tracker.expected;
-            let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
-            let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(slow_path) };
-            let reason = Reason::EndsBelowStart { end, start };
-            let path = last.path.clone();
-            let offset = end;
-            let position = last.len;
-            if context.rules.lenient {
-                // Ignore the checkpoint and read the log again.
-                drop(slow_path);
-                let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
-                let skipped = SkippedRange { path, offset, position, reason: reason.to_string() };
-                slow_path.scan.stats.skipped.places.push(skipped);
-                return Ok(slow_path);
-            }
-            Err(Error::Corrupt(Box::new(Corruption {
-                path,
-                offset,
-                position,
-                reason,
-                transactional_id: None,
-                broker: BrokerView::DropsLog,
-            })))
-        });
+        let result = self.join_segments().and_then(|slow_path| self.check_log_start(slow_path));
 
         let result = result.map(|SlowPath { builder, scan, log_start, .. }| (builder, scan, log_start));
         // Skipped and unread bytes count as progress too.
@@ -360,6 +336,35 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             ..Phases::default()
         };
         Ok(Finished { built, stats, last_batch_end: scan.tracker.end, segment_ends })
+    }
+
+    /// Refuses a log that ends below its checkpointed start offset. A lenient load ignores that checkpoint instead.
+    fn check_log_start<'s>(&'s self, slow_path: SlowPath<'s, B>) -> Result<SlowPath<'s, B>, Error> {
+        let PartitionContext { snapshot, context, .. } = self.partition;
+        let end = slow_path.scan.tracker.expected;
+        let start_above_end = snapshot.log_start_checkpoint.filter(|start| *start > end);
+        let (Some(start), Some(last)) = (start_above_end, snapshot.segments.last()) else { return Ok(slow_path) };
+
+        let reason = Reason::EndsBelowStart { end, start };
+        let path = last.path.clone();
+        let offset = end;
+        let position = last.len;
+        if context.rules.lenient {
+            // The first scan ignored the records below the start offset, so read the log again.
+            drop(slow_path);
+            let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
+            let skipped = SkippedRange { path, offset, position, reason: reason.to_string() };
+            slow_path.scan.stats.skipped.places.push(skipped);
+            return Ok(slow_path);
+        }
+        Err(Error::Corrupt(Box::new(Corruption {
+            path,
+            offset,
+            position,
+            reason,
+            transactional_id: None,
+            broker: BrokerView::DropsLog,
+        })))
     }
 
     /// Joins the segments in order, and switches to the slow path at the first problem.

@@ -65,36 +65,10 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         let segment = &self.snapshot.segments[index];
         let segment_context =
             SegmentContext::new(self.snapshot, self.partition.addresses, index, self.log_start);
-        let access = if self.context.io == IoUsed::Mmap {
-            // Keys of this segment may be compared with later.
-            self.partition.mappings.open(index)?;
-            Access::Mapped
-        } else {
-            Access::Positioned { buffer_bytes: self.context.chunk_bytes }
-        };
-        let mut reader = SegmentReader::open(
-            self.context.storage,
-            &segment.path,
-            segment.base_offset,
-            segment.len,
-            access,
-        )?;
-        // Further on in the segment its batches have been checked.
-        if from == 0 && segment.base_offset < self.scan.tracker.expected {
-            let reason =
-                Reason::OffsetGoesBack { expected: self.scan.tracker.expected, found: segment.base_offset };
-            let problem = Problem {
-                fault: reason.into(),
-                offset: segment.base_offset,
-                position: 0,
-                size: None,
-                record_name: None,
-            };
-            if !self.context.rules.lenient {
-                return Err(self.refusal(&reader, index, problem));
-            }
-            self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
-            self.scan.distrust_last_offset(segment.base_offset);
+        let mut reader = self.open_segment(index)?;
+        // A scan that starts inside the segment has already checked its base offset.
+        if from == 0 {
+            self.check_base_offset(&reader, index)?;
         }
         self.scan.tracker.expected = self.scan.tracker.expected.max(segment.base_offset);
         reader.skip_to(from);
@@ -166,6 +140,41 @@ impl<B: MapBuilder> SlowPath<'_, B> {
 
         self.scan.stats.bytes += reader.position();
         reader.check_not_shrunk()
+    }
+
+    fn open_segment(&self, index: usize) -> Result<SegmentReader, Error> {
+        let segment = &self.snapshot.segments[index];
+        let access = if self.context.io == IoUsed::Mmap {
+            // Keep the segment mapped, because the index may later compare keys with its records.
+            self.partition.mappings.open(index)?;
+            Access::Mapped
+        } else {
+            Access::Positioned { buffer_bytes: self.context.chunk_bytes }
+        };
+        SegmentReader::open(self.context.storage, &segment.path, segment.base_offset, segment.len, access)
+    }
+
+    /// Refuses a segment that begins below the end of the previous one. A lenient load records the problem instead.
+    fn check_base_offset(&mut self, reader: &SegmentReader, index: usize) -> Result<(), Error> {
+        let segment = &self.snapshot.segments[index];
+        let expected = self.scan.tracker.expected;
+        if segment.base_offset >= expected {
+            return Ok(());
+        }
+
+        let problem = Problem {
+            fault: Reason::OffsetGoesBack { expected, found: segment.base_offset }.into(),
+            offset: segment.base_offset,
+            position: 0,
+            size: None,
+            record_name: None,
+        };
+        if !self.context.rules.lenient {
+            return Err(self.refusal(reader, index, problem));
+        }
+        self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
+        self.scan.distrust_last_offset(segment.base_offset);
+        Ok(())
     }
 
     /// Scans a message of format 0 or 1.

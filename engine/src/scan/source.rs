@@ -1,6 +1,7 @@
 //! Supplies the bytes of a segment to a scan, in any of the three I/O modes: mapped, direct or positioned reads.
 
 use std::io::ErrorKind;
+use std::ops::Range;
 
 use super::buffer::ReadBuffer;
 use super::context::Context;
@@ -11,6 +12,7 @@ use super::scan::{Candidates, Scan, SegmentContext, Stop, WINDOW_LEAD, Window};
 use crate::batch::{FramePrefix, HEADER_LEN};
 use crate::error::Error;
 use crate::io::Region;
+use crate::machine::cpu::BLOCK;
 use crate::log::{LogListing, SegmentInfo};
 use crate::segment::SegmentReader;
 
@@ -134,6 +136,12 @@ impl<'a> Source<'a> {
                 });
             return scanned.map(|(end, stop)| (Bytes::Direct, end, stop));
         }
+        self.scan_positioned(segment, scan, buffer, from..until, step)
+        }
+
+        /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step` is the nominal size of that range.
+        fn scan_positioned<C: Candidates>(&self, segment: &SegmentContext<'_>, scan: &mut Scan<'_, C>, buffer: &mut ReadBuffer, positions: Range<u64>, step: u64) -> Result<(Bytes, u64, Stop), Error> {
+        let Range { start: from, end: until } = positions;
         let mut end = from;
         let piece_bytes = if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES };
         // Where the buffer must reach to hold the next batch, if that is known.
@@ -147,7 +155,7 @@ impl<'a> Source<'a> {
                 .max(end);
 
             // The kernel copies faster from the start of a cache line, so round down to one.
-            let start = end.saturating_sub(WINDOW_LEAD as u64) & !63;
+            let start = end.saturating_sub(WINDOW_LEAD as u64) & !(BLOCK as u64 - 1);
             buffer.begin(start);
             let window = buffer.fill_window(self.reader.file(), (filled - start) as usize);
             let window = window.map_err(Error::io("read", &self.segment.path))?;
