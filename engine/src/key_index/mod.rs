@@ -17,4 +17,4 @@ pub(crate) use growing::{Access, Growable, Growing};
 pub(crate) use sort::radix_sort;
 pub(crate) use stored::StoredTable;
 pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Probe, Shape, Table, Words};
-pub(crate) use upsert::{Entries, Upsert};
+pub(crate) use upsert::{Entries, Insertion, Upsert};

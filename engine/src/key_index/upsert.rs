@@ -19,6 +19,23 @@ const AHEAD: usize = 32;
 /// The candidates in a run. The number of entries, which all threads share, is updated once per run.
 const RUN: usize = 256;
 
+/// The result of filling a vacant slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Insertion {
+    /// Another thread took the slot first.
+    LostRace,
+    Inserted,
+    /// Nothing was changed, because the arena must grow before it can take a copy of the key.
+    ArenaFull,
+}
+
+impl Insertion {
+    #[inline(always)]
+    pub(crate) fn of_claim(is_claimed: bool) -> Self {
+        if is_claimed { Self::Inserted } else { Self::LostRace }
+    }
+}
+
 /// How the records of one kind of log compare their keys, and which of two is newer.
 pub(crate) trait Entries {
     /// A record that may be the newest of its key.
@@ -46,14 +63,14 @@ pub(crate) trait Entries {
     /// Whether the slot has the candidate's key.
     fn is_key(&mut self, cpu: impl Cpu, candidate: &Self::Candidate, slot: Found) -> bool;
 
-    /// Fills a vacant slot by passing its content to `claim`. False if another thread took it, and `None` if the arena must grow.
+    /// Fills a vacant slot by passing its content to `claim`, which returns whether the slot was still empty.
     fn insert(
         &mut self,
         cpu: impl Cpu,
         candidate: &Self::Candidate,
         slot: Found,
         claim: impl FnOnce(u64) -> bool,
-    ) -> Option<bool>;
+    ) -> Insertion;
 
     /// Keeps the newer of a candidate and the record in its key's slot. `None` if the arena must grow.
     fn update(&mut self, words: &mut impl Words, candidate: &Self::Candidate, slot: Found) -> Option<()>;
@@ -146,7 +163,7 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
                     matches.items[matched % RUN] = (candidate, slot);
                     matched += 1;
                 }
-                Probe::Vacant(slot) if self.insert(cpu, slot, candidate) == Some(true) => {}
+                Probe::Vacant(slot) if self.insert(cpu, slot, candidate) == Insertion::Inserted => {}
                 _ => {
                     cold_path();
                     left.push(candidate);
@@ -192,9 +209,8 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
         self.entries.prefetch(line);
     }
 
-    /// False if another thread took the slot, and `None` if the arena must grow.
     #[inline(always)]
-    fn insert(&mut self, cpu: impl Cpu, slot: Found, candidate: &E::Candidate) -> Option<bool> {
+    fn insert(&mut self, cpu: impl Cpu, slot: Found, candidate: &E::Candidate) -> Insertion {
         let Self { shape, words, entries, .. } = self;
         entries.insert(
             cpu,
@@ -219,8 +235,11 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
                 |slot| entries.is_key(cpu, candidate, slot),
             ) {
                 Probe::Found(slot) => self.entries.update(&mut self.words, candidate, slot)?,
-                Probe::Vacant(slot) if self.insert(cpu, slot, candidate)? => self.words.count(1),
-                Probe::Vacant(_) => continue,
+                Probe::Vacant(slot) => match self.insert(cpu, slot, candidate) {
+                    Insertion::Inserted => self.words.count(1),
+                    Insertion::LostRace => continue,
+                    Insertion::ArenaFull => return None,
+                },
                 Probe::Full => return None,
             }
             candidates.pop();

@@ -14,6 +14,7 @@ use super::log_kind::{LogKind, Summary};
 use super::observer::{Observer, Progress};
 use super::plan::Plan;
 use super::scheduler::{Published, Scheduler};
+use super::settings::LiveBytesCount;
 use super::transactions::batches::sizes::BatchSizes;
 use super::transactions::loaded::replayed_partition::Identity;
 use crate::cold::ColdSort;
@@ -87,7 +88,8 @@ fn execute_on<K: LogKind>(
     let settings = plan.settings;
     let bytes_total = plan.bytes();
     let budget = &Budget::new(settings.memory_budget);
-    let keeps_sizes = settings.counts_live_bytes == Some(true) && BatchSizes::fit(bytes_total, budget);
+    let keeps_sizes =
+        settings.live_bytes == LiveBytesCount::DuringLoad && BatchSizes::fit(bytes_total, budget);
     let context = Context {
         storage: &*settings.storage,
         io: plan.io,
@@ -165,7 +167,6 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         // The channel closes when the last worker is done.
         let (sender, receiver) = channel::unbounded();
         let load = move || {
-
             // Each thread must run exactly one scheduler loop. A thread that helps to grow a table runs the pool's pending
             // tasks, and must not find a loop among them. So the loops are broadcast, which rules out stealing, and the
             // barrier holds them back until every thread has started its own.

@@ -14,7 +14,7 @@ use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
 use super::plan::Plan;
 use super::report::Report;
-use super::settings::{Order, Settings};
+use super::settings::{LiveBytesCount, Order, Settings};
 use super::transactions::loaded::kind::{TransactionLog, count_live_bytes};
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::batch::Limits;
@@ -250,7 +250,7 @@ impl Replay {
     /// - there are more than eight batches for each id;
     /// - a live batch is compressed or very large, or has several records.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
-        self.settings.counts_live_bytes = Some(counts);
+        self.settings.live_bytes = if counts { LiveBytesCount::DuringLoad } else { LiveBytesCount::Never };
         self
     }
 
@@ -296,12 +296,13 @@ impl Replay {
     /// [`Error::Config`], [`Error::Cancelled`], and the errors of [`open`](Self::open). A refused
     /// partition does not fail the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
-        let Settings { counts_states, counts_live_bytes, .. } = self.settings;
-        let kind = TransactionLog { counts_states, counts_live_bytes_on_use: counts_live_bytes.is_none() };
+        let Settings { counts_states, live_bytes, .. } = self.settings;
+        let counts_live_bytes_on_use = live_bytes == LiveBytesCount::OnFirstUse;
+        let kind = TransactionLog { counts_states, counts_live_bytes_on_use };
         let callbacks = Callbacks {
             observer,
             announce: |observer, outcome| observer.partition(outcome),
-            revisit: if counts_live_bytes == Some(true) { Some(count_live_bytes) } else { None },
+            revisit: if live_bytes == LiveBytesCount::DuringLoad { Some(count_live_bytes) } else { None },
         };
         self.load(&kind, callbacks, cancel).map(Report::into_loaded)
     }

@@ -31,6 +31,14 @@ pub enum Order {
     AsGiven,
 }
 
+/// When a partition's live bytes are counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LiveBytesCount {
+    OnFirstUse,
+    DuringLoad,
+    Never,
+}
+
 /// The options of one load. Most fields are documented on the `Replay` method that sets them.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
@@ -52,8 +60,7 @@ pub(super) struct Settings {
     pub(super) is_own: bool,
     pub(super) limits: Limits,
     pub(super) chunk_bytes: usize,
-    /// `None` to count on first use.
-    pub(super) counts_live_bytes: Option<bool>,
+    pub(super) live_bytes: LiveBytesCount,
     pub(super) counts_states: bool,
     pub(super) progress_interval: Duration,
     pub(super) checkpoints: Checkpoints,
@@ -86,7 +93,7 @@ impl Settings {
             is_own: false,
             limits: Limits::default(),
             chunk_bytes: CHUNK_BYTES,
-            counts_live_bytes: None,
+            live_bytes: LiveBytesCount::OnFirstUse,
             counts_states: true,
             progress_interval: Duration::from_millis(100),
             checkpoints: Checkpoints::Off,

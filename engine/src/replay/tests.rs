@@ -87,6 +87,7 @@ fn the_newest_record_of_an_id_counts() {
     );
     segment(&storage, 0, 5, &[batch(7, &[("b", None), ("d", Some(PrepareAbort))])]);
     segment(&storage, 1, 0, &[batch(0, &[("e", Some(CompleteCommit))])]);
+
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         let loaded = load(&storage, io);
         assert!(loaded.is_complete());
@@ -97,6 +98,7 @@ fn the_newest_record_of_an_id_counts() {
         assert_eq!(state("b"), None);
         assert_eq!(state("c"), Some((Ongoing, 2)));
         assert_eq!(state("e"), Some((CompleteCommit, 0)));
+
         let pending: Vec<_> =
             loaded.pending_completion().map(|entry| entry.expect("still there").id().into_owned()).collect();
         assert_eq!(pending, ["a", "d"]);
@@ -451,6 +453,7 @@ fn check_many_records(records: i64, id_of: impl Fn(i64) -> i64) -> u64 {
         });
         segment(&storage, 0, base, &batches.collect::<Vec<_>>());
     }
+
     let modes = [IoChoice::Pread, IoChoice::Mmap]
         .map(|io| [Identity::Hash, Identity::Exact].map(|identity| (io, identity)));
     let mut peak = 0;

@@ -15,6 +15,8 @@ use crate::types::Offset;
 
 /// Maximum ratio of the estimated to the current number of keys.
 const GROWTH_MAX: usize = 8;
+/// With more log bytes than this for each key, a key has several records.
+const BYTES_PER_UPDATED_KEY: u64 = 512;
 
 /// The part of a log that is to be scanned: from `start` to the listed end.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +64,7 @@ impl<'a> PartitionContext<'a> {
         let walked = self.walked.load(Ordering::Relaxed);
         // If there are several records per key, doubling the table costs little next to the scan, and an estimate is usually
         // too high.
-        if walked / 512 > keys as u64 {
+        if walked / BYTES_PER_UPDATED_KEY > keys as u64 {
             return 0;
         }
 

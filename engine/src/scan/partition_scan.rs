@@ -9,6 +9,7 @@
 //!
 //! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
 
+use std::ops::Range;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ use super::partition_context::{LogRange, PartitionContext, is_below};
 use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
-use super::source::{Source, Worker};
+use super::source::{Bytes, Source, Worker};
 use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::machine::sync::RwLock;
@@ -219,12 +220,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 return Err(Error::Cancelled);
             }
             if context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
-                *ahead = self.chunks.take();
-                match ahead.map(|next| &snapshot.segments[next.segment]) {
-                    Some(next) if next.len > 0 => worker.direct.queue(context.storage, next),
-                    _ if !self.chunks.has_unclaimed() => queue_next(&mut worker.direct),
-                    _ => {}
-                }
+                *ahead = self.claim_ahead(&mut worker.direct, queue_next);
             }
 
             let begun = Instant::now();
@@ -268,21 +264,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             drop(queue);
 
             // Apply the records without the lock, concurrently with other chunks.
-            let begun = Instant::now();
-            if let Some(builder) = &*self.builder.read() {
-                let scanned = Scanned {
-                    window: window.bytes(&worker.buffer, &worker.direct),
-                    addresses: segment_context.address + from..segment_context.address + end,
-                    is_alone: self.workers.load(Ordering::Acquire) == 1,
-                };
-                trace_span!(target: "redrive::replay::scan", "apply")
-                    .in_scope(|| builder.apply(&self.partition, &mut worker.scan.found, scanned))?;
-            }
-            add_nanos(&self.index_nanos, begun);
-
-            let walked = self.partition.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
-            self.partition.key_counts.lock().push((walked, self.keys()));
-            context.totals.add(end - from, worker.scan.stats.records);
+            self.apply(worker, &window, segment_context.address + from..segment_context.address + end)?;
             if stop == Stop::Problem {
                 return Ok(());
             }
@@ -290,6 +272,45 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         }
 
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
+    }
+
+    /// Claims the worker's next chunk and queues its reads. If this partition has none left, `queue_next` queues the reads of
+    /// the next partition.
+    fn claim_ahead(&self, direct: &mut Direct, queue_next: &mut dyn FnMut(&mut Direct)) -> Option<Chunk> {
+        let PartitionContext { snapshot, context, .. } = self.partition;
+        let ahead = self.chunks.take();
+        match ahead.map(|next| &snapshot.segments[next.segment]) {
+            Some(next) if next.len > 0 => direct.queue(context.storage, next),
+            _ if !self.chunks.has_unclaimed() => queue_next(direct),
+            _ => {}
+        }
+        ahead
+    }
+
+    /// Applies the candidates that a worker has found at some addresses, and counts those bytes as progress.
+    fn apply(
+        &self,
+        worker: &mut Worker<'_, B::Candidates>,
+        window: &Bytes,
+        addresses: Range<u64>,
+    ) -> Result<(), Error> {
+        let bytes = addresses.end - addresses.start;
+        let begun = Instant::now();
+        if let Some(builder) = &*self.builder.read() {
+            let scanned = Scanned {
+                window: window.bytes(&worker.buffer, &worker.direct),
+                addresses,
+                is_alone: self.workers.load(Ordering::Acquire) == 1,
+            };
+            trace_span!(target: "redrive::replay::scan", "apply")
+                .in_scope(|| builder.apply(&self.partition, &mut worker.scan.found, scanned))?;
+        }
+        add_nanos(&self.index_nanos, begun);
+
+        let walked = self.partition.walked.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.partition.key_counts.lock().push((walked, self.keys()));
+        self.partition.context.totals.add(bytes, worker.scan.stats.records);
+        Ok(())
     }
 
     /// Completes the scan, and returns what `publish` makes of the result. Call it once, after all chunks are done. The map
@@ -343,7 +364,9 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let PartitionContext { snapshot, context, .. } = self.partition;
         let end = slow_path.scan.tracker.expected;
         let start_above_end = snapshot.log_start_checkpoint.filter(|start| *start > end);
-        let (Some(start), Some(last)) = (start_above_end, snapshot.segments.last()) else { return Ok(slow_path) };
+        let (Some(start), Some(last)) = (start_above_end, snapshot.segments.last()) else {
+            return Ok(slow_path);
+        };
 
         let reason = Reason::EndsBelowStart { end, start };
         let path = last.path.clone();

@@ -12,8 +12,8 @@ use super::scan::{Candidates, Scan, SegmentContext, Stop, WINDOW_LEAD, Window};
 use crate::batch::{FramePrefix, HEADER_LEN};
 use crate::error::Error;
 use crate::io::Region;
-use crate::machine::cpu::BLOCK;
 use crate::log::{LogListing, SegmentInfo};
+use crate::machine::cpu::BLOCK;
 use crate::segment::SegmentReader;
 
 /// The size of a positioned read, if a chunk can be read in pieces. The buffer then stays in the L2 cache.
@@ -137,10 +137,17 @@ impl<'a> Source<'a> {
             return scanned.map(|(end, stop)| (Bytes::Direct, end, stop));
         }
         self.scan_positioned(segment, scan, buffer, from..until, step)
-        }
+    }
 
-        /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step` is the nominal size of that range.
-        fn scan_positioned<C: Candidates>(&self, segment: &SegmentContext<'_>, scan: &mut Scan<'_, C>, buffer: &mut ReadBuffer, positions: Range<u64>, step: u64) -> Result<(Bytes, u64, Stop), Error> {
+    /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step` is the nominal size of that range.
+    fn scan_positioned<C: Candidates>(
+        &self,
+        segment: &SegmentContext<'_>,
+        scan: &mut Scan<'_, C>,
+        buffer: &mut ReadBuffer,
+        positions: Range<u64>,
+        step: u64,
+    ) -> Result<(Bytes, u64, Stop), Error> {
         let Range { start: from, end: until } = positions;
         let mut end = from;
         let piece_bytes = if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES };

@@ -12,7 +12,7 @@ use super::location::Location;
 use super::segments::Segments;
 use crate::batch::known_key;
 use crate::error::Error;
-use crate::key_index::{Entries, Found, ID_BYTES_MAX, Words, Writer, has_id};
+use crate::key_index::{Entries, Found, ID_BYTES_MAX, Insertion, Words, Writer, has_id};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::WORDS;
 use crate::machine::mapping::Pattern;
@@ -105,17 +105,19 @@ impl<'a> Entries for KeyEntries<'a> {
         candidate: &Candidate,
         slot: Found,
         claim: impl FnOnce(u64) -> bool,
-    ) -> Option<bool> {
+    ) -> Insertion {
         let location = candidate.location;
-        let note = if location.is_packed() && self.arena.is_some() { self.make_note(candidate)? } else { 0 };
+        let needs_note = location.is_packed() && self.arena.is_some();
+        let note = if needs_note { self.make_note(candidate) } else { Some(0) };
+        let Some(note) = note else { return Insertion::ArenaFull };
         if !claim(location.0) {
-            return Some(false);
+            return Insertion::LostRace;
         }
         if note != 0 {
             self.notes[slot.at].store(note, Ordering::Release);
         }
         self.applied.tombstones += isize::from(location.is_tombstone());
-        Some(true)
+        Insertion::Inserted
     }
 
     #[inline(always)]

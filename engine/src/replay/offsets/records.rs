@@ -184,8 +184,10 @@ impl Candidates for OffsetCandidates {
     ) -> Result<(), BatchFailure> {
         let frame = batch.frame();
         let found = &scan.found;
-        let before =
-            (found.updates.len(), found.group_updates.len(), found.events.len(), found.group_records);
+        let updates_before = found.updates.len();
+        let group_updates_before = found.group_updates.len();
+        let events_before = found.events.len();
+        let group_records_before = found.group_records;
 
         let read = scan.each_record(batch, segment, position, |scan, record| {
             if !frame.is_control() {
@@ -205,12 +207,12 @@ impl Candidates for OffsetCandidates {
         let found = &mut scan.found;
         match read {
             Ok(()) if frame.is_control() => scan.stats.control_batches += 1,
-            Ok(()) => found.end_batch(frame, before.0),
+            Ok(()) => found.end_batch(frame, updates_before),
             Err(_) => {
-                found.updates.truncate(before.0);
-                found.group_updates.truncate(before.1);
-                found.events.truncate(before.2);
-                found.group_records = before.3;
+                found.updates.truncate(updates_before);
+                found.group_updates.truncate(group_updates_before);
+                found.events.truncate(events_before);
+                found.group_records = group_records_before;
             }
         }
         read

@@ -23,6 +23,9 @@ use crate::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
+/// After a checkpoint, the first `SHORT_TAIL_BYTES` get capacity for one id per `BYTES_PER_TAIL_ID`, about one batch.
+const SHORT_TAIL_BYTES: u64 = 4 << 20;
+const BYTES_PER_TAIL_ID: u64 = 192;
 /// An index gets optional notes only after this many candidates. Fewer do not pay for changing the form.
 const NOTES_FROM: usize = 1 << 10;
 /// The limits of an index with optional copies of ids. Larger ones would miss the cache and the TLB as the log does.
@@ -240,6 +243,6 @@ fn form_with_notes(context: &Context<'_>) -> Form {
 fn initial_capacity(snapshot: &LogListing, start: &Start) -> usize {
     let bytes = start.remaining(snapshot);
     // Give a short tail enough capacity at once, because the system calls of growing would cost more than its scan.
-    let short = if start.is_resumed() { bytes.min(4 << 20) / 192 } else { 0 };
+    let short = if start.is_resumed() { bytes.min(SHORT_TAIL_BYTES) / BYTES_PER_TAIL_ID } else { 0 };
     usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)
 }

@@ -7,7 +7,7 @@ use super::candidate::Candidate;
 use super::entry::Newest;
 use super::identity::Identity;
 use super::side::Side;
-use crate::key_index::{Entries, Found, Words};
+use crate::key_index::{Entries, Found, Insertion, Words};
 use crate::machine::cpu::Cpu;
 
 /// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A decrease wraps below zero.
@@ -56,11 +56,11 @@ impl<I: Identity> Entries for IdEntries<'_, I> {
         candidate: &Candidate,
         slot: Found,
         claim: impl FnOnce(u64) -> bool,
-    ) -> Option<bool> {
-        let is_inserted = self.identity.insert(cpu, candidate, slot, || claim(candidate.newest.0))?;
+    ) -> Insertion {
+        let insertion = self.identity.insert(cpu, candidate, slot, || claim(candidate.newest.0));
         let count = &mut self.changes[candidate.newest.code()];
-        *count = count.wrapping_add(is_inserted.into());
-        Some(is_inserted)
+        *count = count.wrapping_add(usize::from(insertion == Insertion::Inserted));
+        insertion
     }
 
     #[inline(always)]

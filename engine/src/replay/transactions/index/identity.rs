@@ -14,8 +14,8 @@ use super::entry::Newest;
 use super::side::Side;
 use crate::batch::{HEADER_LEN, first_key_position};
 use crate::hash::IdHasher;
-use crate::key_index::Found;
 use crate::key_index::arena::{self, Writer};
+use crate::key_index::{Found, Insertion};
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::{prefetch, prefetch_at};
@@ -56,10 +56,10 @@ pub(super) trait Identity {
     /// Whether the slot has the candidate's id.
     fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool;
 
-    /// Fills a vacant slot with `claim`, and returns whether that succeeded. `None` if the arena must grow.
+    /// Fills a vacant slot with `claim`, which returns whether the slot was still empty.
     #[inline(always)]
-    fn insert(&mut self, _: impl Cpu, _: &Candidate, _: Found, claim: impl FnOnce() -> bool) -> Option<bool> {
-        Some(claim())
+    fn insert(&mut self, _: impl Cpu, _: &Candidate, _: Found, claim: impl FnOnce() -> bool) -> Insertion {
+        Insertion::of_claim(claim())
     }
 }
 
@@ -273,14 +273,14 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
         candidate: &Candidate,
         slot: Found,
         claim: impl FnOnce() -> bool,
-    ) -> Option<bool> {
+    ) -> Insertion {
         let (id, len) = self.id(candidate);
         // Make the note before claiming the slot. Other threads wait for a claimed slot's note, so it must not fail then.
-        let note = self.meaning.make(cpu, id, len)?;
+        let Some(note) = self.meaning.make(cpu, id, len) else { return Insertion::ArenaFull };
         let is_claimed = claim();
         if is_claimed {
             self.notes[slot.at].store(note, Ordering::Release);
         }
-        Some(is_claimed)
+        Insertion::of_claim(is_claimed)
     }
 }

@@ -88,6 +88,7 @@ fn get(index: &Index, hasher: &IdHasher, id: &[u8], keys: &impl Keys) -> Option<
     index.find(hasher.cpu(), hasher.hash(id), &mut |entry| keys.is(entry.address(), id))
 }
 
+/// Finishes an index, and checks that it has exactly the newest record of each id in the log.
 #[track_caller]
 fn assert_is(mut index: Index, log: &Log, hasher: &IdHasher) {
     let expected = newest(log);
@@ -96,18 +97,21 @@ fn assert_is(mut index: Index, log: &Log, hasher: &IdHasher) {
     index.shrink(Threads::One, lines);
     assert!(index.bytes() <= (22 * expected.len()).max(2048), "{} bytes", index.bytes());
     assert_eq!(index.len(), expected.len());
+
     for (id, address) in &expected {
         let found = get(index, hasher, id, &log).expect("every id is there");
         assert_eq!(found.address(), *address);
         let state = if address % 3 == 0 { Ongoing } else { CompleteCommit };
         assert_eq!(found.mark(), Mark::State(state));
     }
+
     let mut all = Vec::new();
     index.for_each(|newest| all.push(newest.address()));
     all.sort_unstable();
     let mut addresses: Vec<u64> = expected.into_values().collect();
     addresses.sort_unstable();
     assert_eq!(all, addresses);
+
     let mut ongoing = index.with_marks([Mark::State(Ongoing)]);
     sort_by_address(&mut ongoing);
     assert!(
@@ -115,12 +119,13 @@ fn assert_is(mut index: Index, log: &Log, hasher: &IdHasher) {
     );
     assert_eq!(index.counts()[Mark::State(Ongoing).code()], ongoing.len());
     assert_eq!(index.counts()[Mark::State(CompleteCommit).code()], index.len() - ongoing.len());
+
     for absent in [&b"absent"[..], b"id-", &[0; 91]] {
         assert!(get(index, hasher, absent, &log).is_none());
     }
 }
 
-/// A large table grows on all threads of the current pool.
+/// Applies candidates on one thread, and grows the index as needed. A large table grows on two threads.
 fn apply_all(
     index: &mut Index,
     candidates: &[Candidate],
@@ -177,7 +182,7 @@ fn every_form_keeps_the_newest_record_of_each_id_in_any_order() {
         let mut numbers = Numbers(seed as u64 + 100);
         for is_shuffled in [false, true] {
             if is_shuffled && form == Form::Listed {
-                // It takes parts of the log in any order, which the next test covers.
+                // A list needs each part in log order. Another test applies whole parts in any order.
                 continue;
             } else if is_shuffled {
                 for at in (1..candidates.len()).rev() {
@@ -237,12 +242,14 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
             let hasher = IdHasher::new(form == Form::ByHash, CpuKind::detect());
             let log = log(records, ids, round);
             let (candidates, extra) = candidates(&log, &hasher);
+
             // Enough capacity that the table never grows.
             let mut index = index(form, 2 * ids);
             (0..7).for_each(|_| index.grow_arena().expect("memory"));
             let side = Side::default();
             let next = AtomicUsize::new(0);
             let chunks: Vec<&[Candidate]> = candidates.chunks(10).collect();
+
             thread::scope(|scope| {
                 for _ in 0..4 {
                     scope.spawn(|| {
@@ -258,6 +265,7 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
                     });
                 }
             });
+
             assert_is(index, &log, &hasher);
         }
     }
@@ -323,6 +331,7 @@ fn a_table_grows_until_its_bits_run_out() {
             };
             assert!(shape.insert(&mut table.exclusive().0, slot, content as u64 + 1));
         }
+
         for _ in 0..doublings {
             let lines_before = table.bytes();
             table.grow(0, Threads::One, lines)?;
@@ -335,11 +344,13 @@ fn a_table_grows_until_its_bits_run_out() {
         }
         Ok(())
     }
+
     let doublings = if cfg!(miri) { 2 } else { 12 };
     grow(doublings).expect("bits are left");
     if !cfg!(miri) {
         assert!(matches!(grow(16), Err(GrowError::Exhausted(15))));
     }
+
     let mut table = Table::with_capacity(1, lines).expect("memory");
     let refuses = |_| Err(io::ErrorKind::OutOfMemory.into());
     assert!(matches!(table.grow(0, Threads::One, refuses), Err(GrowError::Memory { .. })));

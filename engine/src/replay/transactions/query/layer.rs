@@ -47,6 +47,14 @@ pub(crate) struct Layer {
     last_batch_end: Option<Offset>,
 }
 
+/// What an upper layer knows about an id.
+pub(crate) enum InLayer {
+    Entry(TransactionEntry),
+    Deleted,
+    /// The layer has no record of the id, so a lower layer decides.
+    Absent,
+}
+
 impl Layer {
     pub(crate) fn new(
         finished: Finished<BuiltIndex>,
@@ -140,13 +148,8 @@ impl Layer {
         }
     }
 
-    /// The newest record of an id in an upper layer: `Some(None)` for a tombstone, and `None`
-    /// if a lower layer decides.
-    pub(crate) fn newest(
-        &self,
-        id: &[u8],
-        cursor: &mut Cursor,
-    ) -> Result<Option<Option<TransactionEntry>>, Error> {
+    /// Looks up a canonical id in an upper layer, where a tombstone hides the id's entries in the lower layers.
+    pub(crate) fn newest(&self, id: &[u8], cursor: &mut Cursor) -> Result<InLayer, Error> {
         let mut batches = Vec::new();
         self.find(id, &mut |slot| {
             batches.extend(self.side.batch(slot));
@@ -155,7 +158,7 @@ impl Layer {
         if !batches.is_empty()
             && let Some(entry) = self.get(id, cursor)?
         {
-            return Ok(Some(Some(entry)));
+            return Ok(InLayer::Entry(entry));
         }
 
         // The layer has no value for the id. So if any of these batches has a tombstone of it, the id is deleted.
@@ -166,7 +169,7 @@ impl Layer {
                     record.value.is_none() && id_of(&record).is_some_and(|key| *canonical(key) == *id);
             })?;
         }
-        Ok(is_deleted.then_some(None))
+        Ok(if is_deleted { InLayer::Deleted } else { InLayer::Absent })
     }
 
     /// Visits the canonical ids that an upper layer deletes. It may visit an id twice, or one that the layer has since written again.

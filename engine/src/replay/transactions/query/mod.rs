@@ -12,7 +12,7 @@ mod sorted;
 
 pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
-pub(in crate::replay) use layer::{Layer, id_of};
+pub(in crate::replay) use layer::{InLayer, Layer, id_of};
 pub(in crate::replay) use live::LiveRecords;
 pub(in crate::replay) use records::{Cursor, LogAccess, LogRecords, REPLACED};
 pub use sorted::SortedEntries;

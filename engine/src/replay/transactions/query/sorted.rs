@@ -23,7 +23,15 @@ use crate::types::Offset;
 ///
 /// The sort key is the canonical id, in which malformed UTF-8 is replaced. If the stored id is the same, it is omitted, and its
 /// length is 0.
-const HEADER: usize = 25;
+const HEADER: usize = STATE_AT + 1;
+/// The indexes of the four 32-bit fields in that header.
+const KEY_LEN_FIELD: usize = 0;
+const ID_LEN_FIELD: usize = 1;
+const VALUE_LEN_FIELD: usize = 2;
+const STORED_BYTES_FIELD: usize = 3;
+/// The positions of its other fields.
+const OFFSET_AT: usize = 16;
+const STATE_AT: usize = 24;
 /// The number of id bytes in [`Item::prefix`]. The eighth byte says how many of them the id has.
 const PREFIX: usize = 7;
 /// Prefetch distance, in entries.
@@ -66,14 +74,14 @@ impl SortedEntries {
         let items = self.items.get(positions.start..positions.end.min(self.len())).unwrap_or_default();
         (0..items.len()).map(|number| {
             let packed = packed(&self.buffers, items, number);
-            let (key, rest) = packed[HEADER..].split_at(field(packed, 0));
-            let (id, rest) = rest.split_at(field(packed, 1));
+            let (key, rest) = packed[HEADER..].split_at(field(packed, KEY_LEN_FIELD));
+            let (id, rest) = rest.split_at(field(packed, ID_LEN_FIELD));
             EntryRef {
-                offset: Offset(i64::from_be_bytes(packed.as_chunks().0[2])),
-                state: TransactionState::ALL[usize::from(packed[24])],
-                stored_bytes: field(packed, 3) as u32,
+                offset: Offset(i64::from_be_bytes(packed.as_chunks().0[OFFSET_AT / 8])),
+                state: TransactionState::ALL[usize::from(packed[STATE_AT])],
+                stored_bytes: field(packed, STORED_BYTES_FIELD) as u32,
                 id: if id.is_empty() { key } else { id },
-                value: &rest[..field(packed, 2)],
+                value: &rest[..field(packed, VALUE_LEN_FIELD)],
             }
         })
     }
@@ -97,9 +105,9 @@ impl SortedEntries {
         self.items.push(Item { prefix: 0, buffer: buffer as u32, at: self.used as u32 });
         let (header, body) = self.buffers[buffer][self.used..][..size].split_at_mut(HEADER);
         let fields = [key.len() as u32, id.len() as u32, entry.value.len() as u32, entry.stored_bytes];
-        header[..16].copy_from_slice(fields.map(u32::to_be_bytes).as_flattened());
-        header[16..24].copy_from_slice(&entry.offset.0.to_be_bytes());
-        header[24] = entry.state as u8;
+        header[..OFFSET_AT].copy_from_slice(fields.map(u32::to_be_bytes).as_flattened());
+        header[OFFSET_AT..STATE_AT].copy_from_slice(&entry.offset.0.to_be_bytes());
+        header[STATE_AT] = entry.state as u8;
         body[..key.len()].copy_from_slice(&key);
         body[key.len()..][..id.len()].copy_from_slice(id);
         body[key.len() + id.len()..].copy_from_slice(entry.value);
@@ -161,7 +169,7 @@ fn sort_run<'a>(
 ) -> Vec<(&'a mut [Item], usize)> {
     let key = |items: &[Item], number: usize, depth: usize| {
         let packed = packed(buffers, items, number);
-        &packed[HEADER + depth..HEADER + field(packed, 0)]
+        &packed[HEADER + depth..HEADER + field(packed, KEY_LEN_FIELD)]
     };
     if run.is_empty() {
         return Vec::new();

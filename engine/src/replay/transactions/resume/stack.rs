@@ -25,7 +25,7 @@ use crate::log::LogListing;
 use crate::machine::sync::Mutex;
 use crate::replay::transactions::fill::IndexBuilder;
 use crate::replay::transactions::query::{
-    Cursor, EntryRef, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
+    Cursor, EntryRef, InLayer, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
 };
 use crate::scan::checkpoint::CheckpointStatus;
 use crate::scan::stats::StateCounts;
@@ -171,7 +171,9 @@ impl Stack {
             self.reject(error);
         }
         let whole = Arc::new(replayed?);
-        self.checkpoint().inspect(|checkpoint| checkpoint.is_verified.store(true, Ordering::Relaxed));
+        if let Some(checkpoint) = self.checkpoint() {
+            checkpoint.is_verified.store(true, Ordering::Relaxed);
+        }
         Ok(self.whole.get_or_init(|| whole))
     }
 
@@ -231,8 +233,10 @@ impl Stack {
     /// Looks up a canonical id.
     pub(crate) fn get(&self, id: &[u8]) -> Result<Option<TransactionEntry>, Error> {
         let cursors = &mut Default::default();
-        self.layered(|| self.get_layered(id, cursors))
-            .map_or_else(|| self.whole()?.get(id, &mut cursors[0]), Ok)
+        match self.layered(|| self.get_layered(id, cursors)) {
+            Some(found) => Ok(found),
+            None => self.whole()?.get(id, &mut cursors[0]),
+        }
     }
 
     /// Looks up an id from the top layer down. The two cursors keep the files of the upper layers and of the bottom open.
@@ -242,8 +246,10 @@ impl Stack {
         [tail, bottom]: &mut [Cursor; 2],
     ) -> Result<Option<TransactionEntry>, Mismatch> {
         for layer in self.upper_layers() {
-            if let Some(newest) = layer.newest(id, tail)? {
-                return Ok(newest);
+            match layer.newest(id, tail)? {
+                InLayer::Entry(entry) => return Ok(Some(entry)),
+                InLayer::Deleted => return Ok(None),
+                InLayer::Absent => {}
             }
         }
         self.get_bottom(id, bottom)
@@ -287,7 +293,7 @@ impl Stack {
             for layer in self.layers().filter(|layer| layer.index.len() > 0) {
                 let mut entries = Vec::new();
                 for entry in std::mem::take(&mut found) {
-                    if layer.newest(&canonical(entry.stored_id()), cursor)?.is_none() {
+                    if let InLayer::Absent = layer.newest(&canonical(entry.stored_id()), cursor)? {
                         entries.push(entry);
                     }
                 }

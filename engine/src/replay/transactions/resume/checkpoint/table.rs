@@ -161,6 +161,7 @@ impl Layout {
                     });
                 }
             }
+
             // Only a full block can have overflowed into the next.
             if slots.len() < SLOTS {
                 break;

@@ -138,13 +138,13 @@ fn entry_at(
     let number = number.ok_or(NO_RECORD)?;
     let position = position_of(offset, &segments[number])?;
 
-    let mut found = None;
+    let mut found = Err(NO_RECORD);
     records.read_batch(cursor, records.addresses.start(number) + position, |record, _, share| {
         if record.offset == offset {
             found = entry_of(&record, id, share);
         }
     })?;
-    found.ok_or(NO_RECORD)
+    found
 }
 
 /// The position of the first batch that ends at or after an offset.
@@ -152,12 +152,12 @@ fn position_of(offset: Offset, segment: &Segment) -> Result<u64, Mismatch> {
     segment.find(offset)?.map(|batch| batch.position).ok_or(NO_RECORD)
 }
 
-/// `None` unless the record is of the id, and `Some(None)` for its tombstone. `share` is its share of the batch header.
-fn entry_of(record: &Record<'_>, id: &[u8], share: usize) -> Option<Option<TransactionEntry>> {
-    let stored_id = id_of(record).filter(|stored| *canonical(stored) == *id)?;
-    let Some(value) = record.value else { return Some(None) };
+/// The entry of a record that must be of the id, or `None` for its tombstone. `share` is its share of the batch header.
+fn entry_of(record: &Record<'_>, id: &[u8], share: usize) -> Result<Option<TransactionEntry>, Mismatch> {
+    let stored_id = id_of(record).filter(|stored| *canonical(stored) == *id).ok_or(NO_RECORD)?;
+    let Some(value) = record.value else { return Ok(None) };
+    let state = state_of(value).ok_or(NO_RECORD)?;
     let stored_bytes = u32::try_from(record.size + share).unwrap_or(u32::MAX);
-    let entry =
-        EntryRef { offset: record.offset, state: state_of(value)?, stored_bytes, id: stored_id, value };
-    Some(Some(entry.to_entry()))
+    let entry = EntryRef { offset: record.offset, state, stored_bytes, id: stored_id, value };
+    Ok(Some(entry.to_entry()))
 }
