@@ -35,7 +35,7 @@ pub(crate) struct Arena {
 
 /// The unused part of a worker's allocation.
 #[derive(Debug, Default)]
-pub(crate) struct Extent {
+pub(crate) struct ArenaExtent {
     next: usize,
     end: usize,
 }
@@ -70,8 +70,8 @@ impl Arena {
         self.lines.grow(FIRST_LINES.max(2 * self.lines.len())).map(|()| *self.is_full.get_mut() = false)
     }
 
-    pub(crate) fn writer<'a>(&'a self, extent: &'a mut Extent) -> Writer<'a> {
-        Writer { words: self.lines.flat(), arena: self, extent }
+    pub(crate) fn writer<'a>(&'a self, extent: &'a mut ArenaExtent) -> ArenaWriter<'a> {
+        ArenaWriter { words: self.lines.flat(), arena: self, extent }
     }
 
     pub(crate) fn words(&self) -> &[AtomicU64] {
@@ -85,22 +85,22 @@ impl Arena {
 
     /// Allocates `count` words, unless the arena must grow.
     #[cold]
-    fn take(&self, count: usize) -> Option<Extent> {
+    fn take(&self, count: usize) -> Option<ArenaExtent> {
         let add = |used: usize| Some(used + count).filter(|end| *end <= self.lines.flat().len());
         let next = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         let next = next.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed)).ok()?;
-        Some(Extent { next, end: next + count })
+        Some(ArenaExtent { next, end: next + count })
     }
 }
 
 /// One thread's access to an arena.
-pub(crate) struct Writer<'a> {
+pub(crate) struct ArenaWriter<'a> {
     words: &'a [AtomicU64],
     arena: &'a Arena,
-    extent: &'a mut Extent,
+    extent: &'a mut ArenaExtent,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ArenaWriter<'a> {
     /// Adds an entry for the first `len` bytes of `id`, and returns its note. `id` must be padded to whole blocks. Returns
     /// `None` if the arena must grow.
     #[inline(always)]

@@ -16,7 +16,7 @@ pub(crate) trait Growable {
 }
 
 /// How a thread may insert.
-pub(crate) enum Access<'a, I> {
+pub(crate) enum InsertAccess<'a, I> {
     Exclusive(&'a mut I),
     Shared(&'a I),
 }
@@ -45,16 +45,16 @@ impl<I: Growable> Growing<I> {
         &self,
         mut candidates: &[C],
         is_alone: bool,
-        mut apply: impl FnMut(Access<'_, I>, &[C]) -> Result<usize, Error>,
+        mut apply: impl FnMut(InsertAccess<'_, I>, &[C]) -> Result<usize, Error>,
         grow: impl Fn(&mut I) -> Result<(), Error>,
     ) -> Result<(), Error> {
         while !candidates.is_empty() {
             let (applied, size) = if is_alone {
                 let mut index = self.index.write();
-                (apply(Access::Exclusive(&mut index), candidates)?, index.size())
+                (apply(InsertAccess::Exclusive(&mut index), candidates)?, index.size())
             } else {
                 let index = self.read();
-                (apply(Access::Shared(&index), candidates)?, index.size())
+                (apply(InsertAccess::Shared(&index), candidates)?, index.size())
             };
 
             candidates = &candidates[applied..];

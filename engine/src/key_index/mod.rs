@@ -12,9 +12,11 @@ mod stored;
 mod table;
 mod upsert;
 
-pub(crate) use arena::{Arena, Extent, ID_BYTES_MAX, Writer, has_id};
-pub(crate) use growing::{Access, Growable, Growing};
+pub(crate) use arena::{Arena, ArenaExtent, ArenaWriter, ID_BYTES_MAX, has_id};
+pub(crate) use growing::{Growable, Growing, InsertAccess};
 pub(crate) use sort::radix_sort;
 pub(crate) use stored::StoredTable;
-pub(crate) use table::{CONTENT_BITS, CONTENT_SHIFT, Found, GrowError, Probe, Shape, Table, Words};
-pub(crate) use upsert::{Entries, Insertion, Upsert};
+pub(crate) use table::{
+    CONTENT_BITS, CONTENT_SHIFT, GrowError, ProbeResult, ProbedSlot, SlotTable, TableShape, Words,
+};
+pub(crate) use upsert::{Insertion, Upsert, UpsertRules};

@@ -1,11 +1,11 @@
-//! A [`Table`] as it is stored in a checkpoint file: the same lines of eight slots, with big-endian words.
+//! A [`SlotTable`] as it is stored in a checkpoint file: the same lines of eight slots, with big-endian words.
 //!
 //! It is searched in place, so a store can answer lookups without first reading the whole index.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::table::{CONTENT_SHIFT, Found, Probe, ReadWords, Shape, Table};
+use super::table::{CONTENT_SHIFT, ProbeResult, ProbedSlot, ReadWords, SlotTable, TableShape};
 use crate::checkpoint::{CheckedBlocks, Mismatch};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::lines::WORDS;
@@ -19,12 +19,12 @@ const EMPTY_LINE: StoredLine = [[0; 8]; WORDS];
 #[derive(Debug)]
 pub(crate) struct StoredTable {
     contents: Arc<CheckedBlocks>,
-    shape: Shape,
+    shape: TableShape,
 }
 
 impl StoredTable {
     /// Appends the lines of a table to a file's contents.
-    pub(crate) fn encode(table: &Table, out: &mut Vec<u8>) {
+    pub(crate) fn encode(table: &SlotTable, out: &mut Vec<u8>) {
         for word in table.lines().flat() {
             out.extend_from_slice(&word.load(Ordering::Relaxed).to_be_bytes());
         }
@@ -32,7 +32,7 @@ impl StoredTable {
 
     /// `None` unless the shape is valid and the contents are long enough for its lines.
     pub(crate) fn new(shape: [u8; 2], contents: Arc<CheckedBlocks>) -> Option<Self> {
-        let table = Self { contents, shape: Shape::from_bytes(shape)? };
+        let table = Self { contents, shape: TableShape::from_bytes(shape)? };
         (table.bytes() <= table.contents.len()).then_some(table)
     }
 
@@ -41,23 +41,23 @@ impl StoredTable {
         self.shape.lines() * LINE_LEN
     }
 
-    pub(crate) fn shape(&self) -> Shape {
+    pub(crate) fn shape(&self) -> TableShape {
         self.shape
     }
 
-    /// As [`Table::find`]. It reads and checks only the blocks of the lines that it searches.
+    /// As [`SlotTable::find`]. It reads and checks only the blocks of the lines that it searches.
     #[inline]
     pub(crate) fn find(
         &self,
         cpu: CpuKind,
         hash: u64,
-        is_key: &mut dyn FnMut(Found) -> bool,
-    ) -> Result<Option<Found>, Mismatch> {
+        is_key: &mut dyn FnMut(ProbedSlot) -> bool,
+    ) -> Result<Option<ProbedSlot>, Mismatch> {
         let mut mismatch = None;
         let lines = LineReader { contents: &self.contents, current: &EMPTY_LINE, mismatch: &mut mismatch };
-        match cpu.run(Find { shape: self.shape, lines, hash, is_key }) {
-            Probe::Found(found) => Ok(Some(found)),
-            Probe::Vacant(_) | Probe::Full => mismatch.map_or(Ok(None), Err),
+        match cpu.run(FindStored { shape: self.shape, lines, hash, is_key }) {
+            ProbeResult::Found(found) => Ok(Some(found)),
+            ProbeResult::Vacant(_) | ProbeResult::Full => mismatch.map_or(Ok(None), Err),
         }
     }
 
@@ -67,7 +67,7 @@ impl StoredTable {
     }
 
     /// Copies its lines into a table of the same shape.
-    pub(crate) fn copy_into(&self, table: &Table) -> Result<(), Mismatch> {
+    pub(crate) fn copy_into(&self, table: &SlotTable) -> Result<(), Mismatch> {
         let mut slots = table.lines().flat().iter();
         self.visit_lines(|lines| {
             for (word, slot) in lines.as_chunks().0.iter().zip(&mut slots) {
@@ -114,19 +114,19 @@ impl ReadWords for LineReader<'_> {
 }
 
 /// One search, in the form that [`CpuKind::run`] compiles for each CPU path.
-struct Find<'a> {
-    shape: Shape,
+struct FindStored<'a> {
+    shape: TableShape,
     lines: LineReader<'a>,
     hash: u64,
-    is_key: &'a mut dyn FnMut(Found) -> bool,
+    is_key: &'a mut dyn FnMut(ProbedSlot) -> bool,
 }
 
-impl Work for Find<'_> {
-    type Output = Probe;
+impl Work for FindStored<'_> {
+    type Output = ProbeResult;
     type Loop = loops::SearchCheckpoint;
 
     #[inline(always)]
-    fn run<C: Cpu>(mut self, cpu: C) -> Probe {
+    fn run<C: Cpu>(mut self, cpu: C) -> ProbeResult {
         self.shape.probe(cpu, &mut self.lines, self.hash, self.is_key)
     }
 }

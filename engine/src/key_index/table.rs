@@ -17,7 +17,7 @@
 //! position and displacement give the bits that the initial table used, and its tag has the next 15. So growth is one
 //! sequential scan of the table.
 //!
-//! The same probe runs on plain words for a single thread ([`Exclusive`]) and on atomics for several ([`Shared`]).
+//! The same probe runs on plain words for a single thread ([`ExclusiveLines`]) and on atomics for several ([`SharedLines`]).
 
 use std::io;
 use std::ops::Range;
@@ -51,17 +51,17 @@ const BITS_MAX: u32 = 40;
 const FULL_SIXTEENTHS: usize = 13;
 
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct SlotTable {
     lines: Lines,
     /// An optional extra word for each slot, which moves with its entry. The caller uses it to find a copy or digest of the key.
     notes: Lines,
-    shape: Shape,
+    shape: TableShape,
     entries: AtomicUsize,
 }
 
 /// Maps hashes to lines and tags.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct TableShape {
     /// The table has 2^bits lines.
     bits: u32,
     /// The initial value of `bits`.
@@ -70,13 +70,13 @@ pub(crate) struct Shape {
 
 /// A slot and the value that a probe read from it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct ProbedSlot {
     /// Index of the slot among all words.
     pub(crate) at: usize,
     word: u64,
 }
 
-impl Found {
+impl ProbedSlot {
     /// The slot's content; 0 if it was empty.
     #[inline(always)]
     pub(crate) fn content(&self) -> u64 {
@@ -114,11 +114,11 @@ impl Found {
 
 /// The result of a search.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Probe {
+pub(crate) enum ProbeResult {
     /// The key's slot.
-    Found(Found),
+    Found(ProbedSlot),
     /// The key is absent, and belongs in this empty slot.
-    Vacant(Found),
+    Vacant(ProbedSlot),
     /// The key is absent, and all lines in reach of its home are full.
     Full,
 }
@@ -171,18 +171,18 @@ pub(crate) trait Words: ReadWords {
 }
 
 /// Exclusive access.
-pub(crate) struct Exclusive<'t> {
+pub(crate) struct ExclusiveLines<'t> {
     lines: &'t mut [Line],
     entries: &'t mut usize,
 }
 
 /// Concurrent access.
-pub(crate) struct Shared<'t> {
+pub(crate) struct SharedLines<'t> {
     lines: &'t [Line],
     entries: &'t AtomicUsize,
 }
 
-impl ReadWords for Exclusive<'_> {
+impl ReadWords for ExclusiveLines<'_> {
     const IS_SHARED: bool = false;
 
     #[inline(always)]
@@ -196,7 +196,7 @@ impl ReadWords for Exclusive<'_> {
     }
 }
 
-impl Words for Exclusive<'_> {
+impl Words for ExclusiveLines<'_> {
     #[inline(always)]
     fn prefetch(&self, line: usize) {
         prefetch_at(self.lines, line);
@@ -227,7 +227,7 @@ impl Words for Exclusive<'_> {
     }
 }
 
-impl ReadWords for Shared<'_> {
+impl ReadWords for SharedLines<'_> {
     const IS_SHARED: bool = true;
 
     #[inline(always)]
@@ -242,7 +242,7 @@ impl ReadWords for Shared<'_> {
     }
 }
 
-impl Words for Shared<'_> {
+impl Words for SharedLines<'_> {
     #[inline(always)]
     fn prefetch(&self, line: usize) {
         prefetch_for_write(self.lines, line);
@@ -269,7 +269,7 @@ impl Words for Shared<'_> {
     }
 }
 
-impl Shape {
+impl TableShape {
     /// The inverse of [`to_bytes`](Self::to_bytes); `None` if no table has this shape.
     pub(crate) fn from_bytes([bits, first_bits]: [u8; 2]) -> Option<Self> {
         let bits = u32::from(bits);
@@ -313,8 +313,8 @@ impl Shape {
         cpu: impl Cpu,
         words: &mut W,
         hash: u64,
-        mut is_key: impl FnMut(Found) -> bool,
-    ) -> Probe {
+        mut is_key: impl FnMut(ProbedSlot) -> bool,
+    ) -> ProbeResult {
         let mut line = self.home(hash);
         // The displacement and tag that the key's slot would have in this line.
         let mut probe = self.tag(hash);
@@ -327,9 +327,9 @@ impl Shape {
                 matches &= matches - 1;
                 let mut word = words.word(line, slot);
                 loop {
-                    let found = Found { at: line * WORDS + slot, word };
+                    let found = ProbedSlot { at: line * WORDS + slot, word };
                     if is_key(found) {
-                        return Probe::Found(found);
+                        return ProbeResult::Found(found);
                     }
                     // Another thread may have replaced the content and freed the old key. If so, compare again.
                     if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
@@ -339,7 +339,7 @@ impl Shape {
             }
 
             if empty != 0 {
-                return Probe::Vacant(Found {
+                return ProbeResult::Vacant(ProbedSlot {
                     at: line * WORDS + empty.trailing_zeros() as usize % WORDS,
                     word: probe,
                 });
@@ -348,45 +348,45 @@ impl Shape {
             line = (line + 1) & mask(self.bits) as usize;
             probe += 1 << TAG_BITS;
             if probe > PROBE_MASK {
-                return Probe::Full;
+                return ProbeResult::Full;
             }
         }
     }
 
     /// Fills a vacant slot; false if another thread took it first. The caller counts the entry.
     #[inline(always)]
-    pub(crate) fn insert(self, words: &mut impl Words, vacant: Found, content: u64) -> bool {
+    pub(crate) fn insert(self, words: &mut impl Words, vacant: ProbedSlot, content: u64) -> bool {
         words.claim(vacant.at / WORDS, vacant.at % WORDS, content << CONTENT_SHIFT | vacant.word)
     }
 }
 
 /// A search for a hash with a key comparison, in the form that [`CpuKind::run`] compiles for each CPU path.
-struct Find<'t, F>(&'t Table, u64, F);
+struct FindSlot<'t, F>(&'t SlotTable, u64, F);
 
-impl<F: FnMut(Found) -> bool> Work for Find<'_, F> {
-    type Output = Probe;
+impl<F: FnMut(ProbedSlot) -> bool> Work for FindSlot<'_, F> {
+    type Output = ProbeResult;
     type Loop = loops::SearchIndex;
 
     #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> Probe {
+    fn run<C: Cpu>(self, cpu: C) -> ProbeResult {
         let Self(table, hash, is_key) = self;
         table.shape.probe(cpu, &mut table.shared().0, hash, is_key)
     }
 }
 
-impl Table {
+impl SlotTable {
     /// An empty table with capacity for `entries`.
     pub(crate) fn with_capacity(
         entries: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
         let bits = bits_for(entries);
-        Self::with_shape(Shape { bits, first_bits: bits }, 0, allocate)
+        Self::with_shape(TableShape { bits, first_bits: bits }, 0, allocate)
     }
 
     /// A table with empty lines. The caller copies into them the lines of another table, which has this shape and `entries` entries.
     pub(crate) fn with_shape(
-        shape: Shape,
+        shape: TableShape,
         entries: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
@@ -419,25 +419,30 @@ impl Table {
     }
 
     /// The mapping from hashes to lines.
-    pub(crate) fn shape(&self) -> Shape {
+    pub(crate) fn shape(&self) -> TableShape {
         self.shape
     }
 
     /// Exclusive access, and the notes.
-    pub(crate) fn exclusive(&mut self) -> (Exclusive<'_>, &[AtomicU64]) {
-        (Exclusive { lines: &mut self.lines, entries: self.entries.get_mut() }, self.notes.flat())
+    pub(crate) fn exclusive(&mut self) -> (ExclusiveLines<'_>, &[AtomicU64]) {
+        (ExclusiveLines { lines: &mut self.lines, entries: self.entries.get_mut() }, self.notes.flat())
     }
 
     /// Concurrent access, and the notes.
-    pub(crate) fn shared(&self) -> (Shared<'_>, &[AtomicU64]) {
-        (Shared { lines: &self.lines, entries: &self.entries }, self.notes.flat())
+    pub(crate) fn shared(&self) -> (SharedLines<'_>, &[AtomicU64]) {
+        (SharedLines { lines: &self.lines, entries: &self.entries }, self.notes.flat())
     }
 
     /// The slot of a key.
-    pub(crate) fn find(&self, cpu: CpuKind, hash: u64, is_key: impl FnMut(Found) -> bool) -> Option<Found> {
-        match cpu.run(Find(self, hash, is_key)) {
-            Probe::Found(found) => Some(found),
-            Probe::Vacant(_) | Probe::Full => None,
+    pub(crate) fn find(
+        &self,
+        cpu: CpuKind,
+        hash: u64,
+        is_key: impl FnMut(ProbedSlot) -> bool,
+    ) -> Option<ProbedSlot> {
+        match cpu.run(FindSlot(self, hash, is_key)) {
+            ProbeResult::Found(found) => Some(found),
+            ProbeResult::Vacant(_) | ProbeResult::Full => None,
         }
     }
 
@@ -503,7 +508,7 @@ impl Table {
         threads: Threads,
         allocate: &mut impl FnMut(usize) -> io::Result<Lines>,
     ) -> Result<Option<Self>, GrowError> {
-        let shape = Shape { bits, ..self.shape };
+        let shape = TableShape { bits, ..self.shape };
         let notes = if self.notes.is_empty() { Lines::default() } else { lines(bits, &mut *allocate)? };
         let mut resized = Self { lines: lines(bits, allocate)?, notes, shape, entries: self.len().into() };
 
@@ -521,10 +526,10 @@ impl Table {
     fn move_lines(
         &self,
         numbers: Range<usize>,
-        to: Shape,
+        to: TableShape,
         (mut into, notes): (impl Words, &[AtomicU64]),
     ) -> bool {
-        let Shape { bits, first_bits } = self.shape;
+        let TableShape { bits, first_bits } = self.shape;
         let (mut words, old_notes) = self.shared();
         for number in numbers {
             for (slot, word) in words.line(number).into_iter().take_while(|word| *word != 0).enumerate() {
@@ -543,7 +548,7 @@ impl Table {
 
 /// Puts a word into the first empty slot from its home on, and returns that slot.
 #[inline(always)]
-fn reinsert(into: &mut impl Words, shape: Shape, hash: u64, word: u64) -> Option<usize> {
+fn reinsert(into: &mut impl Words, shape: TableShape, hash: u64, word: u64) -> Option<usize> {
     let mut displacement = 0;
     while displacement <= DISPLACEMENT_MAX {
         let line = shape.home(hash + displacement);

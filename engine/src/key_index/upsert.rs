@@ -11,7 +11,7 @@
 //! A slot never changes its key, so the comparison is valid even if the slot was updated in between. Each of the first two loops
 //! is compiled as a function of its own, so that it has all registers to itself.
 
-use super::table::{Found, Probe, Shape, Words};
+use super::table::{ProbeResult, ProbedSlot, TableShape, Words};
 use crate::machine::cpu::{Cpu, Work, cold_path, loops};
 
 /// The prefetch distance, in candidates.
@@ -37,7 +37,7 @@ impl Insertion {
 }
 
 /// How the records of one kind of log compare their keys, and which of two is newer.
-pub(crate) trait Entries {
+pub(crate) trait UpsertRules {
     /// A record that may be the newest of its key.
     type Candidate;
     /// Where the key of a slot is.
@@ -49,31 +49,32 @@ pub(crate) trait Entries {
     fn prefetch(&self, line: usize);
 
     /// Locates the key of a slot and prefetches it.
-    fn locate(&self, slot: Found, candidate: &Self::Candidate) -> Self::Located;
+    fn locate(&self, slot: ProbedSlot, candidate: &Self::Candidate) -> Self::Located;
 
     /// A fast comparison for usual keys. True means that the keys are equal. After false, [`is_key`](Self::is_key) decides.
     fn is_common_key(
         &self,
         cpu: impl Cpu,
         candidate: &Self::Candidate,
-        slot: Found,
+        slot: ProbedSlot,
         located: Self::Located,
     ) -> bool;
 
     /// Whether the slot has the candidate's key.
-    fn is_key(&mut self, cpu: impl Cpu, candidate: &Self::Candidate, slot: Found) -> bool;
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &Self::Candidate, slot: ProbedSlot) -> bool;
 
     /// Fills a vacant slot by passing its content to `claim`, which returns whether the slot was still empty.
     fn insert(
         &mut self,
         cpu: impl Cpu,
         candidate: &Self::Candidate,
-        slot: Found,
+        slot: ProbedSlot,
         claim: impl FnOnce(u64) -> bool,
     ) -> Insertion;
 
     /// Keeps the newer of a candidate and the record in its key's slot. `None` if the arena must grow.
-    fn update(&mut self, words: &mut impl Words, candidate: &Self::Candidate, slot: Found) -> Option<()>;
+    fn update(&mut self, words: &mut impl Words, candidate: &Self::Candidate, slot: ProbedSlot)
+    -> Option<()>;
 
     /// Whether the index must change before the next run, although it has capacity.
     #[inline(always)]
@@ -84,20 +85,20 @@ pub(crate) trait Entries {
 
 /// The work of applying candidates. Running it returns how many were applied before the index had to change. Some later ones
 /// may have been applied too, but applying a candidate twice changes nothing.
-pub(crate) struct Upsert<'a, W, E: Entries> {
-    pub(crate) shape: Shape,
+pub(crate) struct Upsert<'a, W, E: UpsertRules> {
+    pub(crate) shape: TableShape,
     pub(crate) words: W,
     pub(crate) candidates: &'a [E::Candidate],
-    pub(crate) entries: E,
+    pub(crate) rules: E,
 }
 
 /// The candidates of a run whose tag matched, each with its slot.
 struct Probed<'a, C> {
-    items: [(&'a C, Found); RUN],
+    items: [(&'a C, ProbedSlot); RUN],
     len: usize,
 }
 
-impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
+impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
     type Output = usize;
     type Loop = loops::Upsert;
 
@@ -105,12 +106,12 @@ impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
     fn run<C: Cpu>(mut self, cpu: C) -> usize {
         let Self { shape, candidates, .. } = self;
         let Some(first) = candidates.first() else { return 0 };
-        let mut matches = Probed { items: [(first, Found::default()); RUN], len: 0 };
+        let mut matches = Probed { items: [(first, ProbedSlot::default()); RUN], len: 0 };
         let mut left = Vec::new();
         let mut done = 0;
         candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
 
-        while done < candidates.len() && !self.entries.must_stop() {
+        while done < candidates.len() && !self.rules.must_stop() {
             // Stop for the table to grow if it has no space for a run of a useful length.
             let rest = &candidates[done..];
             let space = shape.capacity().saturating_sub(self.words.len());
@@ -140,7 +141,7 @@ impl<W: Words, E: Entries> Work for Upsert<'_, W, E> {
     }
 }
 
-impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
+impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
     /// Probes for the first `len` candidates, and inserts the new keys. A candidate whose tag matches goes to `matches`, and
     /// one that could not be inserted goes to `left`.
     #[inline(always)]
@@ -159,11 +160,11 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
                 self.prefetch(later);
             }
             match self.shape.probe(cpu, &mut self.words, E::hash(candidate), |_| true) {
-                Probe::Found(slot) => {
+                ProbeResult::Found(slot) => {
                     matches.items[matched % RUN] = (candidate, slot);
                     matched += 1;
                 }
-                Probe::Vacant(slot) if self.insert(cpu, slot, candidate) == Insertion::Inserted => {}
+                ProbeResult::Vacant(slot) if self.insert(cpu, slot, candidate) == Insertion::Inserted => {}
                 _ => {
                     cold_path();
                     left.push(candidate);
@@ -179,22 +180,22 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
     fn update_all(
         mut self,
         cpu: impl Cpu,
-        matches: &[(&'a E::Candidate, Found)],
+        matches: &[(&'a E::Candidate, ProbedSlot)],
         left: &mut Vec<&'a E::Candidate>,
     ) -> Self {
         // A ring of the key locations of the next `AHEAD` matches. Locating a key also prefetches it.
         let mut locations = [E::Located::default(); AHEAD];
         for (location, (candidate, slot)) in locations.iter_mut().zip(matches) {
-            *location = self.entries.locate(*slot, candidate);
+            *location = self.rules.locate(*slot, candidate);
         }
 
         for (number, &(candidate, slot)) in matches.iter().enumerate() {
             let location = locations[number % AHEAD];
             if let Some((candidate, slot)) = matches.get(number + AHEAD) {
-                locations[number % AHEAD] = self.entries.locate(*slot, candidate);
+                locations[number % AHEAD] = self.rules.locate(*slot, candidate);
             }
-            let is_key = self.entries.is_common_key(cpu, candidate, slot, location);
-            if !is_key || self.entries.update(&mut self.words, candidate, slot).is_none() {
+            let is_key = self.rules.is_common_key(cpu, candidate, slot, location);
+            if !is_key || self.rules.update(&mut self.words, candidate, slot).is_none() {
                 cold_path();
                 left.push(candidate);
             }
@@ -206,13 +207,13 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
     fn prefetch(&self, candidate: &E::Candidate) {
         let line = self.shape.home(E::hash(candidate));
         self.words.prefetch(line);
-        self.entries.prefetch(line);
+        self.rules.prefetch(line);
     }
 
     #[inline(always)]
-    fn insert(&mut self, cpu: impl Cpu, slot: Found, candidate: &E::Candidate) -> Insertion {
-        let Self { shape, words, entries, .. } = self;
-        entries.insert(
+    fn insert(&mut self, cpu: impl Cpu, slot: ProbedSlot, candidate: &E::Candidate) -> Insertion {
+        let Self { shape, words, rules, .. } = self;
+        rules.insert(
             cpu,
             candidate,
             slot,
@@ -226,21 +227,21 @@ impl<'a, W: Words, E: Entries> Upsert<'a, W, E> {
     #[inline(always)]
     fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&E::Candidate>) -> Option<()> {
         while let Some(&candidate) = candidates.last() {
-            let entries = &mut self.entries;
+            let rules = &mut self.rules;
             match self.shape.probe(
                 cpu,
                 &mut self.words,
                 E::hash(candidate),
                 #[inline(always)]
-                |slot| entries.is_key(cpu, candidate, slot),
+                |slot| rules.is_key(cpu, candidate, slot),
             ) {
-                Probe::Found(slot) => self.entries.update(&mut self.words, candidate, slot)?,
-                Probe::Vacant(slot) => match self.insert(cpu, slot, candidate) {
+                ProbeResult::Found(slot) => self.rules.update(&mut self.words, candidate, slot)?,
+                ProbeResult::Vacant(slot) => match self.insert(cpu, slot, candidate) {
                     Insertion::Inserted => self.words.count(1),
                     Insertion::LostRace => continue,
                     Insertion::ArenaFull => return None,
                 },
-                Probe::Full => return None,
+                ProbeResult::Full => return None,
             }
             candidates.pop();
         }

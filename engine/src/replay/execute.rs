@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{self, Receiver, RecvTimeoutError};
 use tracing::span::EnteredSpan;
 
-use super::log_kind::{LogKind, Summary};
+use super::log_kind::{LogKind, OutcomeSummary};
 use super::observer::{Observer, Progress};
 use super::plan::Plan;
-use super::scheduler::{Published, Scheduler};
+use super::scheduler::{LoadScheduler, Published};
 use super::settings::LiveBytesCount;
 use super::transactions::batches::sizes::BatchSizes;
 use super::transactions::loaded::replayed_partition::Identity;
@@ -21,7 +21,7 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::pool::{for_each_on_threads, run_on_pool};
-use crate::scan::{Budget, Cancel, Context, Mappings, ScanConfig, Totals};
+use crate::scan::{Cancel, LoadContext, MapBudget, Mappings, ScanConfig, Totals};
 
 /// Work on an outcome after it is published, such as counting its live bytes. It gets the scan's mappings of the log,
 /// unless the partition was reloaded.
@@ -87,13 +87,13 @@ fn execute_on<K: LogKind>(
 
     let settings = plan.settings;
     let bytes_total = plan.bytes();
-    let budget = &Budget::new(settings.memory_budget);
+    let budget = &MapBudget::new(settings.memory_budget);
     let keeps_sizes =
         settings.live_bytes == LiveBytesCount::DuringLoad && BatchSizes::fit(bytes_total, budget);
-    let context = Context {
+    let context = LoadContext {
         storage: &*settings.storage,
         io: plan.io,
-        rules: ScanConfig {
+        config: ScanConfig {
             lenient: settings.lenient,
             limits: settings.limits.clone(),
             cpu: plan.cpu,
@@ -110,7 +110,7 @@ fn execute_on<K: LogKind>(
         totals: &Totals::default(),
     };
     let job_contexts: Vec<_> = plan.jobs.iter().map(|job| job.context(&context)).collect();
-    let scheduler = Scheduler::new(kind, &plan.jobs, &context, &job_contexts, plan.started);
+    let scheduler = LoadScheduler::new(kind, &plan.jobs, &context, &job_contexts, plan.started);
 
     let is_open_log = settings.open_log.is_some();
     if !is_open_log {
@@ -148,8 +148,8 @@ fn execute_on<K: LogKind>(
 /// The calling thread's part of a load.
 struct Collector<'a, 's, 'c, K: LogKind> {
     plan: &'a Plan<'a, K>,
-    context: &'a Context<'a>,
-    scheduler: &'a Scheduler<'s, K>,
+    context: &'a LoadContext<'a>,
+    scheduler: &'a LoadScheduler<'s, K>,
     callbacks: &'a mut Callbacks<'c, K::Outcome>,
     bytes_total: u64,
     logs_outcomes: bool,
@@ -267,7 +267,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
     }
 }
 
-fn log_outcome(summary: Summary<'_>) {
+fn log_outcome(summary: OutcomeSummary<'_>) {
     let partition = summary.partition;
     match summary.result {
         Ok((ids, stats)) => tracing::info!(%partition, ids, stats.records, ?stats.elapsed, "loaded"),

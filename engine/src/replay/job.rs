@@ -13,13 +13,13 @@ use crate::log_dir::{Lengths, LogDir, Notice, PartitionDir};
 use crate::machine::sync::Mutex;
 use crate::scan::open_log::OpenLog;
 use crate::scan::stats::{PartitionStats, Skipped, SkippedRange};
-use crate::scan::{Context, IoUsed, LogRange, Start};
+use crate::scan::{IoUsed, LoadContext, LogRange, ScanStart};
 use crate::segment::{Access, Next, SegmentReader};
 use crate::types::{Offset, TopicPartition};
 
 /// Where a partition's segments come from.
 #[derive(Clone, Copy)]
-pub(super) enum Origin<'a> {
+pub(super) enum LogOrigin<'a> {
     /// The files in a log directory.
     Directory {
         log_dir: &'a LogDir,
@@ -35,7 +35,7 @@ pub(super) enum Origin<'a> {
 /// The part of a log that a load need not scan, because a checkpoint or an earlier load has its state. The default covers nothing.
 pub(super) trait Covered: Default + Send + Sync {
     /// Where the scan continues.
-    fn end(&self) -> &Start;
+    fn end(&self) -> &ScanStart;
 
     /// A value that covers nothing, for when the partition must be scanned again from its start. It may record `reason`.
     fn rejected(&self, _reason: &str) -> Self {
@@ -43,16 +43,16 @@ pub(super) trait Covered: Default + Send + Sync {
     }
 }
 
-/// A kind of log that is always scanned whole needs only the default [`Start`].
-impl Covered for Start {
-    fn end(&self) -> &Start {
+/// A kind of log that is always scanned whole needs only the default [`ScanStart`].
+impl Covered for ScanStart {
+    fn end(&self) -> &ScanStart {
         self
     }
 }
 
 /// One partition to be loaded.
-pub(super) struct Job<'a, C> {
-    pub(super) origin: Origin<'a>,
+pub(super) struct PartitionJob<'a, C> {
+    pub(super) origin: LogOrigin<'a>,
     /// Opens only the files that were listed.
     pub(super) storage: Arc<dyn Storage>,
     pub(super) covered: C,
@@ -60,7 +60,7 @@ pub(super) struct Job<'a, C> {
     pub(super) directory: PathBuf,
     pub(super) notices: Vec<Notice>,
     /// The segments, unless the partition was refused before the scan.
-    pub(super) snapshot: Option<Arc<LogListing>>,
+    pub(super) listing: Option<Arc<LogListing>>,
     /// Converts between positions in the segments and addresses, which count bytes from the start of the listing.
     pub(super) addresses: Addresses,
     /// The reason for refusing the partition before its scan. It is taken out when it is reported.
@@ -69,7 +69,7 @@ pub(super) struct Job<'a, C> {
     pub(super) open: Duration,
 }
 
-impl Origin<'_> {
+impl LogOrigin<'_> {
     pub(super) fn storage(self) -> Arc<dyn Storage> {
         match self {
             Self::Directory { log_dir, .. } => Arc::clone(log_dir.storage()),
@@ -78,18 +78,18 @@ impl Origin<'_> {
     }
 }
 
-impl<'a, C: Covered> Job<'a, C> {
+impl<'a, C: Covered> PartitionJob<'a, C> {
     /// Lists the segments of the chosen replica. `notices` is an error if no replica could be chosen. Any error is kept as the
     /// job's refusal, so that it affects only this partition.
     pub(super) fn list(
-        origin: Origin<'a>,
+        origin: LogOrigin<'a>,
         partition: &PartitionDir,
         notices: Result<Vec<Notice>, Error>,
         begun: Instant,
     ) -> Self {
         let mut storage = origin.storage();
         let listed = notices.and_then(|notices| match origin {
-            Origin::Directory { log_dir, is_own, durable_only, until } => {
+            LogOrigin::Directory { log_dir, is_own, durable_only, until } => {
                 let mut pinned =
                     log_dir.pin_with(partition, log_dir.is_held() && !is_own, Lengths::OfLogs)?;
                 storage = pinned.storage;
@@ -99,18 +99,18 @@ impl<'a, C: Covered> Job<'a, C> {
                 }
                 Ok((pinned.snapshot, [notices, pinned.notices].concat()))
             }
-            Origin::Open(log) => {
+            LogOrigin::Open(log) => {
                 storage = Arc::new(log.files.clone());
                 Ok((log.wanted()?, notices))
             }
         });
 
-        let addressed = listed.and_then(|(snapshot, notices)| {
-            let addresses = Addresses::of(&snapshot)?;
-            Ok((Arc::new(snapshot), addresses, notices))
+        let addressed = listed.and_then(|(listing, notices)| {
+            let addresses = Addresses::of(&listing)?;
+            Ok((Arc::new(listing), addresses, notices))
         });
-        let (snapshot, addresses, notices, refusal) = match addressed {
-            Ok((snapshot, addresses, notices)) => (Some(snapshot), addresses, notices, None),
+        let (listing, addresses, notices, refusal) = match addressed {
+            Ok((listing, addresses, notices)) => (Some(listing), addresses, notices, None),
             Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
         };
 
@@ -121,7 +121,7 @@ impl<'a, C: Covered> Job<'a, C> {
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
             notices,
-            snapshot,
+            listing,
             addresses,
             refusal: Mutex::new(refusal),
             open: begun.elapsed(),
@@ -130,33 +130,31 @@ impl<'a, C: Covered> Job<'a, C> {
 
     /// The bytes to replay.
     pub(super) fn bytes(&self) -> u64 {
-        self.snapshot.as_ref().map_or(0, |log| self.covered.end().remaining(log))
+        self.listing.as_ref().map_or(0, |log| self.covered.end().remaining(log))
     }
 
     /// The load's shared context, with this partition's storage and I/O mode.
-    pub(super) fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {
+    pub(super) fn context<'c>(&'c self, shared: &LoadContext<'c>) -> LoadContext<'c> {
         // Mapping and direct I/O pay off only for whole segments.
         let io = if self.covered.end().is_resumed() { IoUsed::Pread } else { shared.io };
-        Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
+        LoadContext { storage: &*self.storage, io, config: shared.config.clone(), ..*shared }
     }
 
     /// The range of the log that is to be scanned.
     ///
     /// # Errors
     /// The reason for refusing the partition before its scan. Only the first call gets it.
-    pub(super) fn take_range(&self, context: &Context<'_>) -> Result<LogRange<'_>, Error> {
-        match &self.snapshot {
+    pub(super) fn take_range(&self, context: &LoadContext<'_>) -> Result<LogRange<'_>, Error> {
+        match &self.listing {
             Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(snapshot) => {
-                Ok(LogRange { snapshot, addresses: &self.addresses, start: self.covered.end() })
-            }
+            Some(listing) => Ok(LogRange { listing, addresses: &self.addresses, start: self.covered.end() }),
             None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
         }
     }
 
     /// Whether a load failed because the log was compacted, or truncated by a running broker, after it was listed.
     pub(super) fn is_outdated(&self, error: &Error) -> bool {
-        let Origin::Directory { log_dir, .. } = self.origin else { return false };
+        let LogOrigin::Directory { log_dir, .. } = self.origin else { return false };
         match error {
             Error::Corrupt(found) => log_dir.is_held() && matches!(found.reason, Reason::Shrunk { .. }),
             _ => matches!(error, Error::Changed { .. }),
@@ -171,7 +169,7 @@ impl<'a, C: Covered> Job<'a, C> {
         segment_ends: &[Option<Offset>],
         lenient: bool,
     ) -> Result<(), Error> {
-        let Origin::Directory { log_dir, is_own: false, until: None, .. } = self.origin else {
+        let LogOrigin::Directory { log_dir, is_own: false, until: None, .. } = self.origin else {
             return Ok(());
         };
         let Some(missing) = log_dir.missing_after_scan(
@@ -198,8 +196,8 @@ impl<'a, C: Covered> Job<'a, C> {
 
     /// The non-empty segments, or none if the scan resumes in the middle of the log.
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
-        let snapshot = self.snapshot.as_ref().filter(|_| !self.covered.end().is_resumed());
-        snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
+        let listing = self.listing.as_ref().filter(|_| !self.covered.end().is_resumed());
+        listing.into_iter().flat_map(|listing| &listing.segments).filter(|segment| segment.len > 0)
     }
 }
 

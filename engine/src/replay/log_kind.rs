@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use super::job::{Covered, Job};
-use super::settings::Settings;
+use super::job::{Covered, PartitionJob};
+use super::settings::LoadSettings;
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::scan::stats::PartitionStats;
-use crate::scan::{Cancel, Context, Finished, MapBuilder};
+use crate::scan::{Cancel, Finished, LoadContext, MapBuilder};
 use crate::types::TopicPartition;
 
 /// A kind of log, with the settings that only it has.
@@ -28,30 +28,30 @@ pub(super) trait LogKind: Sync {
     const TOPIC: &str;
 
     /// Lets a job skip the part of its log that is already covered. By default, the whole log is scanned.
-    fn resume(_settings: &Settings, _job: &mut Job<'_, Self::Covered>, _cancel: &Cancel) {}
+    fn resume(_settings: &LoadSettings, _job: &mut PartitionJob<'_, Self::Covered>, _cancel: &Cancel) {}
 
     /// Makes a scan's result ready for queries.
     fn map(
         &self,
         finished: Finished<<Self::Builder as MapBuilder>::Built>,
-        job: &Job<'_, Self::Covered>,
+        job: &PartitionJob<'_, Self::Covered>,
         log: &Arc<LogListing>,
-        context: &Context<'_>,
+        context: &LoadContext<'_>,
     ) -> Result<(Self::Map, PartitionStats), Error>;
 
     /// Wraps a partition's map, or the reason for refusing it, for the caller.
     fn outcome(
         &self,
-        job: &Job<'_, Self::Covered>,
+        job: &PartitionJob<'_, Self::Covered>,
         result: Result<(Self::Map, PartitionStats), Error>,
     ) -> Self::Outcome;
 
     /// The figures of an outcome that the load logs and counts.
-    fn summary(outcome: &Self::Outcome) -> Summary<'_>;
+    fn summary(outcome: &Self::Outcome) -> OutcomeSummary<'_>;
 }
 
 /// An outcome without its map.
-pub(super) struct Summary<'a> {
+pub(super) struct OutcomeSummary<'a> {
     pub(super) partition: &'a TopicPartition,
     /// The number of live keys and the statistics, or the reason for refusing the partition.
     pub(super) result: Result<(usize, &'a PartitionStats), &'a Error>,

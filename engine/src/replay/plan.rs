@@ -1,13 +1,13 @@
 //! The first step of a load: deciding which partitions to scan, in which order, and with which threads and I/O mode.
 //!
-//! Each partition becomes a [`Job`] with its listed segments. Planning reads no batch, except to check a checkpoint or to
+//! Each partition becomes a [`PartitionJob`] with its listed segments. Planning reads no batch, except to check a checkpoint or to
 //! find the durable end of a log.
 
 use std::time::Instant;
 
-use super::job::{Covered, Job, Origin};
+use super::job::{Covered, LogOrigin, PartitionJob};
 use super::log_kind::LogKind;
-use super::settings::{Order, Settings};
+use super::settings::{LoadSettings, Order};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
@@ -21,11 +21,11 @@ use crate::types::TopicPartition;
 
 /// Everything that is decided before the scan.
 pub(super) struct Plan<'a, K: LogKind> {
-    pub(super) settings: &'a Settings,
+    pub(super) settings: &'a LoadSettings,
     pub(super) topic: &'a str,
     pub(super) directories: &'a [LogDir],
     /// In the order in which they are started.
-    pub(super) jobs: Vec<Job<'a, K::Covered>>,
+    pub(super) jobs: Vec<PartitionJob<'a, K::Covered>>,
     pub(super) cpu: CpuKind,
     /// How much of the log is in the page cache, by a sample.
     pub(super) cache: Cache,
@@ -40,7 +40,7 @@ pub(super) struct Plan<'a, K: LogKind> {
 
 impl<'a, K: LogKind> Plan<'a, K> {
     pub(super) fn new(
-        settings: &'a Settings,
+        settings: &'a LoadSettings,
         topic: &'a str,
         cpu: CpuKind,
         directories: &'a [LogDir],
@@ -61,7 +61,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
         sort(&mut jobs, settings);
         let cache = sample_cache(&*settings.storage, &mut jobs);
 
-        let bytes_to_scan: u64 = jobs.iter().map(Job::bytes).sum();
+        let bytes_to_scan: u64 = jobs.iter().map(PartitionJob::bytes).sum();
         let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
         // More threads than chunks would have nothing to do. Each partition can end with a partial chunk.
         let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
@@ -69,7 +69,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
         let threads = if is_covered { 1 } else { settings.threads.get().min(chunks) };
 
         let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
-        let paths = || jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
+        let paths = || jobs.iter().flat_map(PartitionJob::segments).map(|segment| segment.path.as_path());
         let are_small = io_mode::are_small(paths().count(), bytes_to_scan);
         let io = match settings.io {
             IoChoice::Auto if are_small => IoUsed::Pread,
@@ -92,31 +92,31 @@ impl<'a, K: LogKind> Plan<'a, K> {
 
     /// The size of all segments, including what is not scanned.
     pub(super) fn bytes(&self) -> u64 {
-        self.jobs.iter().filter_map(|job| Some(job.snapshot.as_ref()?.bytes())).sum()
+        self.jobs.iter().filter_map(|job| Some(job.listing.as_ref()?.bytes())).sum()
     }
 }
 
 /// The job for a log that this process has open.
 fn list_open_log<'a, K: LogKind>(
-    settings: &Settings,
+    settings: &LoadSettings,
     log: &'a OpenLog,
     started: Instant,
     cancel: &Cancel,
-) -> Job<'a, K::Covered> {
+) -> PartitionJob<'a, K::Covered> {
     let LogListing { topic_partition, directory, .. } = log.whole();
     let partition = PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
-    let mut job = Job::list(Origin::Open(log), &partition, Ok(Vec::new()), started);
+    let mut job = PartitionJob::list(LogOrigin::Open(log), &partition, Ok(Vec::new()), started);
     K::resume(settings, &mut job, cancel);
     job
 }
 
 /// The jobs for the requested partitions of a topic, by partition number.
 fn list_partitions<'a, K: LogKind>(
-    settings: &Settings,
+    settings: &LoadSettings,
     topic: &str,
     directories: &'a [LogDir],
     cancel: &Cancel,
-) -> Result<Vec<Job<'a, K::Covered>>, Error> {
+) -> Result<Vec<PartitionJob<'a, K::Covered>>, Error> {
     let cluster = Cluster::new(directories)?;
     let requested = settings.partitions.as_ref();
     let is_wanted = |name: &&TopicPartition| {
@@ -139,13 +139,13 @@ fn list_partitions<'a, K: LogKind>(
             Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
             Err(error) => (cluster.replicas(name)[0], Err(error)),
         };
-        let origin = Origin::Directory {
+        let origin = LogOrigin::Directory {
             log_dir,
             is_own: settings.is_own,
             durable_only: settings.durable_only,
             until: settings.until.get(&name.partition).copied(),
         };
-        let mut job = Job::list(origin, partition, notices, begun);
+        let mut job = PartitionJob::list(origin, partition, notices, begun);
         K::resume(settings, &mut job, cancel);
         job
     };
@@ -153,7 +153,7 @@ fn list_partitions<'a, K: LogKind>(
 }
 
 /// Puts the jobs in the order in which they are to start. Ties go by partition number.
-fn sort(jobs: &mut [Job<'_, impl Covered>], settings: &Settings) {
+fn sort(jobs: &mut [PartitionJob<'_, impl Covered>], settings: &LoadSettings) {
     jobs.cold_sort_by_key(|job| {
         let number = job.topic_partition.partition;
         let rank = match (settings.order, &settings.partitions) {
@@ -169,7 +169,7 @@ fn sort(jobs: &mut [Job<'_, impl Covered>], settings: &Settings) {
 }
 
 /// Samples how much of the log is in the page cache. The time counts as part of opening the sampled partitions.
-fn sample_cache(storage: &dyn Storage, jobs: &mut [Job<'_, impl Covered>]) -> Cache {
+fn sample_cache(storage: &dyn Storage, jobs: &mut [PartitionJob<'_, impl Covered>]) -> Cache {
     let mut files: Vec<(usize, SegmentInfo)> = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
         files.extend(job.segments().map(|segment| (number, segment.clone())));

@@ -14,7 +14,7 @@ use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
 use super::plan::Plan;
 use super::report::Report;
-use super::settings::{LiveBytesCount, Order, Settings};
+use super::settings::{LiveBytesCount, LoadSettings, Order};
 use super::transactions::loaded::kind::{TransactionLog, count_live_bytes};
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::batch::Limits;
@@ -53,7 +53,7 @@ use crate::types::Offset;
 /// fails with [`Error::Changed`] after 13 attempts. A lookup in a loaded map also returns that error once its segment is gone.
 #[derive(Clone, Debug)]
 pub struct Replay {
-    settings: Settings,
+    settings: LoadSettings,
 }
 
 /// Opens a log directory (an entry of `log.dirs`) or a partition directory, to load its transaction state.
@@ -84,7 +84,7 @@ impl Replay {
         storage: Arc<dyn Storage>,
         paths: impl IntoIterator<Item = P>,
     ) -> Result<Self, Error> {
-        let mut settings = Settings::new(storage);
+        let mut settings = LoadSettings::new(storage);
         let mut seen = BTreeSet::new();
         for path in paths {
             let path = path.as_ref();
@@ -296,7 +296,7 @@ impl Replay {
     /// [`Error::Config`], [`Error::Cancelled`], and the errors of [`open`](Self::open). A refused
     /// partition does not fail the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
-        let Settings { counts_states, live_bytes, .. } = self.settings;
+        let LoadSettings { counts_states, live_bytes, .. } = self.settings;
         let counts_live_bytes_on_use = live_bytes == LiveBytesCount::OnFirstUse;
         let kind = TransactionLog { counts_states, counts_live_bytes_on_use };
         let callbacks = Callbacks {

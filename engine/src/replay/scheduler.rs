@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use crossbeam::channel::Sender;
 
-use super::job::{Covered, Job};
+use super::job::{Covered, PartitionJob};
 use super::log_kind::LogKind;
 use crate::error::Error;
 use crate::log::{LogListing, retry_if_changed};
@@ -19,7 +19,7 @@ use crate::machine::sync::Mutex;
 use crate::pool::map_on_threads;
 use crate::scan::stats::PartitionStats;
 use crate::scan::{
-    Context, Direct, Finished, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition,
+    Direct, Finished, LoadContext, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition,
 };
 
 /// Unmapping less than this does not pay for a thread.
@@ -42,25 +42,25 @@ struct Started<'a, B: MapBuilder> {
 }
 
 /// The work queue of a load.
-pub(super) struct Scheduler<'a, K: LogKind> {
+pub(super) struct LoadScheduler<'a, K: LogKind> {
     kind: &'a K,
-    jobs: &'a [Job<'a, K::Covered>],
+    jobs: &'a [PartitionJob<'a, K::Covered>],
     /// The scan of each job, set when it starts. It is `None` if the partition was refused before its scan.
     scans: Vec<OnceLock<Option<Started<'a, K::Builder>>>>,
     /// The first unclaimed job.
     next: AtomicUsize,
-    context: &'a Context<'a>,
-    job_contexts: &'a [Context<'a>],
+    context: &'a LoadContext<'a>,
+    job_contexts: &'a [LoadContext<'a>],
     /// When the load began.
     started: Instant,
 }
 
-impl<'a, K: LogKind> Scheduler<'a, K> {
+impl<'a, K: LogKind> LoadScheduler<'a, K> {
     pub(super) fn new(
         kind: &'a K,
-        jobs: &'a [Job<'a, K::Covered>],
-        context: &'a Context<'a>,
-        job_contexts: &'a [Context<'a>],
+        jobs: &'a [PartitionJob<'a, K::Covered>],
+        context: &'a LoadContext<'a>,
+        job_contexts: &'a [LoadContext<'a>],
         started: Instant,
     ) -> Self {
         let scans = jobs.iter().map(|_| OnceLock::new()).collect();
@@ -132,7 +132,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let _span = tracing::trace_span!("open", partition = job.topic_partition.partition).entered();
         let begun = Instant::now();
         let range = job.take_range(context)?;
-        Ok(Started { scan: PartitionScan::new(range, &(), context)?, log: range.snapshot, begun })
+        Ok(Started { scan: PartitionScan::new(range, &(), context)?, log: range.listing, begun })
     }
 
     /// The outcome of a partition whose last chunk is done.
@@ -164,7 +164,7 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
     /// Lists a partition again and loads all of it on this thread.
     fn reload(
         &self,
-        job: &Job<'_, K::Covered>,
+        job: &PartitionJob<'_, K::Covered>,
         reason: &str,
         begun: Instant,
     ) -> Result<(K::Map, PartitionStats), Error> {
@@ -172,27 +172,27 @@ impl<'a, K: LogKind> Scheduler<'a, K> {
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
         let covered = job.covered.rejected(reason);
-        let mut job = Job::list(job.origin, &partition, Ok(Vec::new()), Instant::now());
+        let mut job = PartitionJob::list(job.origin, &partition, Ok(Vec::new()), Instant::now());
         job.covered = covered;
         // The first attempt has already counted as progress.
         let totals = Totals::default();
-        let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
+        let context = LoadContext { totals: &totals, threads: 1, ..job.context(self.context) };
         let range = job.take_range(&context)?;
         scan_partition::<K::Builder, _>(range, &(), &context, |finished| {
-            self.build_map(&job, range.snapshot, finished, begun)
+            self.build_map(&job, range.listing, finished, begun)
         })
     }
 
     /// Checks that no segment is missing, makes the map ready for queries, and fills in the statistics' timings.
     fn build_map(
         &self,
-        job: &Job<'_, K::Covered>,
+        job: &PartitionJob<'_, K::Covered>,
         log: &Arc<LogListing>,
         mut finished: Finished<<K::Builder as MapBuilder>::Built>,
         begun: Instant,
     ) -> Result<(K::Map, PartitionStats), Error> {
         let checking = Instant::now();
-        job.check_complete(log, &mut finished.stats, &finished.segment_ends, self.context.rules.lenient)?;
+        job.check_complete(log, &mut finished.stats, &finished.segment_ends, self.context.config.lenient)?;
         let publishing = Instant::now();
         let (map, mut stats) = self.kind.map(finished, job, log, self.context)?;
 

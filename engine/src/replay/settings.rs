@@ -41,7 +41,7 @@ pub(super) enum LiveBytesCount {
 
 /// The options of one load. Most fields are documented on the `Replay` method that sets them.
 #[derive(Clone, Debug)]
-pub(super) struct Settings {
+pub(super) struct LoadSettings {
     pub(super) storage: Arc<dyn Storage>,
     /// The log directories, without duplicates.
     pub(super) paths: Vec<PathBuf>,
@@ -75,7 +75,7 @@ pub(super) struct Settings {
     pub(super) earlier: Option<Arc<ReplayedPartition>>,
 }
 
-impl Settings {
+impl LoadSettings {
     /// The defaults, without a directory.
     pub(super) fn new(storage: Arc<dyn Storage>) -> Self {
         Self {

@@ -1,6 +1,6 @@
 //! The memory budget for the maps of a load.
 //!
-//! All partitions share one [`Budget`], and each has a [`Charge`] for its part. A partition that would exceed the budget is
+//! All partitions share one [`MapBudget`], and each has a [`Charge`] for its part. A partition that would exceed the budget is
 //! refused. The budget also allocates the hash tables, in *lines* of 64 bytes, so that it can reuse outgrown ones.
 
 use std::fmt::Display;
@@ -27,7 +27,7 @@ const FREE_BYTES_PER_GUESSED_KEY: u64 = 4000;
 ///
 /// Fresh memory costs page faults, so an outgrown table is kept for the next request of the same size.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct MapBudget {
     /// Bytes; `u64::MAX` for no limit.
     limit: u64,
     /// The bytes in use, including those in `spare`.
@@ -42,7 +42,7 @@ pub(crate) struct Budget {
     last_loaded: Mutex<(usize, u64)>,
 }
 
-impl Budget {
+impl MapBudget {
     pub(crate) fn new(limit: Option<u64>) -> Self {
         Self {
             limit: limit.unwrap_or(u64::MAX),
@@ -173,7 +173,7 @@ impl Budget {
 /// One partition's share of a budget, released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge<'a> {
-    pub(crate) budget: &'a Budget,
+    pub(crate) budget: &'a MapBudget,
     partition: &'a TopicPartition,
     threads: Threads,
     charged: Mutex<u64>,
@@ -186,7 +186,7 @@ impl Drop for Charge<'_> {
 }
 
 impl<'a> Charge<'a> {
-    pub(crate) fn new(budget: &'a Budget, partition: &'a TopicPartition, threads: Threads) -> Self {
+    pub(crate) fn new(budget: &'a MapBudget, partition: &'a TopicPartition, threads: Threads) -> Self {
         Self { budget, partition, threads, charged: Mutex::new(0) }
     }
 
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn a_published_map_stays_charged() {
         let partition = TopicPartition::new("t", 0);
-        let budget = Budget::new(None);
+        let budget = MapBudget::new(None);
         let charge = Charge::new(&budget, &partition, Threads::One);
         charge.add(2048, 0).unwrap();
         charge.detach();
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_guess_is_bounded_by_the_last_partition_and_the_budget() {
-        let budget = Budget::new(Some(4_000_000));
+        let budget = MapBudget::new(Some(4_000_000));
         assert_eq!(budget.likely_keys(100_000), 0);
         budget.loaded(1000, 100_000);
         assert_eq!(
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn spare_tables_are_freed_before_a_refusal() {
-        let budget = Budget::new(Some(1000));
+        let budget = MapBudget::new(Some(1000));
         budget.take(640).unwrap();
         budget.release(640);
         budget.keep(lines(10));
@@ -314,7 +314,7 @@ mod tests {
     /// Trying to keep lines that exceed the budget frees the other spare tables.
     #[test]
     fn lines_that_do_not_fit_are_freed() {
-        let budget = Budget::new(Some(1000));
+        let budget = MapBudget::new(Some(1000));
         budget.keep(lines(5));
         budget.take(600).unwrap();
         budget.keep(lines(10));

@@ -1,6 +1,6 @@
 //! The buffer into which a scan reads a part of a segment, when the file is neither mapped nor read by direct I/O.
 
-use super::scan::{WINDOW_SLACK, Window};
+use super::scan::{ScanWindow, WINDOW_SLACK};
 use crate::io::StorageFile;
 use crate::io::storage::read_full_at;
 use crate::machine::cpu::BLOCK;
@@ -28,10 +28,10 @@ impl ReadBuffer {
         &mut self,
         file: &dyn StorageFile,
         count: usize,
-    ) -> std::io::Result<Window<'_>> {
+    ) -> std::io::Result<ScanWindow<'_>> {
         self.reserve(count + WINDOW_SLACK);
         self.fill(file, count)?;
-        Ok(Window { bytes: &self.bytes[self.skip..], len: self.filled, at: self.start })
+        Ok(ScanWindow { bytes: &self.bytes[self.skip..], len: self.filled, at: self.start })
     }
 
     fn reserve(&mut self, count: usize) {

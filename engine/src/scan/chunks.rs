@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::MutexGuard;
 use tracing::trace_span;
 
-use super::context::Context;
+use super::context::LoadContext;
 use super::io_mode::IoUsed;
 use super::partition_context::{LogRange, is_below};
 use super::scan::OffsetTracker;
@@ -39,7 +39,7 @@ const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 })
 /// The work of one partition.
 #[derive(Debug)]
 pub(super) struct Chunks {
-    queue: Mutex<Queue>,
+    queue: Mutex<ChunkQueue>,
     /// For each segment, the number of the chunk whose turn it is. It changes only while `queue` is locked, and is polled
     /// without that lock.
     turns: Vec<AtomicUsize>,
@@ -49,20 +49,20 @@ pub(super) struct Chunks {
 
 /// The chunks in log order, and the progress of each segment.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    chunks: Vec<Chunk>,
+pub(super) struct ChunkQueue {
+    chunks: Vec<SegmentChunk>,
     /// The number of chunks that were claimed.
     next: usize,
     /// The number of chunks that were completed.
     done: usize,
-    pub(super) segments: Vec<Applied>,
+    pub(super) segments: Vec<SegmentProgress>,
     /// The first segment with a problem. Later ones need not be read.
     last_needed: usize,
 }
 
 /// A part of a segment that one worker takes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Chunk {
+pub(super) struct SegmentChunk {
     pub(super) segment: usize,
     /// The chunk's number within its segment.
     pub(super) number: usize,
@@ -73,17 +73,17 @@ pub(super) struct Chunk {
 
 /// How far a segment has been applied.
 #[derive(Debug)]
-pub(super) struct Applied {
+pub(super) struct SegmentProgress {
     /// The position after the last applied batch, which is therefore known to be a batch boundary.
     pub(super) proven: u64,
     pub(super) tracker: OffsetTracker,
     pub(super) stats: PartitionStats,
-    pub(super) end: End,
+    pub(super) end: SegmentOutcome,
 }
 
 /// Whether, and why, the parallel scan of a segment has stopped early.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum SegmentOutcome {
     /// In progress, or completed without a problem.
     Open,
     /// A batch cannot be used. The slow path will read it again and find out why.
@@ -91,17 +91,19 @@ pub(super) enum End {
     Failed(Error),
 }
 
-impl Queue {
+impl ChunkQueue {
     /// Whether nothing more is to be applied to a segment.
     pub(super) fn is_over(&self, segment: usize) -> bool {
-        segment > self.last_needed || !matches!(self.segments[segment].end, End::Open)
+        segment > self.last_needed || !matches!(self.segments[segment].end, SegmentOutcome::Open)
     }
 
     /// Stops the scan of a segment, and of all later ones.
-    pub(super) fn close(&mut self, segment: usize, end: End) {
+    pub(super) fn close(&mut self, segment: usize, end: SegmentOutcome) {
         let before = &mut self.segments[segment].end;
         // An error from applying batches concerns earlier bytes than a bad batch after them, so it takes priority.
-        if matches!(before, End::Open) || matches!((&*before, &end), (End::Problem, End::Failed(_))) {
+        if matches!(before, SegmentOutcome::Open)
+            || matches!((&*before, &end), (SegmentOutcome::Problem, SegmentOutcome::Failed(_)))
+        {
             *before = end;
         }
         self.last_needed = self.last_needed.min(segment);
@@ -109,40 +111,40 @@ impl Queue {
 }
 
 impl Chunks {
-    pub(super) fn new(range: LogRange<'_>, context: &Context<'_>) -> Self {
-        let LogRange { snapshot, start, .. } = range;
-        let log_start = snapshot.log_start_offset();
-        let mut queue = Queue { last_needed: snapshot.segments.len(), ..Queue::default() };
+    pub(super) fn new(range: LogRange<'_>, context: &LoadContext<'_>) -> Self {
+        let LogRange { listing, start, .. } = range;
+        let log_start = listing.log_start_offset();
+        let mut queue = ChunkQueue { last_needed: listing.segments.len(), ..ChunkQueue::default() };
 
-        for (segment, info) in snapshot.segments.iter().enumerate() {
-            let (proven, offset) = start.entry(snapshot, segment);
+        for (segment, info) in listing.segments.iter().enumerate() {
+            let (proven, offset) = start.entry(listing, segment);
             let stats = PartitionStats::default();
             let tracker = OffsetTracker::from(offset);
-            queue.segments.push(Applied { proven, tracker, stats, end: End::Open });
+            queue.segments.push(SegmentProgress { proven, tracker, stats, end: SegmentOutcome::Open });
 
             let is_covered = segment < start.segment || proven > 0 && proven == info.len;
-            if is_covered || is_below(snapshot, segment, log_start) {
+            if is_covered || is_below(listing, segment, log_start) {
                 continue;
             }
             let boundaries = boundaries(info, proven, context);
             for (number, &from) in boundaries.iter().enumerate() {
                 let until = boundaries.get(number + 1).copied().unwrap_or(info.len);
-                queue.chunks.push(Chunk { segment, number, from, until });
+                queue.chunks.push(SegmentChunk { segment, number, from, until });
             }
         }
 
-        let turns = snapshot.segments.iter().map(|_| AtomicUsize::new(0)).collect();
+        let turns = listing.segments.iter().map(|_| AtomicUsize::new(0)).collect();
         Self { queue: Mutex::new(queue), turns, turn: Condvar::new() }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ChunkQueue> {
         self.queue.lock()
     }
 
     /// For each segment, the offset after its last batch, or `None` unless the scan reached the end of its file.
     pub(super) fn segment_ends(&self, log: &LogListing) -> Vec<Option<Offset>> {
-        let end = |(applied, segment): (&Applied, &SegmentInfo)| match applied.end {
-            End::Open if applied.proven == segment.len => applied.tracker.end,
+        let end = |(applied, segment): (&SegmentProgress, &SegmentInfo)| match applied.end {
+            SegmentOutcome::Open if applied.proven == segment.len => applied.tracker.end,
             _ => None,
         };
         self.queue.lock().segments.iter().zip(&log.segments).map(end).collect()
@@ -163,11 +165,11 @@ impl Chunks {
     }
 
     /// Records the result of a claimed chunk. True if it was the last of the partition.
-    pub(super) fn complete(&self, chunk: Chunk, result: Result<(), Error>) -> bool {
+    pub(super) fn complete(&self, chunk: SegmentChunk, result: Result<(), Error>) -> bool {
         // Wait for the turn before recording an error, because an error in an earlier chunk takes priority.
         let mut queue = if result.is_err() { self.await_turn(chunk) } else { self.queue.lock() };
         if let Err(error) = result {
-            queue.close(chunk.segment, End::Failed(error));
+            queue.close(chunk.segment, SegmentOutcome::Failed(error));
         }
         self.pass_turn(&queue, chunk);
         queue.done += 1;
@@ -175,7 +177,7 @@ impl Chunks {
     }
 
     /// Claims the next chunk.
-    pub(super) fn take(&self) -> Option<Chunk> {
+    pub(super) fn take(&self) -> Option<SegmentChunk> {
         let mut queue = self.queue.lock();
         let chunk = queue.chunks.get(queue.next).copied();
         queue.next += usize::from(chunk.is_some());
@@ -184,7 +186,7 @@ impl Chunks {
 
     /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
     /// cannot deadlock.
-    pub(super) fn await_turn(&self, chunk: Chunk) -> MutexGuard<'_, Queue> {
+    pub(super) fn await_turn(&self, chunk: SegmentChunk) -> MutexGuard<'_, ChunkQueue> {
         let _span = trace_span!(target: "redrive::replay::scan", "turn").entered();
         let is_early = || self.turns[chunk.segment].load(Ordering::Relaxed) < chunk.number;
         // The previous chunk is usually almost done, so spinning is faster than sleeping.
@@ -203,7 +205,7 @@ impl Chunks {
     }
 
     /// Lets the next chunk of the segment proceed.
-    pub(super) fn pass_turn(&self, _locked: &MutexGuard<'_, Queue>, chunk: Chunk) {
+    pub(super) fn pass_turn(&self, _locked: &MutexGuard<'_, ChunkQueue>, chunk: SegmentChunk) {
         self.turns[chunk.segment].fetch_max(chunk.number + 1, Ordering::Relaxed);
         self.turn.notify_all();
     }
@@ -220,13 +222,13 @@ pub(super) struct CloseOnPanic<'a> {
 
 impl Drop for CloseOnPanic<'_> {
     fn drop(&mut self) {
-        self.chunks.lock().close(self.segment, End::Failed(Error::Cancelled));
+        self.chunks.lock().close(self.segment, SegmentOutcome::Failed(Error::Cancelled));
         self.chunks.turn.notify_all();
     }
 }
 
 /// The positions at which the chunks of a segment begin. The first is `from`, and the others come from its offset index.
-fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u64> {
+fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Vec<u64> {
     let mut boundaries = vec![from];
     let chunk_bytes = context.chunk_bytes as u64;
     // Splitting only helps several threads, and direct I/O reads a segment sequentially.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::budget::Budget;
+use super::budget::MapBudget;
 use super::io_mode::IoUsed;
 use super::progress::{Cancel, Totals};
 use super::scan::ScanConfig;
@@ -21,11 +21,11 @@ const PARTITIONS_PER_THREAD_MIN: u64 = 4;
 
 /// State shared by all partitions of a load.
 #[derive(Debug)]
-pub(crate) struct Context<'a> {
+pub(crate) struct LoadContext<'a> {
     pub(crate) storage: &'a dyn Storage,
     /// How segments are read.
     pub(crate) io: IoUsed,
-    pub(crate) rules: ScanConfig,
+    pub(crate) config: ScanConfig,
     pub(crate) hasher: &'a Arc<IdHasher>,
     /// Threads that may work on one partition.
     pub(crate) threads: usize,
@@ -35,14 +35,14 @@ pub(crate) struct Context<'a> {
     pub(crate) bytes: u64,
     /// The bytes that a thread scans before it applies their records to the map.
     pub(crate) chunk_bytes: usize,
-    pub(crate) budget: &'a Budget,
+    pub(crate) budget: &'a MapBudget,
     pub(crate) cancel: &'a Cancel,
     /// Set when the caller no longer waits for the result.
     pub(crate) is_abandoned: &'a AtomicBool,
     pub(crate) totals: &'a Totals,
 }
 
-impl Context<'_> {
+impl LoadContext<'_> {
     /// Whether all segments of a partition can stay mapped during the load.
     pub(crate) fn can_keep_mappings(&self, log: &LogListing) -> bool {
         self.io == IoUsed::Mmap

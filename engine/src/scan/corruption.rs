@@ -28,14 +28,14 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         };
 
         // A crash can tear only the end of the last segment, above the offset up to which the log was synced.
-        let recovery = self.snapshot.recovery;
+        let recovery = self.listing.recovery;
         let is_above_recovery_point = match recovery.recovery_point {
             RecoveryPoint::Absent => true,
             RecoveryPoint::At(point) => self.scan.tracker.expected >= point,
             // The tail cannot be shown to be above the recovery point.
             RecoveryPoint::Unreadable => false,
         };
-        if recovery.clean_shutdown || index + 1 != self.snapshot.segments.len() || !is_above_recovery_point {
+        if recovery.clean_shutdown || index + 1 != self.listing.segments.len() || !is_above_recovery_point {
             return Ok(None);
         }
 
@@ -87,9 +87,9 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         position: u64,
         reason: &Reason,
     ) -> Result<BrokerView, Error> {
-        let recovery = self.snapshot.recovery;
-        let segment = &self.snapshot.segments[index];
-        let later = &self.snapshot.segments[index + 1..];
+        let recovery = self.listing.recovery;
+        let segment = &self.listing.segments[index];
+        let later = &self.listing.segments[index + 1..];
         let point = recovery.recovery_point.as_broker();
 
         // A broker recovers the log from the segment that holds the recovery point on. It also recovers any segment that

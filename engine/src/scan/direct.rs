@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 
 use super::io_mode::unavailable;
-use super::scan::{Candidates, Scan, SegmentContext, Stop, Window};
+use super::scan::{BatchScanner, Candidates, ScanWindow, SegmentContext, Stop};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::SegmentInfo;
@@ -100,7 +100,7 @@ impl Direct {
     /// Returns where it stopped, and why.
     pub(crate) fn scan(
         &mut self,
-        scan: &mut Scan<'_, impl Candidates>,
+        scan: &mut BatchScanner<'_, impl Candidates>,
         segment: &SegmentContext<'_>,
         from: u64,
         until: u64,
@@ -114,7 +114,7 @@ impl Direct {
                 if keep > 0 {
                     let at = bytes.len() - keep;
                     let boundary = (until.min(end) - position) as usize;
-                    let (stopped, stop) = scan.run(segment, Window::exact(bytes, position), at, boundary);
+                    let (stopped, stop) = scan.run(segment, ScanWindow::exact(bytes, position), at, boundary);
                     match stop {
                         // The caller must apply the candidates before the next block replaces their bytes.
                         Stop::NeedsBytes if stopped > at => {

@@ -7,14 +7,14 @@
 use std::fmt::Debug;
 use std::ops::Range;
 
-use super::context::Context;
+use super::context::LoadContext;
 use super::partition_context::PartitionContext;
 use super::scan::Candidates;
 use crate::error::Error;
 use crate::log::LogListing;
 
 /// The part of a log that some candidates come from.
-pub(crate) struct Scanned<'a> {
+pub(crate) struct ScannedChunk<'a> {
     /// The log bytes that the candidates refer to.
     pub(crate) window: &'a [u8],
     /// The addresses of the batches.
@@ -33,7 +33,7 @@ pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
     type Input: Debug + Sync;
 
     /// Whether the map refers to the log, so that its segments must stay mapped.
-    fn keeps_mappings(_log: &LogListing, _context: &Context<'_>) -> bool {
+    fn keeps_mappings(_log: &LogListing, _context: &LoadContext<'_>) -> bool {
         false
     }
 
@@ -45,7 +45,7 @@ pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
         &self,
         partition: &PartitionContext<'_>,
         found: &mut Self::Candidates,
-        scanned: Scanned<'_>,
+        scanned: ScannedChunk<'_>,
     ) -> Result<(), Error>;
 
     /// Completes the map, after the whole log was applied.

@@ -20,7 +20,7 @@ const STRIDE: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Mappings<'a> {
     storage: &'a dyn Storage,
-    snapshot: &'a LogListing,
+    listing: &'a LogListing,
     addresses: &'a Addresses,
     /// The mapping of each segment. The list is empty if the mappings are not kept.
     kept: Vec<OnceLock<Region>>,
@@ -32,14 +32,14 @@ pub(crate) struct Mappings<'a> {
 impl<'a> Mappings<'a> {
     pub(crate) fn new(
         storage: &'a dyn Storage,
-        snapshot: &'a LogListing,
+        listing: &'a LogListing,
         addresses: &'a Addresses,
         are_kept: bool,
     ) -> Self {
-        let kept = snapshot.segments.iter().filter(|_| are_kept).map(|_| OnceLock::new()).collect();
+        let kept = listing.segments.iter().filter(|_| are_kept).map(|_| OnceLock::new()).collect();
         let strides =
-            vec![OnceLock::new(); if are_kept { snapshot.bytes().div_ceil(STRIDE) as usize } else { 0 }];
-        Self { storage, snapshot, addresses, kept, strides }
+            vec![OnceLock::new(); if are_kept { listing.bytes().div_ceil(STRIDE) as usize } else { 0 }];
+        Self { storage, listing, addresses, kept, strides }
     }
 
     /// Whether keys can be compared in the log.
@@ -54,7 +54,7 @@ impl<'a> Mappings<'a> {
 
     /// Opens a segment and maps its listed length.
     pub(crate) fn open(&self, number: usize) -> Result<(SegmentReader, Region), Error> {
-        let SegmentInfo { path, base_offset, len, .. } = &self.snapshot.segments[number];
+        let SegmentInfo { path, base_offset, len, .. } = &self.listing.segments[number];
         let open = |access| SegmentReader::open(self.storage, path, *base_offset, *len, access);
         let kept = self.kept.get(number);
         if let Some(region) = kept.and_then(OnceLock::get) {

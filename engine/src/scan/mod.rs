@@ -30,22 +30,22 @@ mod source;
 mod start;
 pub(crate) mod stats;
 
-pub(crate) use budget::{Budget, Charge};
+pub(crate) use budget::{Charge, MapBudget};
 pub(crate) use buffer::ReadBuffer;
 pub(crate) use chunks::{CHUNK_BYTES, CHUNK_BYTES_MIN};
-pub(crate) use context::Context;
+pub(crate) use context::LoadContext;
 pub(crate) use direct::Direct;
 pub(crate) use error::ScanError;
 pub use io_mode::{IoChoice, IoUsed};
-pub(crate) use map_builder::{MapBuilder, Scanned};
+pub(crate) use map_builder::{MapBuilder, ScannedChunk};
 pub(crate) use mappings::Mappings;
 pub(crate) use partition_context::{LogRange, PartitionContext};
 pub(crate) use partition_scan::{Finished, PartitionScan, scan_partition, scan_partition_in_parallel};
 pub use progress::Cancel;
 pub(crate) use progress::Totals;
 pub(crate) use scan::{
-    BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanConfig, SegmentContext, WINDOW_LEAD,
-    WINDOW_SLACK, Window,
+    BatchFailure, BatchScanner, Candidates, FastRead, OffsetTracker, ScanConfig, ScanWindow, SegmentContext,
+    WINDOW_LEAD, WINDOW_SLACK,
 };
 pub(crate) use source::Worker;
-pub(crate) use start::Start;
+pub(crate) use start::ScanStart;

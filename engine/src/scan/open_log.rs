@@ -19,7 +19,7 @@ use crate::types::Offset;
 pub(crate) struct OpenLog {
     pub(crate) files: PinnedFiles,
     pub(crate) version: LogVersion,
-    snapshot: LogListing,
+    listing: LogListing,
     until: Option<Offset>,
 }
 
@@ -38,7 +38,7 @@ impl OpenLog {
             len: segment.size(),
             has_index: true,
         });
-        let snapshot = LogListing {
+        let listing = LogListing {
             topic_partition: log.topic_partition().clone(),
             directory: log.directory(),
             segments: infos.collect(),
@@ -50,26 +50,26 @@ impl OpenLog {
         Self {
             files: PinnedFiles { storage: log.storage(), segments },
             version: view.version(),
-            snapshot,
+            listing,
             until,
         }
     }
 
     /// The listing of the pinned segments at their full sizes.
     pub(crate) fn whole(&self) -> &LogListing {
-        &self.snapshot
+        &self.listing
     }
 
     /// The listing of the batches to load: the last segment is shortened to end below `until`.
     pub(crate) fn wanted(&self) -> Result<LogListing, Error> {
-        let mut snapshot = self.snapshot.clone();
-        if let Some((info, segment)) = snapshot.segments.last_mut().zip(self.files.segments.last())
+        let mut listing = self.listing.clone();
+        if let Some((info, segment)) = listing.segments.last_mut().zip(self.files.segments.last())
             && let Some(until) = self.until
             && let Some(batch) = segment.find(until)?
         {
             info.len = info.len.min(batch.position);
         }
-        Ok(snapshot)
+        Ok(listing)
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::budget::Charge;
-use super::context::Context;
+use super::context::LoadContext;
 use super::mappings::Mappings;
-use super::start::Start;
+use super::start::ScanStart;
 use crate::log::{Addresses, LogListing};
 use crate::machine::sync::Mutex;
 use crate::types::Offset;
@@ -21,18 +21,18 @@ const BYTES_PER_UPDATED_KEY: u64 = 512;
 /// The part of a log that is to be scanned: from `start` to the listed end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogRange<'a> {
-    pub(crate) snapshot: &'a Arc<LogListing>,
+    pub(crate) listing: &'a Arc<LogListing>,
     pub(crate) addresses: &'a Addresses,
-    pub(crate) start: &'a Start,
+    pub(crate) start: &'a ScanStart,
 }
 
 /// The log, settings and counters of a partition while it is loaded.
 #[derive(Debug)]
 pub(crate) struct PartitionContext<'a> {
-    pub(crate) snapshot: &'a Arc<LogListing>,
-    pub(crate) context: &'a Context<'a>,
+    pub(crate) listing: &'a Arc<LogListing>,
+    pub(crate) context: &'a LoadContext<'a>,
     pub(crate) addresses: &'a Addresses,
-    pub(crate) start: &'a Start,
+    pub(crate) start: &'a ScanStart,
     pub(crate) mappings: Mappings<'a>,
     pub(crate) charge: Charge<'a>,
     /// Keys in the map so far.
@@ -44,15 +44,15 @@ pub(crate) struct PartitionContext<'a> {
 }
 
 impl<'a> PartitionContext<'a> {
-    pub(super) fn new(range: LogRange<'a>, context: &'a Context<'a>, keeps_mappings: bool) -> Self {
-        let LogRange { snapshot, addresses, start } = range;
+    pub(super) fn new(range: LogRange<'a>, context: &'a LoadContext<'a>, keeps_mappings: bool) -> Self {
+        let LogRange { listing, addresses, start } = range;
         Self {
-            snapshot,
+            listing,
             context,
             addresses,
             start,
-            mappings: Mappings::new(context.storage, snapshot, addresses, keeps_mappings),
-            charge: Charge::new(context.budget, &snapshot.topic_partition, context.pool()),
+            mappings: Mappings::new(context.storage, listing, addresses, keeps_mappings),
+            charge: Charge::new(context.budget, &listing.topic_partition, context.pool()),
             keys: AtomicUsize::new(0),
             walked: AtomicU64::new(0),
             key_counts: Mutex::default(),
@@ -76,7 +76,7 @@ impl<'a> PartitionContext<'a> {
         let first = half_keys as f64;
         let second = keys.saturating_sub(half_keys) as f64;
         let decline = (second / first.max(1.0)).min(1.0);
-        let periods = self.start.remaining(self.snapshot).saturating_sub(walked) as f64
+        let periods = self.start.remaining(self.listing).saturating_sub(walked) as f64
             / (walked - half_at).max(1) as f64;
         let more = if decline < 0.99 {
             second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
@@ -90,8 +90,8 @@ impl<'a> PartitionContext<'a> {
 
     /// The address at which the scan starts.
     pub(crate) fn first_address(&self) -> u64 {
-        let log = self.snapshot;
-        let log_start = self.snapshot.log_start_offset();
+        let log = self.listing;
+        let log_start = self.listing.log_start_offset();
         let first =
             (self.start.segment..log.segments.len()).find(|number| !is_below(log, *number, log_start));
         first.map_or(0, |number| self.addresses.start(number) + self.start.entry(log, number).0)
@@ -99,6 +99,6 @@ impl<'a> PartitionContext<'a> {
 }
 
 /// Whether a segment ends below the log start offset and only awaits deletion.
-pub(super) fn is_below(snapshot: &LogListing, number: usize, log_start: Offset) -> bool {
-    snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
+pub(super) fn is_below(listing: &LogListing, number: usize, log_start: Offset) -> bool {
+    listing.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
 }

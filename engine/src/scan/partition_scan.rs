@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 
 use tracing::trace_span;
 
-use super::chunks::{Chunk, Chunks, CloseOnPanic, End};
-use super::context::Context;
+use super::chunks::{Chunks, CloseOnPanic, SegmentChunk, SegmentOutcome};
+use super::context::LoadContext;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
-use super::map_builder::{MapBuilder, Scanned};
+use super::map_builder::{MapBuilder, ScannedChunk};
 use super::mappings::Mappings;
 use super::partition_context::{LogRange, PartitionContext, is_below};
 use super::progress::Meter;
-use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
+use super::scan::{BatchScanner, OffsetTracker, SegmentContext, Stop};
 use super::slow_path::SlowPath;
-use super::source::{Bytes, Source, Worker};
+use super::source::{ScannedBytes, SegmentSource, Worker};
 use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::machine::sync::RwLock;
@@ -43,7 +43,7 @@ use crate::types::Offset;
 pub(crate) fn scan_partition<B: MapBuilder, T>(
     range: LogRange<'_>,
     input: &B::Input,
-    context: &Context<'_>,
+    context: &LoadContext<'_>,
     publish: impl FnOnce(Finished<B::Built>) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let scan = PartitionScan::<B>::new(range, input, context)?;
@@ -56,7 +56,7 @@ pub(crate) fn scan_partition<B: MapBuilder, T>(
 pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     range: LogRange<'_>,
     input: &B::Input,
-    context: &Context<'_>,
+    context: &LoadContext<'_>,
 ) -> Result<Finished<B::Built>, Error> {
     if context.threads == 1 {
         return scan_partition::<B, _>(range, input, context, Ok);
@@ -78,7 +78,7 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     let work = Box::new(|| finished = Some(scan_on_all_threads()));
     if let Err(error) = run_on_pool(context.threads, work, &mut || {}) {
         tracing::debug!(target: "redrive::replay::scan", %error, "scanning on the calling thread");
-        let alone = Context { threads: 1, rules: context.rules.clone(), ..*context };
+        let alone = LoadContext { threads: 1, config: context.config.clone(), ..*context };
         return scan_partition::<B, _>(range, input, &alone, Ok);
     }
     finished.expect("the pool has run the scan")
@@ -114,17 +114,17 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     pub(crate) fn new(
         range: LogRange<'a>,
         input: &'a B::Input,
-        context: &'a Context<'a>,
+        context: &'a LoadContext<'a>,
     ) -> Result<Self, Error> {
         let begun = Instant::now();
-        let partition = PartitionContext::new(range, context, B::keeps_mappings(range.snapshot, context));
+        let partition = PartitionContext::new(range, context, B::keeps_mappings(range.listing, context));
         let builder = RwLock::new(Some(B::new(&partition, input)?));
         let chunks = Chunks::new(range, context);
         Ok(Self {
             partition,
             input,
             builder,
-            log_start: range.snapshot.log_start_offset(),
+            log_start: range.listing.log_start_offset(),
             workers: AtomicUsize::new(0),
             chunks,
             open: begun.elapsed(),
@@ -191,30 +191,30 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// chunk early to keep reads in flight, and stores it in `ahead`.
     fn chunk(
         &self,
-        chunk: Chunk,
+        chunk: SegmentChunk,
         worker: &mut Worker<'_, B::Candidates>,
-        open: &mut Option<(usize, Source<'a>)>,
-        ahead: &mut Option<Chunk>,
+        open: &mut Option<(usize, SegmentSource<'a>)>,
+        ahead: &mut Option<SegmentChunk>,
         queue_next: &mut dyn FnMut(&mut Direct),
     ) -> Result<(), Error> {
-        let PartitionContext { snapshot, context, addresses, start, .. } = self.partition;
+        let PartitionContext { listing, context, addresses, start, .. } = self.partition;
         if self.chunks.lock().is_over(chunk.segment) {
             return Ok(());
         }
 
-        let partition = snapshot.topic_partition.partition;
+        let partition = listing.topic_partition.partition;
         let _span = trace_span!(target: "redrive::replay::scan", "chunk", partition, segment = chunk.segment, number = chunk.number).entered();
-        let segment_context = SegmentContext::new(snapshot, addresses, chunk.segment, self.log_start);
+        let segment_context = SegmentContext::new(listing, addresses, chunk.segment, self.log_start);
         let source = match open.take().filter(|(segment, _)| *segment == chunk.segment) {
             Some((_, source)) => source,
-            None => Source::open(context, &self.partition.mappings, snapshot, chunk.segment, worker)?,
+            None => SegmentSource::open(context, &self.partition.mappings, listing, chunk.segment, worker)?,
         };
         let source = &mut open.insert((chunk.segment, source)).1;
 
         let mut from = chunk.from;
         // A segment's first chunk starts with a batch. Any other start is only a hint until the previous chunk proves it.
         let mut is_proven = chunk.number == 0;
-        worker.scan.tracker = OffsetTracker::from(start.entry(snapshot, chunk.segment).1);
+        worker.scan.tracker = OffsetTracker::from(start.entry(listing, chunk.segment).1);
         while from < chunk.until || !is_proven {
             if context.is_stopped() {
                 return Err(Error::Cancelled);
@@ -246,7 +246,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             if is_proven {
                 segment.tracker = worker.scan.tracker;
             } else if !segment.tracker.join(&worker.scan.tracker, &mut segment.stats) {
-                queue.close(chunk.segment, End::Problem);
+                queue.close(chunk.segment, SegmentOutcome::Problem);
                 return Ok(());
             }
 
@@ -259,7 +259,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 self.chunks.pass_turn(&queue, chunk);
             }
             if stop == Stop::Problem {
-                queue.close(chunk.segment, End::Problem);
+                queue.close(chunk.segment, SegmentOutcome::Problem);
             }
             drop(queue);
 
@@ -276,10 +276,14 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Claims the worker's next chunk and queues its reads. If this partition has none left, `queue_next` queues the reads of
     /// the next partition.
-    fn claim_ahead(&self, direct: &mut Direct, queue_next: &mut dyn FnMut(&mut Direct)) -> Option<Chunk> {
-        let PartitionContext { snapshot, context, .. } = self.partition;
+    fn claim_ahead(
+        &self,
+        direct: &mut Direct,
+        queue_next: &mut dyn FnMut(&mut Direct),
+    ) -> Option<SegmentChunk> {
+        let PartitionContext { listing, context, .. } = self.partition;
         let ahead = self.chunks.take();
-        match ahead.map(|next| &snapshot.segments[next.segment]) {
+        match ahead.map(|next| &listing.segments[next.segment]) {
             Some(next) if next.len > 0 => direct.queue(context.storage, next),
             _ if !self.chunks.has_unclaimed() => queue_next(direct),
             _ => {}
@@ -291,13 +295,13 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     fn apply(
         &self,
         worker: &mut Worker<'_, B::Candidates>,
-        window: &Bytes,
+        window: &ScannedBytes,
         addresses: Range<u64>,
     ) -> Result<(), Error> {
         let bytes = addresses.end - addresses.start;
         let begun = Instant::now();
         if let Some(builder) = &*self.builder.read() {
-            let scanned = Scanned {
+            let scanned = ScannedChunk {
                 window: window.bytes(&worker.buffer, &worker.direct),
                 addresses,
                 is_alone: self.workers.load(Ordering::Acquire) == 1,
@@ -335,20 +339,20 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// Joins the results of the segments, and finishes the map.
     fn combine(&self) -> Result<Finished<B::Built>, Error> {
         let begun = Instant::now();
-        let PartitionContext { snapshot, context, .. } = self.partition;
-        let segment_ends = self.chunks.segment_ends(snapshot);
+        let PartitionContext { listing, context, .. } = self.partition;
+        let segment_ends = self.chunks.segment_ends(listing);
         let result = self.join_segments().and_then(|slow_path| self.check_log_start(slow_path));
 
         let result = result.map(|SlowPath { builder, scan, log_start, .. }| (builder, scan, log_start));
         // Skipped and unread bytes count as progress too.
-        context.totals.add(snapshot.bytes().saturating_sub(self.partition.walked.load(Ordering::Relaxed)), 0);
+        context.totals.add(listing.bytes().saturating_sub(self.partition.walked.load(Ordering::Relaxed)), 0);
         let (builder, scan, log_start) = result?;
         let built = builder.finish(&self.partition)?;
 
         let mut stats = scan.stats;
         stats.log_start_offset = log_start;
         stats.log_end_offset = scan.tracker.expected;
-        stats.segments = snapshot.segments.len();
+        stats.segments = listing.segments.len();
         stats.phases = Phases {
             open: self.open,
             scan: Duration::from_nanos(self.scan_nanos.load(Ordering::Relaxed)),
@@ -361,10 +365,10 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Refuses a log that ends below its checkpointed start offset. A lenient load ignores that checkpoint instead.
     fn check_log_start<'s>(&'s self, slow_path: SlowPath<'s, B>) -> Result<SlowPath<'s, B>, Error> {
-        let PartitionContext { snapshot, context, .. } = self.partition;
+        let PartitionContext { listing, context, .. } = self.partition;
         let end = slow_path.scan.tracker.expected;
-        let start_above_end = snapshot.log_start_checkpoint.filter(|start| *start > end);
-        let (Some(start), Some(last)) = (start_above_end, snapshot.segments.last()) else {
+        let start_above_end = listing.log_start_checkpoint.filter(|start| *start > end);
+        let (Some(start), Some(last)) = (start_above_end, listing.segments.last()) else {
             return Ok(slow_path);
         };
 
@@ -372,10 +376,10 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let path = last.path.clone();
         let offset = end;
         let position = last.len;
-        if context.rules.lenient {
+        if context.config.lenient {
             // The first scan ignored the records below the start offset, so read the log again.
             drop(slow_path);
-            let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
+            let mut slow_path = self.rescan(listing.segments[0].base_offset)?;
             let skipped = SkippedRange { path, offset, position, reason: reason.to_string() };
             slow_path.scan.stats.skipped.places.push(skipped);
             return Ok(slow_path);
@@ -392,15 +396,15 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Joins the segments in order, and switches to the slow path at the first problem.
     fn join_segments(&self) -> Result<SlowPath<'_, B>, Error> {
-        let PartitionContext { snapshot, context, start, .. } = self.partition;
+        let PartitionContext { listing, context, start, .. } = self.partition;
         let segments = std::mem::take(&mut self.chunks.lock().segments);
         let Some(builder) = self.builder.write().take() else { return Err(Error::Cancelled) };
         let mut slow_path = self.slow_path(builder, self.log_start);
 
         for (number, segment) in segments.into_iter().enumerate() {
-            let info = &snapshot.segments[number];
-            if is_below(snapshot, number, self.log_start) {
-                slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
+            let info = &listing.segments[number];
+            if is_below(listing, number, self.log_start) {
+                slow_path.scan.tracker.expected = listing.segments[number + 1].base_offset;
                 continue;
             }
             if number < start.segment {
@@ -408,12 +412,12 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 continue;
             }
 
-            let (_, first_offset) = start.entry(snapshot, number);
+            let (_, first_offset) = start.entry(listing, number);
             let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
             // The first failure in log order is reported, including cancellation.
             match segment.end {
-                End::Failed(error) if is_in_order || context.rules.lenient => return Err(error),
-                End::Open if is_in_order => {
+                SegmentOutcome::Failed(error) if is_in_order || context.config.lenient => return Err(error),
+                SegmentOutcome::Open if is_in_order => {
                     slow_path.join(first_offset, &segment.tracker, &segment.stats);
                     slow_path.scan.stats.bytes += info.len;
                     continue;
@@ -422,7 +426,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             }
 
             // The segment has a bad batch, or overlaps the previous segment. The slow path finds out what is wrong.
-            if context.rules.lenient {
+            if context.config.lenient {
                 // Skipping depends on all earlier batches, so restart on the slow path.
                 drop(slow_path);
                 return self.rescan(self.log_start);
@@ -433,7 +437,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             } else {
                 slow_path.segment(number, 0)?;
             }
-            if number + 1 < snapshot.segments.len() {
+            if number + 1 < listing.segments.len() {
                 // The slow path found no problem on this second read. The later segments may not have been scanned.
                 drop(slow_path);
                 return self.rescan(self.log_start);
@@ -446,18 +450,18 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Repeats the whole scan on the slow path.
     fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_, B>, Error> {
-        let PartitionContext { snapshot, context, start, .. } = self.partition;
+        let PartitionContext { listing, context, start, .. } = self.partition;
         let builder = B::new(&self.partition, self.input)?;
         context.totals.take_back(self.partition.walked.swap(0, Ordering::Relaxed));
         let mut slow_path = self.slow_path(builder, log_start);
 
-        for number in 0..snapshot.segments.len() {
-            if is_below(snapshot, number, log_start) {
-                slow_path.scan.tracker.expected = snapshot.segments[number + 1].base_offset;
+        for number in 0..listing.segments.len() {
+            if is_below(listing, number, log_start) {
+                slow_path.scan.tracker.expected = listing.segments[number + 1].base_offset;
             } else if number < start.segment {
-                slow_path.scan.stats.bytes += snapshot.segments[number].len;
+                slow_path.scan.stats.bytes += listing.segments[number].len;
             } else {
-                let (position, offset) = start.entry(snapshot, number);
+                let (position, offset) = start.entry(listing, number);
                 if position > 0 {
                     slow_path.scan.tracker.expected = offset;
                 }
@@ -472,15 +476,15 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     /// A slow path that fills `builder`, with the statistics and offsets of the scan's starting point.
     fn slow_path(&self, builder: B, log_start: Offset) -> SlowPath<'_, B> {
         let partition = &self.partition;
-        let PartitionContext { snapshot, context, start, .. } = *partition;
-        let first = snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
-        let mut scan = Scan::sequential(&context.rules, context.hasher, first);
+        let PartitionContext { listing, context, start, .. } = *partition;
+        let first = listing.segments.first().map_or(log_start, |segment| segment.base_offset);
+        let mut scan = BatchScanner::sequential(&context.config, context.hasher, first);
         scan.stats.add(&start.stats);
         scan.tracker.end = start.last_batch_end;
         // The slow path takes no samples of the key count, and the earlier samples would mislead a second pass.
         partition.key_counts.lock().clear();
         let meter = Meter::new(context.totals, &partition.walked);
-        SlowPath { snapshot, context, partition, builder, scan, unapplied: None, log_start, meter }
+        SlowPath { listing, context, partition, builder, scan, unapplied: None, log_start, meter }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Scans the batches of a segment into *candidates*: the records that may be the newest of their keys.
 //!
-//! [`Scan::run`] works through a *window*, a range of the segment that is in memory. It offers the batches to the fast path
+//! [`BatchScanner::run`] works through a *window*, a range of the segment that is in memory. It offers the batches to the fast path
 //! of the kind of log, and itself reads those that the fast path declines, one at a time. It checks their framing, CRC and
 //! offsets. Keys and values are left to the kind's [`Candidates`].
 
@@ -53,25 +53,25 @@ impl<'a> SegmentContext<'a> {
     }
 
     pub(crate) fn new(
-        snapshot: &'a LogListing,
+        listing: &'a LogListing,
         addresses: &Addresses,
         number: usize,
         log_start: Offset,
     ) -> Self {
-        let SegmentInfo { path, base_offset, len, .. } = &snapshot.segments[number];
+        let SegmentInfo { path, base_offset, len, .. } = &listing.segments[number];
         Self { path, base_offset: *base_offset, address: addresses.start(number), len: *len, log_start }
     }
 }
 
-/// Bytes that a buffered [`Window`] has before the first batch to scan, unless the segment starts there.
+/// Bytes that a buffered [`ScanWindow`] has before the first batch to scan, unless the segment starts there.
 pub(crate) const WINDOW_LEAD: usize = 16;
-/// Arbitrary bytes that a buffered [`Window`] has after the segment's bytes. Like [`WINDOW_LEAD`], they only save the fast
+/// Arbitrary bytes that a buffered [`ScanWindow`] has after the segment's bytes. Like [`WINDOW_LEAD`], they only save the fast
 /// path a copy. A window of a mapping or of direct I/O may have neither.
 pub(crate) const WINDOW_SLACK: usize = 80 << 10;
 
 /// Bytes of a segment in memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Window<'a> {
+pub(crate) struct ScanWindow<'a> {
     /// The bytes after the first `len` are arbitrary. A fast path may load them, but its result must not depend on them.
     pub(crate) bytes: &'a [u8],
     pub(crate) len: usize,
@@ -79,7 +79,7 @@ pub(crate) struct Window<'a> {
     pub(crate) at: u64,
 }
 
-impl<'a> Window<'a> {
+impl<'a> ScanWindow<'a> {
     pub(crate) fn exact(bytes: &'a [u8], at: u64) -> Self {
         Self { bytes, len: bytes.len(), at }
     }
@@ -178,9 +178,9 @@ pub(crate) trait Candidates: Debug + Default {
     ///
     /// A batch starts at the first position. The last batch may end after the positions, but not after `window.len`.
     fn read_fast(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         segment: &SegmentContext<'_>,
-        window: Window<'_>,
+        window: ScanWindow<'_>,
         positions: Range<usize>,
     ) -> FastRead;
 
@@ -188,7 +188,7 @@ pub(crate) trait Candidates: Debug + Default {
     ///
     /// `in_window` is the window and the batch's position in it, if the batch was read from a window.
     fn read_batch(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
@@ -220,8 +220,8 @@ pub(crate) trait Candidates: Debug + Default {
 
 /// A scanner with its candidates and statistics.
 #[derive(Debug)]
-pub(crate) struct Scan<'a, C> {
-    pub(crate) rules: &'a ScanConfig,
+pub(crate) struct BatchScanner<'a, C> {
+    pub(crate) config: &'a ScanConfig,
     pub(crate) hasher: &'a IdHasher,
     /// Whether the scan has seen all earlier batches. Only then can it tolerate a corrupt offset.
     is_sequential: bool,
@@ -232,10 +232,10 @@ pub(crate) struct Scan<'a, C> {
     pub(crate) decompressor: Decompressor,
 }
 
-impl<'a, C: Candidates> Scan<'a, C> {
-    pub(crate) fn new(rules: &'a ScanConfig, hasher: &'a IdHasher) -> Self {
+impl<'a, C: Candidates> BatchScanner<'a, C> {
+    pub(crate) fn new(config: &'a ScanConfig, hasher: &'a IdHasher) -> Self {
         Self {
-            rules,
+            config,
             hasher,
             is_sequential: false,
             found: C::default(),
@@ -246,8 +246,8 @@ impl<'a, C: Candidates> Scan<'a, C> {
     }
 
     /// A scan of the whole log, which starts at `expected`.
-    pub(crate) fn sequential(rules: &'a ScanConfig, hasher: &'a IdHasher, expected: Offset) -> Self {
-        Self { tracker: OffsetTracker::from(expected), is_sequential: true, ..Self::new(rules, hasher) }
+    pub(crate) fn sequential(config: &'a ScanConfig, hasher: &'a IdHasher, expected: Offset) -> Self {
+        Self { tracker: OffsetTracker::from(expected), is_sequential: true, ..Self::new(config, hasher) }
     }
 
     /// Clears the candidates and statistics. Keeps the buffers.
@@ -260,7 +260,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
     pub(crate) fn run(
         &mut self,
         segment: &SegmentContext<'_>,
-        window: Window<'_>,
+        window: ScanWindow<'_>,
         from: usize,
         until: usize,
     ) -> (usize, Stop) {
@@ -336,7 +336,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         let last = frame.last_offset();
         if base < self.tracker.expected {
             let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
-            if !self.is_sequential || !self.rules.lenient || !self.distrust_last_offset(base) {
+            if !self.is_sequential || !self.config.lenient || !self.distrust_last_offset(base) {
                 return Err(plain(reason));
             }
             self.record_skip(segment.path, base, position, reason.to_string());
@@ -384,7 +384,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
         // The records borrow from the decompressor while `read` borrows `self`, so take it out.
         let mut decompressor = std::mem::take(&mut self.decompressor);
         let result = (|| {
-            let records = batch.records(&mut decompressor, &self.rules.limits).map_err(|fault| {
+            let records = batch.records(&mut decompressor, &self.config.limits).map_err(|fault| {
                 (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
             })?;
 
@@ -406,7 +406,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
                     .map_err(|reason| (reason.into(), None))?;
                 self.stats.records += u64::from(!frame.is_control());
                 match read(self, &record) {
-                    Err((fault, _)) if self.rules.lenient => {
+                    Err((fault, _)) if self.config.lenient => {
                         self.stats.skipped.records += 1;
                         self.record_skip(segment.path, record.offset, position, fault.to_string());
                     }
@@ -430,7 +430,7 @@ impl<'a, C: Candidates> Scan<'a, C> {
     /// The name of the first record of a batch with a wrong CRC, if readable. It is a hint for the error message.
     fn first_record_name(&mut self, frame: &BatchFrame<'_>) -> Option<Vec<u8>> {
         let batch = frame.without_crc_check();
-        let record = batch.records(&mut self.decompressor, &self.rules.limits).ok()?.next()?.ok()?;
+        let record = batch.records(&mut self.decompressor, &self.config.limits).ok()?.next()?.ok()?;
         C::record_name(record.key?).map(<[u8]>::to_vec)
     }
 

@@ -5,14 +5,14 @@
 
 use std::ops::Range;
 
-use super::context::Context;
+use super::context::LoadContext;
 use super::error::ScanError;
 use super::intact_batches::Inspection;
 use super::io_mode::IoUsed;
-use super::map_builder::{MapBuilder, Scanned};
+use super::map_builder::{MapBuilder, ScannedChunk};
 use super::partition_context::PartitionContext;
 use super::progress::Meter;
-use super::scan::{Candidates, OffsetTracker, Scan, SegmentContext};
+use super::scan::{BatchScanner, Candidates, OffsetTracker, SegmentContext};
 use super::stats::PartitionStats;
 use crate::batch::BatchFrame;
 use crate::batch::legacy::LegacyMessage;
@@ -27,12 +27,12 @@ const CANDIDATES_MAX: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// A sequential scan of one partition, with the map that it fills.
 pub(crate) struct SlowPath<'a, B: MapBuilder> {
-    pub(crate) snapshot: &'a LogListing,
-    pub(crate) context: &'a Context<'a>,
+    pub(crate) listing: &'a LogListing,
+    pub(crate) context: &'a LoadContext<'a>,
     pub(crate) partition: &'a PartitionContext<'a>,
     pub(crate) builder: B,
     /// The scanner, with the candidates that are not applied yet and the partition's statistics so far.
-    pub(crate) scan: Scan<'a, B::Candidates>,
+    pub(crate) scan: BatchScanner<'a, B::Candidates>,
     /// The addresses that were read or skipped since the candidates were last applied.
     pub(crate) unapplied: Option<Range<u64>>,
     pub(crate) log_start: Offset,
@@ -62,9 +62,9 @@ impl<B: MapBuilder> SlowPath<'_, B> {
 
     /// Scans segment number `index` from the batch at byte `from` to its end.
     pub(crate) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
-        let segment = &self.snapshot.segments[index];
+        let segment = &self.listing.segments[index];
         let segment_context =
-            SegmentContext::new(self.snapshot, self.partition.addresses, index, self.log_start);
+            SegmentContext::new(self.listing, self.partition.addresses, index, self.log_start);
         let mut reader = self.open_segment(index)?;
         // A scan that starts inside the segment has already checked its base offset.
         if from == 0 {
@@ -132,7 +132,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 self.scan.stats.tail = Some(tail);
                 break;
             }
-            if !self.context.rules.lenient {
+            if !self.context.config.lenient {
                 return Err(self.refusal(&reader, index, problem));
             }
             self.skip(&mut inspection, &mut reader, &problem)?;
@@ -143,7 +143,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
     }
 
     fn open_segment(&self, index: usize) -> Result<SegmentReader, Error> {
-        let segment = &self.snapshot.segments[index];
+        let segment = &self.listing.segments[index];
         let access = if self.context.io == IoUsed::Mmap {
             // Keep the segment mapped, because the index may later compare keys with its records.
             self.partition.mappings.open(index)?;
@@ -156,7 +156,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
 
     /// Refuses a segment that begins below the end of the previous one. A lenient load records the problem instead.
     fn check_base_offset(&mut self, reader: &SegmentReader, index: usize) -> Result<(), Error> {
-        let segment = &self.snapshot.segments[index];
+        let segment = &self.listing.segments[index];
         let expected = self.scan.tracker.expected;
         if segment.base_offset >= expected {
             return Ok(());
@@ -169,7 +169,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             size: None,
             record_name: None,
         };
-        if !self.context.rules.lenient {
+        if !self.context.config.lenient {
             return Err(self.refusal(reader, index, problem));
         }
         self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
@@ -189,9 +189,9 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             return Err(Reason::LegacyFormat(message.magic()).into());
         }
         // Only the first message of a log may begin below the base offset of its segment.
-        let is_first = position == 0 && segment.base_offset == self.snapshot.segments[0].base_offset;
+        let is_first = position == 0 && segment.base_offset == self.listing.segments[0].base_offset;
         let start = if is_first { segment.base_offset } else { Offset(0) };
-        let batch = message.to_batch(start, &self.context.rules.limits).map_err(|fault| {
+        let batch = message.to_batch(start, &self.context.config.limits).map_err(|fault| {
             if fault.is_unsupported() {
                 ScanError::Unsupported(fault.to_string())
             } else {
@@ -204,7 +204,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
     /// Applies the candidates.
     pub(crate) fn apply(&mut self) -> Result<(), Error> {
         let addresses = self.unapplied.take().unwrap_or_default();
-        let scanned = Scanned { window: &[], addresses, is_alone: true };
+        let scanned = ScannedChunk { window: &[], addresses, is_alone: true };
         self.builder.apply(self.partition, &mut self.scan.found, scanned)?;
         self.scan.found.clear();
         Ok(())

@@ -4,11 +4,11 @@ use std::io::ErrorKind;
 use std::ops::Range;
 
 use super::buffer::ReadBuffer;
-use super::context::Context;
+use super::context::LoadContext;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
 use super::mappings::{Mappings, UNBUFFERED};
-use super::scan::{Candidates, Scan, SegmentContext, Stop, WINDOW_LEAD, Window};
+use super::scan::{BatchScanner, Candidates, ScanWindow, SegmentContext, Stop, WINDOW_LEAD};
 use crate::batch::{FramePrefix, HEADER_LEN};
 use crate::error::Error;
 use crate::io::Region;
@@ -24,14 +24,14 @@ const OVERLAP: u64 = 1 << 10;
 /// A worker's buffers, reused from chunk to chunk.
 #[derive(Debug)]
 pub(crate) struct Worker<'a, C> {
-    pub(crate) scan: Scan<'a, C>,
+    pub(crate) scan: BatchScanner<'a, C>,
     pub(crate) buffer: ReadBuffer,
     pub(crate) direct: Direct,
 }
 
 impl<'a, C: Candidates> Worker<'a, C> {
-    pub(crate) fn new(context: &'a Context<'a>) -> Self {
-        let scan = Scan::new(&context.rules, context.hasher);
+    pub(crate) fn new(context: &'a LoadContext<'a>) -> Self {
+        let scan = BatchScanner::new(&context.config, context.hasher);
         let direct = Direct::new(context.chunk_bytes);
         Self { scan, buffer: ReadBuffer::default(), direct }
     }
@@ -44,7 +44,7 @@ impl<'a, C: Candidates> Worker<'a, C> {
 
 /// Where the bytes that were just scanned are. The candidates may refer to them until they are applied.
 #[derive(Debug)]
-pub(crate) enum Bytes {
+pub(crate) enum ScannedBytes {
     /// A mapped segment.
     Mapped(Region),
     /// The worker's buffer.
@@ -53,7 +53,7 @@ pub(crate) enum Bytes {
     Direct,
 }
 
-impl Bytes {
+impl ScannedBytes {
     pub(crate) fn bytes<'w>(&'w self, buffer: &'w ReadBuffer, direct: &'w Direct) -> &'w [u8] {
         match self {
             Self::Mapped(region) => region,
@@ -65,7 +65,7 @@ impl Bytes {
 
 /// One open segment, from which a worker scans its chunks.
 #[derive(Debug)]
-pub(crate) struct Source<'a> {
+pub(crate) struct SegmentSource<'a> {
     chunk_bytes: usize,
     reader: SegmentReader,
     region: Option<Region>,
@@ -74,15 +74,15 @@ pub(crate) struct Source<'a> {
     segment: &'a SegmentInfo,
 }
 
-impl<'a> Source<'a> {
+impl<'a> SegmentSource<'a> {
     pub(crate) fn open<C: Candidates>(
-        context: &Context<'_>,
+        context: &LoadContext<'_>,
         mappings: &Mappings<'_>,
-        snapshot: &'a LogListing,
+        listing: &'a LogListing,
         number: usize,
         worker: &mut Worker<'_, C>,
     ) -> Result<Self, Error> {
-        let segment = &snapshot.segments[number];
+        let segment = &listing.segments[number];
         let SegmentInfo { path, base_offset, len, .. } = segment;
         let (reader, region) = if context.io == IoUsed::Mmap {
             let (reader, region) = mappings.open(number)?;
@@ -107,7 +107,7 @@ impl<'a> Source<'a> {
         from: u64,
         until: u64,
         is_alone: bool,
-    ) -> Result<(Bytes, u64, Stop), Error> {
+    ) -> Result<(ScannedBytes, u64, Stop), Error> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
 
@@ -125,8 +125,8 @@ impl<'a> Source<'a> {
         };
 
         if let Some(region) = &self.region {
-            let (end, stop) = scan.run(segment, Window::exact(region, 0), from as usize, until as usize);
-            return Ok((Bytes::Mapped(region.clone()), end as u64, stop));
+            let (end, stop) = scan.run(segment, ScanWindow::exact(region, 0), from as usize, until as usize);
+            return Ok((ScannedBytes::Mapped(region.clone()), end as u64, stop));
         }
         if self.is_direct {
             let scanned =
@@ -134,7 +134,7 @@ impl<'a> Source<'a> {
                     ErrorKind::UnexpectedEof => self.reader.shrunk(fault.position),
                     _ => Error::io("read", &self.segment.path)(fault.source),
                 });
-            return scanned.map(|(end, stop)| (Bytes::Direct, end, stop));
+            return scanned.map(|(end, stop)| (ScannedBytes::Direct, end, stop));
         }
         self.scan_positioned(segment, scan, buffer, from..until, step)
     }
@@ -143,11 +143,11 @@ impl<'a> Source<'a> {
     fn scan_positioned<C: Candidates>(
         &self,
         segment: &SegmentContext<'_>,
-        scan: &mut Scan<'_, C>,
+        scan: &mut BatchScanner<'_, C>,
         buffer: &mut ReadBuffer,
         positions: Range<u64>,
         step: u64,
-    ) -> Result<(Bytes, u64, Stop), Error> {
+    ) -> Result<(ScannedBytes, u64, Stop), Error> {
         let Range { start: from, end: until } = positions;
         let mut end = from;
         let piece_bytes = if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES };
@@ -182,15 +182,17 @@ impl<'a> Source<'a> {
                     needed = (end + prefix.map_or(left.min(HEADER_LEN as u64), |prefix| prefix.size))
                         .max(filled + 1);
                     if needed > segment.len {
-                        return Ok((Bytes::ReadBuffer, end, Stop::Problem));
+                        return Ok((ScannedBytes::ReadBuffer, end, Stop::Problem));
                     }
                 }
                 // The last batch is only partly in the buffer, and the next read starts with it. Candidates that refer to the
                 // buffer must be applied first.
-                Stop::NeedsBytes if C::NEEDS_WINDOW => return Ok((Bytes::ReadBuffer, end, Stop::Full)),
+                Stop::NeedsBytes if C::NEEDS_WINDOW => {
+                    return Ok((ScannedBytes::ReadBuffer, end, Stop::Full));
+                }
                 Stop::NeedsBytes => {}
                 Stop::Boundary if end < until => {}
-                _ => return Ok((Bytes::ReadBuffer, end, stop)),
+                _ => return Ok((ScannedBytes::ReadBuffer, end, stop)),
             }
         }
     }

@@ -6,7 +6,7 @@ use crate::types::Offset;
 
 /// A batch boundary, and what a scan of the log up to it has found. The default is the start of the log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Start {
+pub(crate) struct ScanStart {
     /// The index of the segment in the log's listing.
     pub(crate) segment: usize,
     pub(crate) position: u64,
@@ -16,7 +16,7 @@ pub(crate) struct Start {
     pub(crate) stats: PartitionStats,
 }
 
-impl Start {
+impl ScanStart {
     /// The position and the lowest offset at which the scan enters a segment.
     pub(crate) fn entry(&self, log: &LogListing, segment: usize) -> (u64, Offset) {
         let base_offset = log.segments[segment].base_offset;

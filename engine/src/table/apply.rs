@@ -6,13 +6,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::batches::{BatchCache, Cursor};
-use super::candidates::{Candidate, Keys};
-use super::location::Location;
+use super::batches::{BatchCache, RecordCursor};
+use super::candidates::{KeyBuffers, KeyCandidate};
+use super::location::KeyLocation;
 use super::segments::Segments;
 use crate::batch::known_key;
 use crate::error::Error;
-use crate::key_index::{Entries, Found, ID_BYTES_MAX, Insertion, Words, Writer, has_id};
+use crate::key_index::{ArenaWriter, ID_BYTES_MAX, Insertion, ProbedSlot, UpsertRules, Words, has_id};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::WORDS;
 use crate::machine::mapping::Pattern;
@@ -23,7 +23,7 @@ const NOT_COPIED: u64 = u64::MAX;
 
 /// What the loop did, besides changing slots.
 #[derive(Debug, Default)]
-pub(super) struct Applied {
+pub(super) struct UpsertOutcome {
     /// The change in the number of entries that are tombstones.
     pub(super) tombstones: isize,
     /// The number of older keys that were read from packed batches.
@@ -33,27 +33,27 @@ pub(super) struct Applied {
 }
 
 /// The rules for one call of the upsert loop.
-pub(super) struct KeyEntries<'a> {
+pub(super) struct KeyRules<'a> {
     /// Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
-    pub(super) arena: Option<Writer<'a>>,
-    pub(super) keys: Keys<'a>,
+    pub(super) arena: Option<ArenaWriter<'a>>,
+    pub(super) keys: KeyBuffers<'a>,
     pub(super) segments: &'a Segments,
     pub(super) cache: &'a BatchCache,
     /// How older keys are read.
     pub(super) pattern: Pattern,
     /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start copying keys.
     pub(super) reads_max: usize,
-    pub(super) applied: &'a mut Applied,
+    pub(super) applied: &'a mut UpsertOutcome,
 }
 
-impl<'a> Entries for KeyEntries<'a> {
-    type Candidate = Candidate;
+impl<'a> UpsertRules for KeyRules<'a> {
+    type Candidate = KeyCandidate;
     /// The log from the slot's record on, or nothing if the key must be compared elsewhere.
     type Located = &'a [u8];
 
     #[inline(always)]
-    fn hash(candidate: &Candidate) -> u64 {
+    fn hash(candidate: &KeyCandidate) -> u64 {
         candidate.hash
     }
 
@@ -65,8 +65,8 @@ impl<'a> Entries for KeyEntries<'a> {
     }
 
     #[inline(always)]
-    fn locate(&self, slot: Found, _: &Candidate) -> &'a [u8] {
-        let older = Location(slot.content());
+    fn locate(&self, slot: ProbedSlot, _: &KeyCandidate) -> &'a [u8] {
+        let older = KeyLocation(slot.content());
         if !older.is_packed() {
             let record = self.segments.mapped_from(older.number(), self.pattern);
             prefetch_at(record, 0);
@@ -85,25 +85,31 @@ impl<'a> Entries for KeyEntries<'a> {
     }
 
     #[inline(always)]
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &'a [u8]) -> bool {
+    fn is_common_key(
+        &self,
+        cpu: impl Cpu,
+        candidate: &KeyCandidate,
+        slot: ProbedSlot,
+        record: &'a [u8],
+    ) -> bool {
         self.compare(cpu, candidate, slot, record) == Some(true)
     }
 
     #[inline(always)]
-    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &KeyCandidate, slot: ProbedSlot) -> bool {
         if let Some(is_key) = self.compare(cpu, candidate, slot, &[]) {
             return is_key;
         }
         let key = &self.keys.from(candidate)[..candidate.key_len as usize];
-        has_key(self.segments, self.cache, self.pattern, Location(slot.content()), key, self.applied)
+        has_key(self.segments, self.cache, self.pattern, KeyLocation(slot.content()), key, self.applied)
     }
 
     #[inline(always)]
     fn insert(
         &mut self,
         _: impl Cpu,
-        candidate: &Candidate,
-        slot: Found,
+        candidate: &KeyCandidate,
+        slot: ProbedSlot,
         claim: impl FnOnce(u64) -> bool,
     ) -> Insertion {
         let location = candidate.location;
@@ -121,7 +127,7 @@ impl<'a> Entries for KeyEntries<'a> {
     }
 
     #[inline(always)]
-    fn update(&mut self, words: &mut impl Words, candidate: &Candidate, slot: Found) -> Option<()> {
+    fn update(&mut self, words: &mut impl Words, candidate: &KeyCandidate, slot: ProbedSlot) -> Option<()> {
         let location = candidate.location;
         if location.is_packed()
             && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == 0)
@@ -135,7 +141,7 @@ impl<'a> Entries for KeyEntries<'a> {
             words,
             location.0,
             #[inline(always)]
-            |current| match Location(current) {
+            |current| match KeyLocation(current) {
                 // Locations of one kind compare directly. A plain and a packed one compare by rank.
                 current if current.is_packed() == location.is_packed() => current < location,
                 current => rank(segments, current) < candidate.rank,
@@ -144,7 +150,7 @@ impl<'a> Entries for KeyEntries<'a> {
 
         if let Some(older) = replaced {
             self.applied.tombstones += isize::from(location.is_tombstone());
-            self.applied.tombstones -= isize::from(Location(older).is_tombstone());
+            self.applied.tombstones -= isize::from(KeyLocation(older).is_tombstone());
         }
         Some(())
     }
@@ -158,24 +164,30 @@ impl<'a> Entries for KeyEntries<'a> {
 /// Copies a key, which is the first `len` bytes of `key`, and returns its note. `key` must be padded to whole blocks. Returns `None` if
 /// the arena must grow.
 #[inline(always)]
-pub(super) fn make_note(arena: &mut Writer<'_>, key: &[u8], len: usize) -> Option<u64> {
+pub(super) fn make_note(arena: &mut ArenaWriter<'_>, key: &[u8], len: usize) -> Option<u64> {
     if len <= ID_BYTES_MAX { arena.add(key, len) } else { Some(NOT_COPIED) }
 }
 
-impl KeyEntries<'_> {
+impl KeyRules<'_> {
     /// The note for a packed candidate; `None` if the arena must grow.
     #[inline(always)]
-    fn make_note(&mut self, candidate: &Candidate) -> Option<u64> {
+    fn make_note(&mut self, candidate: &KeyCandidate) -> Option<u64> {
         // The key of a packed candidate is a copy, so it can be read in whole blocks.
         make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
     }
 
     /// Compares a candidate's key with a slot's, using only the slot's note or the bytes of its `record`. Returns `None` if those cannot tell.
     #[inline(always)]
-    fn compare(&self, cpu: impl Cpu, candidate: &Candidate, slot: Found, record: &[u8]) -> Option<bool> {
+    fn compare(
+        &self,
+        cpu: impl Cpu,
+        candidate: &KeyCandidate,
+        slot: ProbedSlot,
+        record: &[u8],
+    ) -> Option<bool> {
         let key = self.keys.from(candidate);
         let len = candidate.key_len as usize;
-        if Location(slot.content()).is_packed() {
+        if KeyLocation(slot.content()).is_packed() {
             // A note is also 0 while the thread that claimed the slot is about to write it.
             let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
             let is_at_hand = (1..NOT_COPIED).contains(&note) && key.len() >= len.next_multiple_of(BLOCK);
@@ -193,12 +205,12 @@ fn has_key(
     segments: &Segments,
     cache: &BatchCache,
     pattern: Pattern,
-    location: Location,
+    location: KeyLocation,
     key: &[u8],
-    applied: &mut Applied,
+    applied: &mut UpsertOutcome,
 ) -> bool {
     applied.reads += usize::from(location.is_packed());
-    match Cursor::new(pattern).key(segments, Some(cache), location) {
+    match RecordCursor::new(pattern).key(segments, Some(cache), location) {
         Ok(older) => older == key,
         Err(fault) => {
             applied.error = Some(fault);
@@ -207,10 +219,10 @@ fn has_key(
     }
 }
 
-/// The number with which a candidate of the other kind compares its [rank](Candidate::rank): the offset of a packed record, or the
+/// The number with which a candidate of the other kind compares its [rank](KeyCandidate::rank): the offset of a packed record, or the
 /// address of a plain one.
 #[inline(never)]
-fn rank(segments: &Segments, location: Location) -> u64 {
+fn rank(segments: &Segments, location: KeyLocation) -> u64 {
     let number = location.number();
     if location.is_packed() { segments.part_of_ordinal(number).offset_of(number).0 as u64 } else { number }
 }

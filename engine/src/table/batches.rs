@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::location::Location;
-use super::part::{Part, Target};
+use super::location::KeyLocation;
+use super::part::{SegmentPart, Target};
 use super::segments::Segments;
 use crate::batch::cursor::{Frame, FrameAt};
 use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, RecordSpan, all_spans, record_span};
@@ -61,13 +61,13 @@ impl ReadBatch {
         address: u64,
         decompressor: &mut Decompressor,
     ) -> Result<Self, Error> {
-        Self::read(segments, Location::plain(address, false), None, Pattern::Scan, decompressor)
+        Self::read(segments, KeyLocation::plain(address, false), None, Pattern::Scan, decompressor)
     }
 
     /// Reads the batch of a plain record. Its other records may be unchecked, so they must not be used.
     pub(super) fn for_one_record(
         segments: &Segments,
-        location: Location,
+        location: KeyLocation,
     ) -> Result<(Arc<Self>, RecordSpan), Error> {
         let part = segments.part_at(location.number());
         let position = location.number() - part.address;
@@ -80,7 +80,7 @@ impl ReadBatch {
     /// Reads the batch of a location. If the batch `before` ends shortly before it, the search starts there.
     fn read(
         segments: &Segments,
-        location: Location,
+        location: KeyLocation,
         before: Option<&Self>,
         pattern: Pattern,
         decompressor: &mut Decompressor,
@@ -104,7 +104,7 @@ impl ReadBatch {
     /// Converts and decompresses a location's batch as necessary, so that its records can be read.
     fn decode(
         segments: &Segments,
-        location: Location,
+        location: KeyLocation,
         found: FrameAt<'_>,
         pattern: Pattern,
         decompressor: &mut Decompressor,
@@ -153,7 +153,7 @@ impl ReadBatch {
     }
 
     /// The record of a location, if it is in this batch.
-    fn span(&self, location: Location) -> Option<RecordSpan> {
+    fn span(&self, location: KeyLocation) -> Option<RecordSpan> {
         let number = location.number();
         let start = if location.is_packed() {
             let delta = i32::try_from(number.checked_sub(self.ordinals.start)?).ok()?;
@@ -172,7 +172,7 @@ impl ReadBatch {
     }
 }
 
-fn part_of(segments: &Segments, location: Location) -> &Part {
+fn part_of(segments: &Segments, location: KeyLocation) -> &SegmentPart {
     let number = location.number();
     if location.is_packed() { segments.part_of_ordinal(number) } else { segments.part_at(number) }
 }
@@ -181,11 +181,11 @@ fn part_of(segments: &Segments, location: Location) -> &Part {
 #[derive(Debug)]
 pub(super) struct BatchCache {
     bytes_max: usize,
-    entries: Mutex<Entries>,
+    entries: Mutex<CachedBatches>,
 }
 
 #[derive(Debug, Default)]
-struct Entries {
+struct CachedBatches {
     /// By first ordinal, each with whether it was used again since it was queued.
     batches: BTreeMap<u64, (Arc<ReadBatch>, bool)>,
     /// Their first ordinals, in the order of eviction.
@@ -207,7 +207,7 @@ impl BatchCache {
     }
 
     fn insert(&self, batch: &Arc<ReadBatch>) {
-        let Entries { batches, queue, bytes } = &mut *self.entries.lock();
+        let CachedBatches { batches, queue, bytes } = &mut *self.entries.lock();
         let first = batch.ordinals.start;
         // Another thread may have read it too.
         if batches.contains_key(&first) {
@@ -235,13 +235,13 @@ impl BatchCache {
 
 /// Reads records by location. It keeps the last batch, so locations in order read each batch once.
 #[derive(Debug, Default)]
-pub(super) struct Cursor {
+pub(super) struct RecordCursor {
     batch: Option<Arc<ReadBatch>>,
     decompressor: Decompressor,
     pattern: Pattern,
 }
 
-impl Cursor {
+impl RecordCursor {
     /// A cursor for an access pattern. The default cursor is for a pass in log order, and reads ahead.
     #[inline]
     pub(super) fn new(pattern: Pattern) -> Self {
@@ -253,7 +253,7 @@ impl Cursor {
         &mut self,
         segments: &Segments,
         cache: Option<&BatchCache>,
-        location: Location,
+        location: KeyLocation,
     ) -> Result<(&Arc<ReadBatch>, RecordSpan), Error> {
         let before = self.batch.take();
         if let Some(span) = before.as_ref().and_then(|batch| batch.span(location))
@@ -292,7 +292,7 @@ impl Cursor {
         &'a mut self,
         segments: &'a Segments,
         cache: Option<&BatchCache>,
-        location: Location,
+        location: KeyLocation,
     ) -> Result<(&'a Region, RecordSpan), Error> {
         if location.is_packed() {
             self.read(segments, cache, location).map(|(batch, span)| (&batch.records, span))
@@ -307,7 +307,7 @@ impl Cursor {
         &'a mut self,
         segments: &'a Segments,
         cache: Option<&BatchCache>,
-        location: Location,
+        location: KeyLocation,
     ) -> Result<&'a [u8], Error> {
         let (bytes, span) = self.fields(segments, cache, location)?;
         Ok(&bytes[span.key_at..][..span.key_len])

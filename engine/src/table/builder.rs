@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering;
 use super::candidates::KeyCandidates;
 use super::counts::TableCounts;
 use super::estimate::estimate_keys;
-use super::filler::{Filler, Source, Step};
-use super::layer::Layer;
-use super::location::Location;
+use super::filler::{CandidateChunk, Filler, KeySource};
+use super::layer::TableLayer;
+use super::location::KeyLocation;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::machine::sync::Mutex;
 use crate::producer_state::AbortedTransaction;
-use crate::scan::{MapBuilder, PartitionContext, Scanned};
+use crate::scan::{MapBuilder, PartitionContext, ScannedChunk};
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
@@ -54,7 +54,7 @@ impl Aborted {
 /// What a builder must know about the scanned range.
 #[derive(Clone, Debug)]
 pub(crate) struct ScannedRange {
-    pub(super) source: Source,
+    pub(super) source: KeySource,
     /// The address of the scan's first segment, counted from the table's first segment.
     pub(super) address: u64,
     /// The number of offsets in the range, which bounds the number of keys.
@@ -73,23 +73,23 @@ pub(crate) struct LayerBuilder {
 }
 
 /// The result of a scan.
-pub(crate) struct Built {
-    pub(super) layer: Layer,
+pub(crate) struct BuiltLayer {
+    pub(super) layer: TableLayer,
     pub(super) counts: TableCounts,
 }
 
 impl MapBuilder for LayerBuilder {
     type Candidates = KeyCandidates;
-    type Built = Built;
+    type Built = BuiltLayer;
     type Input = ScannedRange;
 
     fn new(partition: &PartitionContext<'_>, range: &ScannedRange) -> Result<Self, Error> {
-        let PartitionContext { snapshot, context, start, charge, .. } = partition;
+        let PartitionContext { listing, context, start, charge, .. } = partition;
         // Both the offsets and the bytes bound the number of records: few batches have more records than bytes.
-        let records = range.offsets.min(start.remaining(snapshot));
+        let records = range.offsets.min(start.remaining(listing));
         let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
         if capacity > UNESTIMATED_KEYS_MAX.get() {
-            let addresses = range.address + start.position..range.address + snapshot.bytes();
+            let addresses = range.address + start.position..range.address + listing.bytes();
             let keys = estimate_keys(&range.source.segments, context.hasher, addresses);
             capacity = capacity.min(keys.clamp(UNESTIMATED_KEYS_MAX.get(), ESTIMATED_KEYS_MAX));
         }
@@ -102,20 +102,20 @@ impl MapBuilder for LayerBuilder {
         &self,
         partition: &PartitionContext<'_>,
         found: &mut KeyCandidates,
-        scanned: Scanned<'_>,
+        scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
         let packed_batches = found.batches.iter().filter(|batch| batch.is_packed).count();
         let counts = self.settle(found);
         self.counts.lock().add(&counts);
-        let step = Step { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
+        let step = CandidateChunk { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
         let keys =
             self.filler.apply(found, step, &partition.charge, &|keys| partition.expected_keys(keys))?;
         partition.keys.store(keys, Ordering::Relaxed);
         Ok(())
     }
 
-    fn finish(self, partition: &PartitionContext<'_>) -> Result<Built, Error> {
-        Ok(Built { layer: self.filler.finish(&partition.charge)?, counts: self.counts.into_inner() })
+    fn finish(self, partition: &PartitionContext<'_>) -> Result<BuiltLayer, Error> {
+        Ok(BuiltLayer { layer: self.filler.finish(&partition.charge)?, counts: self.counts.into_inner() })
     }
 }
 
@@ -158,13 +158,13 @@ impl LayerBuilder {
                 let part = self.filler.segments().part_at(address);
                 for candidate in candidates {
                     let ordinal = part.ordinal_of(Offset(candidate.rank as i64));
-                    candidate.location = Location::packed(ordinal, candidate.location.is_tombstone());
+                    candidate.location = KeyLocation::packed(ordinal, candidate.location.is_tombstone());
                     candidate.rank = address;
                 }
             } else if self.range.address > 0 {
                 for candidate in candidates {
                     let address = self.range.address + candidate.location.number();
-                    candidate.location = Location::plain(address, candidate.location.is_tombstone());
+                    candidate.location = KeyLocation::plain(address, candidate.location.is_tombstone());
                 }
             }
         }

@@ -4,22 +4,22 @@
 //! decompressed or converted, is copied.
 
 use super::counts::TableCounts;
-use super::location::Location;
+use super::location::KeyLocation;
 use crate::batch::BatchFrame;
-use crate::key_index::Extent;
+use crate::key_index::ArenaExtent;
 use crate::machine::cpu::BLOCK;
 use crate::types::{Offset, ProducerId};
 
-/// The bit of [`Candidate::key_at`] that says that the key is a copy. No window has 2³¹ bytes.
+/// The bit of [`KeyCandidate::key_at`] that says that the key is a copy. No window has 2³¹ bytes.
 pub(super) const COPIED: u32 = 1 << 31;
 /// A key of up to this size is copied with one vector instruction.
 const SHORT_KEY: usize = 32;
 
 /// A record that may be the latest of its key.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Candidate {
+pub(super) struct KeyCandidate {
     pub(super) hash: u64,
-    pub(super) location: Location,
+    pub(super) location: KeyLocation,
     /// Orders the record against one of the other kind, whose location it cannot be compared with directly. For a plain record this is
     /// its offset, and for a packed record the address of its batch.
     ///
@@ -32,12 +32,12 @@ pub(super) struct Candidate {
 
 /// The window and the copies of keys.
 #[derive(Clone, Copy)]
-pub(super) struct Keys<'a>(pub(super) [&'a [u8]; 2]);
+pub(super) struct KeyBuffers<'a>(pub(super) [&'a [u8]; 2]);
 
-impl<'a> Keys<'a> {
+impl<'a> KeyBuffers<'a> {
     /// A candidate's key, and whatever follows it.
     #[inline(always)]
-    pub(super) fn from(&self, candidate: &Candidate) -> &'a [u8] {
+    pub(super) fn from(&self, candidate: &KeyCandidate) -> &'a [u8] {
         &self.0[usize::from(candidate.key_at & COPIED != 0)][(candidate.key_at & !COPIED) as usize..]
     }
 }
@@ -59,16 +59,16 @@ pub(super) struct ScannedBatch {
 /// The candidates of a part of the log, in log order.
 #[derive(Debug, Default)]
 pub(crate) struct KeyCandidates {
-    pub(super) list: Vec<Candidate>,
+    pub(super) list: Vec<KeyCandidate>,
     pub(super) batches: Vec<ScannedBatch>,
     /// Keys that are not in the window.
     pub(super) copied: Vec<u8>,
     /// This thread's space in the arena of the current partition.
-    pub(super) extent: Extent,
+    pub(super) extent: ArenaExtent,
 }
 
 impl KeyCandidates {
-    /// Copies the first `len` bytes as a key, and returns its [`Candidate::key_at`]. The caller checks [`has_room`](Self::has_room) first.
+    /// Copies the first `len` bytes as a key, and returns its [`KeyCandidate::key_at`]. The caller checks [`has_room`](Self::has_room) first.
     #[inline(always)]
     pub(super) fn copy_key(&mut self, bytes: &[u8], len: usize) -> u32 {
         let at = self.copied.len();

@@ -28,7 +28,7 @@ use super::merge::merge;
 use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableCheckpoint;
-use super::state::{End, State, visible_end};
+use super::state::{ScanEnd, SnapshotState, visible_end};
 use crate::checkpoint::{
     BlockChecksums, BlockLayout, CheckedBlocks, Checkpoint, HeaderBytes, Mismatch, TRUNCATED, block_bits,
     count,
@@ -39,7 +39,7 @@ use crate::io::{Region, Storage, StorageFile};
 use crate::key_index::StoredTable;
 use crate::log::{LogView, SegmentInfo};
 use crate::read_committed::Isolation;
-use crate::scan::Budget;
+use crate::scan::MapBudget;
 use crate::scan::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::threshold::Threshold;
 use crate::throttle::UNPACED;
@@ -48,7 +48,7 @@ use crate::types::Offset;
 /// A load checks contents of up to this size at once, because one request reads all of them.
 const CHECKED_AT_ONCE_BYTES: Threshold<usize> = Threshold::new(32 << 10, &[0, 1]);
 
-struct Header {
+struct TableHeader {
     seed: Seed,
     is_read_committed: bool,
     shape: [u8; 2],
@@ -66,7 +66,7 @@ struct Header {
     segments: Vec<CoveredSegment>,
 }
 
-impl Header {
+impl TableHeader {
     fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         self.seed.0.into_iter().for_each(|word| body.put_u64(word));
@@ -152,12 +152,16 @@ fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> 
 }
 
 /// Writes the checkpoint of a state, and returns its size.
-pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Placement>) -> Result<u64, Error> {
+pub(super) fn write(
+    state: &SnapshotState,
+    to: &TableCheckpoint,
+    placement: Option<Placement>,
+) -> Result<u64, Error> {
     let state = &state.stable();
     let lineage = &state.lineage;
     let layer = match &state.scanned.layers[..] {
         [layer] => Arc::clone(layer),
-        layers => Arc::new(merge(state, layers, &Budget::new(None))?),
+        layers => Arc::new(merge(state, layers, &MapBudget::new(None))?),
     };
 
     let (segments, log_blocks) = cover(state)?;
@@ -165,7 +169,7 @@ pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Place
     contents.extend_from_slice(&log_blocks);
     let checksums = BlockChecksums::of(&contents);
 
-    let header = Header {
+    let header = TableHeader {
         seed: lineage.hasher.seed(),
         is_read_committed: lineage.settings.isolation == Isolation::ReadCommitted,
         shape: shape.to_bytes(),
@@ -194,7 +198,7 @@ pub(super) fn write(state: &State, to: &TableCheckpoint, placement: Option<Place
 
 /// Returns the identity of each of a state's segments, and the encoded checksums of their blocks. It reads only the bytes that the last
 /// checkpoint did not cover.
-fn cover(state: &State) -> Result<(Vec<CoveredSegment>, Region), Error> {
+fn cover(state: &SnapshotState) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let (files, infos) = state.segments.files(0, Arc::clone(&state.lineage.storage));
     let checks = &state.segments.checks;
     let earlier = checks.coverage.load_full();
@@ -242,20 +246,20 @@ fn read_blocks_again(
 }
 
 /// The hash table of a checkpoint.
-pub(super) struct StoredIndex {
+pub(super) struct CheckpointIndex {
     pub(super) table: StoredTable,
     pub(super) entries: usize,
     pub(super) tombstones: usize,
 }
 
 /// A checkpoint that matches its log.
-pub(super) struct Resumed {
+pub(super) struct LoadedCheckpoint {
     pub(super) seed: Seed,
     pub(super) log_start_offset: Offset,
     /// The hash table, or `None` if it has no entries.
-    pub(super) index: Option<StoredIndex>,
+    pub(super) index: Option<CheckpointIndex>,
     pub(super) counts: TableCounts,
-    pub(super) end: End,
+    pub(super) end: ScanEnd,
     pub(super) coverage: Coverage,
     pub(super) status: CheckpointStatus,
     /// Whether a new checkpoint of the same records would let a load and its lookups read less.
@@ -273,9 +277,9 @@ pub(super) fn read(
     segments: &Segments,
     storage: Arc<dyn Storage>,
     may_start_earlier: bool,
-) -> Result<Resumed, Mismatch> {
+) -> Result<LoadedCheckpoint, Mismatch> {
     let HeaderBytes { file, body, end } = Checkpoint::Table.open(&*from.storage, &from.path)?;
-    let header = Header::parse(&body)?;
+    let header = TableHeader::parse(&body)?;
 
     let offsets = view.offsets();
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
@@ -306,7 +310,7 @@ pub(super) fn read(
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
     let needs_rewrite = was_compared && has_identities;
     let index =
-        StoredIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };
+        CheckpointIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };
     let status = CheckpointStatus {
         is_used: true,
         rejected: None,
@@ -316,12 +320,12 @@ pub(super) fn read(
         end_offset: header.end_offset,
         is_verified: false,
     };
-    Ok(Resumed {
+    Ok(LoadedCheckpoint {
         seed: header.seed,
         log_start_offset: header.log_start_offset,
         index: (index.entries > 0).then_some(index),
         counts: header.counts,
-        end: End { part: header.segments.len() - 1, position: last.len, next_offset: header.next_offset },
+        end: ScanEnd { part: header.segments.len() - 1, position: last.len, next_offset: header.next_offset },
         coverage: Coverage { segments: header.segments, blocks: Some(blocks) },
         status,
         needs_rewrite,
@@ -333,7 +337,7 @@ pub(super) fn read(
 fn map_contents(
     file: &dyn StorageFile,
     header_end: u64,
-    header: &Header,
+    header: &TableHeader,
 ) -> Result<(StoredTable, LogBlocks), Mismatch> {
     let contents = Arc::new(CheckedBlocks::open(file, header_end, header.layout)?);
     if contents.len() <= CHECKED_AT_ONCE_BYTES.get() {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::log_blocks::LogBlocks;
-use super::part::{Part, Target, prefetch_if_long};
+use super::part::{SegmentPart, Target, prefetch_if_long};
 use crate::batch::cursor::FrameAt;
 use crate::batch::{HEADER_LEN, RecordSpan, record_span};
 use crate::checkpoint::{BlockSet, Checkpoint, Damage, Mismatch};
@@ -57,7 +57,7 @@ pub(super) struct Checks {
 
 /// The result of comparing bytes with their checksums.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Comparison {
+enum ChecksumComparison {
     Same,
     Different,
     /// There is no checksum for some of them.
@@ -109,7 +109,7 @@ impl Checks {
     #[inline]
     pub(super) fn record(
         &self,
-        part: &Part,
+        part: &SegmentPart,
         bytes: &[u8],
         position: u64,
         pattern: Pattern,
@@ -142,14 +142,14 @@ impl Checks {
 
     /// The index of a part's block in `passed`. Adding the part's number leaves space for the short block with which each part may end.
     #[inline(always)]
-    fn bit(&self, part: &Part, block: u64) -> usize {
+    fn bit(&self, part: &SegmentPart, block: u64) -> usize {
         ((part.address >> self.block_bits) + block) as usize + part.number
     }
 
     #[cold]
     fn check_first_block(
         &self,
-        part: &Part,
+        part: &SegmentPart,
         bytes: &[u8],
         position: u64,
         pattern: Pattern,
@@ -167,7 +167,7 @@ impl Checks {
     #[cold]
     fn check_rest(
         &self,
-        part: &Part,
+        part: &SegmentPart,
         bytes: &[u8],
         positions: Range<u64>,
         pattern: Pattern,
@@ -185,14 +185,20 @@ impl Checks {
     }
 
     /// Checks one block, by its checksum or else by its batches, and marks it as passed.
-    fn check_block(&self, part: &Part, bytes: &[u8], block: u64, pattern: Pattern) -> Result<(), Error> {
+    fn check_block(
+        &self,
+        part: &SegmentPart,
+        bytes: &[u8],
+        block: u64,
+        pattern: Pattern,
+    ) -> Result<(), Error> {
         let skipped_len = part.len.min(self.skipped_end - part.address);
         let positions = block << self.block_bits..((block + 1) << self.block_bits).min(skipped_len);
         let comparison = self.compare(part, bytes, positions.clone());
-        if comparison != Comparison::Same {
+        if comparison != ChecksumComparison::Same {
             // Check the batches even after a difference, because a wrong CRC gives the more exact error.
             let checked = part.check_batches(positions.clone(), pattern)?;
-            if comparison == Comparison::Different {
+            if comparison == ChecksumComparison::Different {
                 return Err(differs(part, positions.start));
             }
             // The check also vouches for every other block that those batches fill.
@@ -208,7 +214,7 @@ impl Checks {
     #[inline]
     pub(super) fn check_base_offset(
         &self,
-        part: &Part,
+        part: &SegmentPart,
         position: u64,
         pattern: Pattern,
     ) -> Result<(), Error> {
@@ -225,11 +231,15 @@ impl Checks {
     }
 
     /// Finds the batch of the record at a position. Checks at least the batch's header and that record again.
-    pub(super) fn batch_of_record<'a>(&self, part: &'a Part, position: u64) -> Result<FrameAt<'a>, Error> {
+    pub(super) fn batch_of_record<'a>(
+        &self,
+        part: &'a SegmentPart,
+        position: u64,
+    ) -> Result<FrameAt<'a>, Error> {
         let target = Target::Position(position);
         let bytes = part.bytes(Pattern::Lookup)?;
         let near = self.batch_near(part, position);
-        let mut comparison = Comparison::Unknown;
+        let mut comparison = ChecksumComparison::Unknown;
         if let Some(near) = near
             && let Ok(found) = part.walk_to(near, target, Pattern::Lookup)
             && found.size > WHOLE_BATCH_BYTES_MAX.get()
@@ -237,16 +247,16 @@ impl Checks {
         {
             prefetch_if_long(&bytes[span.start..span.end], Pattern::Lookup);
             comparison = self.compare(part, bytes, found.position..found.position + HEADER_LEN as u64);
-            if comparison == Comparison::Same {
+            if comparison == ChecksumComparison::Same {
                 comparison = self.compare(part, bytes, position..span.end as u64);
             }
-            if comparison == Comparison::Same {
+            if comparison == ChecksumComparison::Same {
                 return Ok(found);
             }
         }
 
         let found = part.find_batch(target, near, Pattern::Lookup)?;
-        if comparison == Comparison::Different {
+        if comparison == ChecksumComparison::Different {
             // This batch is intact. If a neighbour in the same blocks is damaged, that explains the difference and does not concern this
             // record. Otherwise something outside the CRCs has changed.
             let start = found.position >> self.block_bits << self.block_bits;
@@ -259,7 +269,7 @@ impl Checks {
     }
 
     /// The position of the batch in which the block of a position starts, if the checkpoint has it.
-    fn batch_near(&self, part: &Part, position: u64) -> Option<u64> {
+    fn batch_near(&self, part: &SegmentPart, position: u64) -> Option<u64> {
         let coverage = self.coverage.load();
         let blocks = coverage.blocks.as_ref()?;
         let block = blocks.block_at(part.number, position)?;
@@ -267,24 +277,26 @@ impl Checks {
     }
 
     /// Compares the blocks of some positions in the `bytes` of a part with their checksums.
-    fn compare(&self, part: &Part, bytes: &[u8], positions: Range<u64>) -> Comparison {
+    fn compare(&self, part: &SegmentPart, bytes: &[u8], positions: Range<u64>) -> ChecksumComparison {
         let coverage = self.coverage.load();
-        let Some(blocks) = &coverage.blocks else { return Comparison::Unknown };
+        let Some(blocks) = &coverage.blocks else { return ChecksumComparison::Unknown };
         let mut position = positions.start;
         loop {
-            let Some(block) = blocks.block_at(part.number, position) else { return Comparison::Unknown };
+            let Some(block) = blocks.block_at(part.number, position) else {
+                return ChecksumComparison::Unknown;
+            };
             // The checksum may be from the checkpoint of a later snapshot, which has more of this block.
-            let Some(found) = bytes.get(block.positions.clone()) else { return Comparison::Unknown };
+            let Some(found) = bytes.get(block.positions.clone()) else { return ChecksumComparison::Unknown };
             match blocks.matches(&block, found) {
                 Ok(true) => position = block.positions.end as u64,
-                Ok(false) => return Comparison::Different,
+                Ok(false) => return ChecksumComparison::Different,
                 Err(reason) => {
                     self.reject(&reason);
-                    return Comparison::Unknown;
+                    return ChecksumComparison::Unknown;
                 }
             }
             if position >= positions.end {
-                return Comparison::Same;
+                return ChecksumComparison::Same;
             }
         }
     }
@@ -292,7 +304,7 @@ impl Checks {
 
 /// The error for bytes that differ from their checksum, although their batches pass their CRCs.
 #[cold]
-fn differs(part: &Part, position: u64) -> Error {
+fn differs(part: &SegmentPart, position: u64) -> Error {
     let reason = "the bytes differ from those that the table's checkpoint covers; run `redrive verify`, and delete \
                   the checkpoint if the log is right";
     Error::Changed { path: part.segment.path(SegmentFileKind::Log), position, reason: reason.to_owned() }

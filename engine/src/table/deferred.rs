@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use nix::sys::resource::{UsageWho, getrusage};
 
-use super::candidates::{COPIED, Candidate, Keys};
-use super::location::Location;
+use super::candidates::{COPIED, KeyBuffers, KeyCandidate};
+use super::location::KeyLocation;
 use crate::machine::cpu::BLOCK;
 use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
@@ -31,13 +31,13 @@ const PIECE_UPDATES: Threshold<usize> = Threshold::new(2048, &[2]);
 /// Candidates with the locations of the records that they probably replace.
 #[derive(Debug, Default)]
 struct Updates {
-    list: Vec<(Location, Candidate)>,
+    list: Vec<(KeyLocation, KeyCandidate)>,
     keys: Vec<u8>,
 }
 
 /// Sorted updates, which any number of threads apply.
 #[derive(Debug)]
-pub(super) struct Sweep {
+pub(super) struct UpdateSweep {
     updates: Updates,
     /// The first update that no thread has taken.
     next: AtomicUsize,
@@ -50,7 +50,7 @@ pub(super) struct Deferred {
     candidates_seen: AtomicUsize,
     collected: Mutex<Updates>,
     /// The current sweep. Threads finish it before they collect more updates, which bounds the memory.
-    running: Mutex<Option<Arc<Sweep>>>,
+    running: Mutex<Option<Arc<UpdateSweep>>>,
 }
 
 impl Deferred {
@@ -79,11 +79,11 @@ impl Deferred {
     /// Returns the updates whose keys it has no space to copy, which the caller must apply.
     pub(super) fn add<'a>(
         &self,
-        mut updates: &'a [(Location, Candidate)],
-        keys: Keys<'_>,
+        mut updates: &'a [(KeyLocation, KeyCandidate)],
+        keys: KeyBuffers<'_>,
         index_bytes: u64,
         free_bytes: u64,
-    ) -> &'a [(Location, Candidate)] {
+    ) -> &'a [(KeyLocation, KeyCandidate)] {
         let bytes_max = (2 * index_bytes).max(SWEEP_BYTES_MIN).min(SWEEP_BYTES_MAX.get()).min(free_bytes / 4);
         let mut collected = self.collected.lock();
         while let [(older, candidate), rest @ ..] = updates
@@ -91,7 +91,7 @@ impl Deferred {
         {
             let key_at = collected.keys.len() as u32 | COPIED;
             collected.keys.extend_from_slice(&keys.from(candidate)[..candidate.key_len as usize]);
-            collected.list.push((*older, Candidate { key_at, ..*candidate }));
+            collected.list.push((*older, KeyCandidate { key_at, ..*candidate }));
             updates = rest;
         }
 
@@ -117,32 +117,32 @@ impl Deferred {
             tracing::debug!(target: "redrive::replay::table", updates = updates.list.len(), "applying updates of a table in log order");
             // Pad the keys, because the last one is read in whole blocks too.
             updates.keys.extend_from_slice(&[0; BLOCK]);
-            *running = Some(Arc::new(Sweep { updates, next: AtomicUsize::new(0) }));
+            *running = Some(Arc::new(UpdateSweep { updates, next: AtomicUsize::new(0) }));
         }
     }
 
     /// The latest sweep, if it has updates left.
-    pub(super) fn running(&self) -> Option<Arc<Sweep>> {
+    pub(super) fn running(&self) -> Option<Arc<UpdateSweep>> {
         let mut running = self.running.lock();
         running.take_if(|sweep| sweep.is_taken());
         running.clone()
     }
 }
 
-impl Sweep {
+impl UpdateSweep {
     fn is_taken(&self) -> bool {
         self.next.load(Ordering::Relaxed) >= self.updates.list.len()
     }
 
     /// Takes the next updates, which the caller must apply. Empty once all are taken.
-    pub(super) fn take(&self) -> Vec<Candidate> {
+    pub(super) fn take(&self) -> Vec<KeyCandidate> {
         let first = self.next.fetch_add(PIECE_UPDATES.get(), Ordering::Relaxed);
         let rest = self.updates.list.get(first..).unwrap_or_default();
         Vec::from_iter(rest.iter().take(PIECE_UPDATES.get()).map(|(_, candidate)| *candidate))
     }
 
-    pub(super) fn keys(&self) -> Keys<'_> {
-        Keys([&[], &self.updates.keys])
+    pub(super) fn keys(&self) -> KeyBuffers<'_> {
+        KeyBuffers([&[], &self.updates.keys])
     }
 }
 

@@ -32,15 +32,15 @@
 
 use std::ops::Range;
 
-use super::candidates::{Candidate, KeyCandidates};
+use super::candidates::{KeyCandidate, KeyCandidates};
 use super::counts::TableCounts;
-use super::location::Location;
+use super::location::KeyLocation;
 use crate::batch::{Batch, BatchFrame, HEADER_LEN, all_spans, has_valid_crc};
 use crate::hash::{IdHasher, short_hash};
-use crate::key_index::Extent;
+use crate::key_index::ArenaExtent;
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
-use crate::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
+use crate::scan::{BatchFailure, BatchScanner, Candidates, FastRead, ScanError, ScanWindow, SegmentContext};
 
 /// How far ahead the log is prefetched.
 const AHEAD: usize = 4 << 10;
@@ -56,17 +56,17 @@ impl Candidates for KeyCandidates {
     }
 
     fn read_fast(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         segment: &SegmentContext<'_>,
-        window: Window<'_>,
+        window: ScanWindow<'_>,
         positions: Range<usize>,
     ) -> FastRead {
         let address = segment.address + window.at;
-        scan.rules.cpu.run(ReadBatches { scan, segment, window: window.log(), address, positions })
+        scan.config.cpu.run(ReadTableBatches { scan, segment, window: window.log(), address, positions })
     }
 
     fn read_batch(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
@@ -81,7 +81,7 @@ impl Candidates for KeyCandidates {
         let mut address = batch_address + HEADER_LEN as u64;
         let mut counts = TableCounts::default();
         let read = scan.each_record(batch, segment, position, |scan, record| {
-            let location = Location::plain(address, record.value.is_none());
+            let location = KeyLocation::plain(address, record.value.is_none());
             address += record.size as u64;
             if record.offset < segment.log_start {
                 return Ok(());
@@ -100,7 +100,7 @@ impl Candidates for KeyCandidates {
             let hash = scan.hasher.hash(key);
             let key_at = scan.found.copy_key(key, key.len());
             let rank = record.offset.0 as u64;
-            scan.found.list.push(Candidate { hash, location, rank, key_at, key_len: key.len() as u32 });
+            scan.found.list.push(KeyCandidate { hash, location, rank, key_at, key_len: key.len() as u32 });
             Ok(())
         });
 
@@ -128,13 +128,13 @@ impl Candidates for KeyCandidates {
     }
 
     fn leave(&mut self) {
-        self.extent = Extent::default();
+        self.extent = ArenaExtent::default();
     }
 }
 
 /// Reads and counts the batches that start within `positions`.
-struct ReadBatches<'a, 's> {
-    scan: &'a mut Scan<'s, KeyCandidates>,
+struct ReadTableBatches<'a, 's> {
+    scan: &'a mut BatchScanner<'s, KeyCandidates>,
     segment: &'a SegmentContext<'a>,
     window: &'a [u8],
     /// The address of the window.
@@ -142,14 +142,14 @@ struct ReadBatches<'a, 's> {
     positions: Range<usize>,
 }
 
-impl Work for ReadBatches<'_, '_> {
+impl Work for ReadTableBatches<'_, '_> {
     type Output = FastRead;
     type Loop = loops::ReadTableBatches;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> FastRead {
         let Self { scan, segment, window, address, positions } = self;
-        let Scan { rules, hasher, found, stats, tracker, decompressor, .. } = scan;
+        let BatchScanner { config, hasher, found, stats, tracker, decompressor, .. } = scan;
         let mut at = positions.start;
         while at < positions.end && !found.is_full() {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
@@ -170,23 +170,33 @@ impl Work for ReadBatches<'_, '_> {
                 if !has_valid_crc(frame.bytes(), cpu) {
                     break;
                 }
-                let Ok(records) = frame.without_crc_check().records(decompressor, &rules.limits) else {
+                let Ok(records) = frame.without_crc_check().records(decompressor, &config.limits) else {
                     break;
                 };
                 let bytes = records.rest();
                 if !found.has_room(bytes.len()) {
                     break;
                 }
-                let records =
-                    Block { bytes, at: 0, len: bytes.len(), address: 0, next: &window[at + frame.size()..] };
+                let records = RecordBytes {
+                    bytes,
+                    at: 0,
+                    len: bytes.len(),
+                    address: 0,
+                    next: &window[at + frame.size()..],
+                };
                 cpu.call(
                     loops::ReadTableRecords,
                     #[inline(always)]
                     || add_records::<true>(cpu, hasher, &frame, records, found),
                 )
             } else {
-                let records =
-                    Block { bytes: window, at: first, len: frame.size() - HEADER_LEN, address, next: &[] };
+                let records = RecordBytes {
+                    bytes: window,
+                    at: first,
+                    len: frame.size() - HEADER_LEN,
+                    address,
+                    next: &[],
+                };
                 cpu.call(
                     loops::ReadTableRecords,
                     #[inline(always)]
@@ -212,7 +222,7 @@ impl Work for ReadBatches<'_, '_> {
 
 /// The records of a batch, in a buffer that may go on after them.
 #[derive(Clone, Copy)]
-struct Block<'a> {
+struct RecordBytes<'a> {
     bytes: &'a [u8],
     at: usize,
     len: usize,
@@ -228,7 +238,7 @@ fn add_records<const IS_PACKED: bool>(
     cpu: impl Cpu,
     hasher: &IdHasher,
     frame: &BatchFrame<'_>,
-    block: Block<'_>,
+    block: RecordBytes<'_>,
     found: &mut KeyCandidates,
 ) -> Option<TableCounts> {
     let hash_keys = hasher.short_keys()?;
@@ -265,9 +275,9 @@ fn add_records<const IS_PACKED: bool>(
                 (block.at + span.key_at) as u32
             };
             tombstones += u64::from(!span.has_value);
-            found.list.push(Candidate {
+            found.list.push(KeyCandidate {
                 hash,
-                location: Location::plain(address + span.start as u64, !span.has_value),
+                location: KeyLocation::plain(address + span.start as u64, !span.has_value),
                 rank: base_offset.wrapping_add(span.offset_delta as u64),
                 key_at,
                 key_len: span.key_len as u32,

@@ -10,15 +10,15 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
 
-use super::apply::{Applied, KeyEntries, make_note};
-use super::batches::{BatchCache, Cursor};
-use super::candidates::{Candidate, KeyCandidates, Keys};
+use super::apply::{KeyRules, UpsertOutcome, make_note};
+use super::batches::{BatchCache, RecordCursor};
+use super::candidates::{KeyBuffers, KeyCandidate, KeyCandidates};
 use super::deferred::Deferred;
-use super::layer::{Layer, Slots};
-use super::location::Location;
+use super::layer::{Slots, TableLayer};
+use super::location::KeyLocation;
 use super::segments::Segments;
 use crate::error::Error;
-use crate::key_index::{Access, Arena, Extent, GrowError, Growable, Growing, Table, Upsert};
+use crate::key_index::{Arena, ArenaExtent, GrowError, Growable, Growing, InsertAccess, SlotTable, Upsert};
 use crate::machine::cpu::{BLOCK, CpuKind};
 use crate::machine::lines::{Line, Lines};
 use crate::machine::mapping::Pattern;
@@ -35,7 +35,7 @@ const HEAP_LINES_MAX: Threshold<usize> = Threshold::new(1 << 10, &[0]);
 
 /// The segments and the batch cache from which older keys are read.
 #[derive(Clone, Debug)]
-pub(super) struct Source {
+pub(super) struct KeySource {
     pub(super) segments: Arc<Segments>,
     pub(super) cache: Arc<BatchCache>,
     pub(super) cpu: CpuKind,
@@ -44,8 +44,8 @@ pub(super) struct Source {
 /// A layer while it is filled.
 #[derive(Debug)]
 pub(super) struct Filler {
-    source: Source,
-    index: Growing<Index>,
+    source: KeySource,
+    index: Growing<KeyIndex>,
     /// The number of entries that are tombstones.
     tombstones: AtomicIsize,
     packed_batches: AtomicUsize,
@@ -60,19 +60,19 @@ pub(super) struct Filler {
 }
 
 #[derive(Debug)]
-struct Index {
-    table: Table,
+struct KeyIndex {
+    table: SlotTable,
     /// The copies of packed keys, once copying has started. Each slot of the table then has a *note* that points to its copy.
     arena: Option<Arena>,
 }
 
-impl Growable for Index {
+impl Growable for KeyIndex {
     fn size(&self) -> usize {
         self.table.bytes() + self.arena.as_ref().map_or(0, Arena::reserved)
     }
 }
 
-impl Index {
+impl KeyIndex {
     fn bytes(&self) -> u64 {
         (self.table.bytes() + self.arena.as_ref().map_or(0, Arena::bytes)) as u64
     }
@@ -99,21 +99,22 @@ impl Index {
 
     /// Adds notes and an arena, and copies the keys of all packed entries. If an error leaves an entry without a note, its key is
     /// still compared in its batch.
-    fn copy_keys(&mut self, charge: &Charge<'_>, source: &Source) -> Result<(), Error> {
+    fn copy_keys(&mut self, charge: &Charge<'_>, source: &KeySource) -> Result<(), Error> {
         let keys = self.table.len();
         let failed = |source| charge.allocation_failed(keys, &source);
-        let sorted_bytes = (keys * size_of::<(Location, usize)>()) as u64;
+        let sorted_bytes = (keys * size_of::<(KeyLocation, usize)>()) as u64;
         charge.add(self.table.bytes() as u64 + sorted_bytes, keys)?;
         self.table.replace_notes(allocate(charge, self.table.lines().len()).map_err(failed)?);
         let arena = self.arena.insert(Arena::default());
 
         // Read the keys in log order, so that each batch is decompressed once.
-        let slots = self.table.contents().map(Location).zip(0..);
-        let mut packed: Vec<(Location, usize)> = slots.filter(|(location, _)| location.is_packed()).collect();
+        let slots = self.table.contents().map(KeyLocation).zip(0..);
+        let mut packed: Vec<(KeyLocation, usize)> =
+            slots.filter(|(location, _)| location.is_packed()).collect();
         packed.sort_unstable();
         let (_, notes) = self.table.shared();
-        let mut cursor = Cursor::default();
-        let mut extent = Extent::default();
+        let mut cursor = RecordCursor::default();
+        let mut extent = ArenaExtent::default();
         let mut padded = Vec::new();
 
         for (done, (location, slot)) in packed.into_iter().enumerate() {
@@ -154,8 +155,8 @@ fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Erro
 /// Releases `charge`, and builds a table with `make`, which gets an allocator that charges it.
 fn charged_table(
     charge: &Charge<'_>,
-    make: impl FnOnce(&mut dyn FnMut(usize) -> io::Result<Lines>) -> Result<Table, GrowError>,
-) -> Result<Table, Error> {
+    make: impl FnOnce(&mut dyn FnMut(usize) -> io::Result<Lines>) -> Result<SlotTable, GrowError>,
+) -> Result<SlotTable, Error> {
     charge.release();
     let mut refusal = None;
     let table = make(&mut |lines| allocate_charged(charge, lines, &mut refusal));
@@ -164,30 +165,30 @@ fn charged_table(
 
 impl Filler {
     /// An empty layer with room for `capacity` keys. It replaces whatever `charge` was for.
-    pub(super) fn new(source: Source, capacity: usize, charge: &Charge<'_>) -> Result<Self, Error> {
-        let table = charged_table(charge, |allocate| Table::with_capacity(capacity, allocate))?;
+    pub(super) fn new(source: KeySource, capacity: usize, charge: &Charge<'_>) -> Result<Self, Error> {
+        let table = charged_table(charge, |allocate| SlotTable::with_capacity(capacity, allocate))?;
         Ok(Self::around(table, source, charge))
     }
 
     /// A copy of a layer, for a merge. Its older keys will be read in this `pattern`. The copy cannot grow: once it is full, `apply`
     /// fails and [`has_overflowed`](Self::has_overflowed) is true.
     pub(super) fn copy_of(
-        layer: &Layer,
-        source: Source,
+        layer: &TableLayer,
+        source: KeySource,
         pattern: Pattern,
         charge: &Charge<'_>,
     ) -> Result<Self, Error> {
         let table = layer.copy(|shape| {
-            charged_table(charge, |allocate| Table::with_shape(shape, layer.entries, allocate))
+            charged_table(charge, |allocate| SlotTable::with_shape(shape, layer.entries, allocate))
         })?;
         let tombstones = AtomicIsize::new(layer.tombstones as isize);
         Ok(Self { tombstones, pattern, can_grow: false, ..Self::around(table, source, charge) })
     }
 
-    fn around(table: Table, source: Source, charge: &Charge<'_>) -> Self {
+    fn around(table: SlotTable, source: KeySource, charge: &Charge<'_>) -> Self {
         Self {
             source,
-            index: Growing::new(Index { table, arena: None }, charge.threads()),
+            index: Growing::new(KeyIndex { table, arena: None }, charge.threads()),
             tombstones: AtomicIsize::new(0),
             packed_batches: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
@@ -216,15 +217,15 @@ impl Filler {
     pub(super) fn apply(
         &self,
         found: &mut KeyCandidates,
-        step: Step<'_>,
+        step: CandidateChunk<'_>,
         charge: &Charge<'_>,
         expected_keys: &dyn Fn(usize) -> usize,
     ) -> Result<usize, Error> {
         self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed);
         found.pad();
         let KeyCandidates { list, copied, extent, .. } = found;
-        let keys = Keys([step.window, copied]);
-        let mut work = ApplyContext { extent, is_alone: step.is_alone, charge, expected_keys };
+        let keys = KeyBuffers([step.window, copied]);
+        let mut work = FillerContext { extent, is_alone: step.is_alone, charge, expected_keys };
 
         if self.deferred.is_on() {
             let others = self.defer_updates(list, keys, charge);
@@ -240,13 +241,18 @@ impl Filler {
     }
 
     /// Defers the candidates that would be compared with an uncompressed record, and returns the others. It does not read the log.
-    fn defer_updates(&self, candidates: &[Candidate], keys: Keys<'_>, charge: &Charge<'_>) -> Vec<Candidate> {
+    fn defer_updates(
+        &self,
+        candidates: &[KeyCandidate],
+        keys: KeyBuffers<'_>,
+        charge: &Charge<'_>,
+    ) -> Vec<KeyCandidate> {
         let mut updates = Vec::new();
         let mut others = Vec::new();
         let index = self.index.read();
         for candidate in candidates {
             let same_tag = index.table.find(self.source.cpu, candidate.hash, |_| true);
-            match same_tag.map(|slot| Location(slot.content())) {
+            match same_tag.map(|slot| KeyLocation(slot.content())) {
                 Some(older) if !older.is_packed() && !candidate.location.is_packed() => {
                     updates.push((older, *candidate))
                 }
@@ -262,7 +268,7 @@ impl Filler {
     }
 
     /// Helps with the running sweep of deferred updates until none are left to take.
-    fn join_sweep(&self, work: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
+    fn join_sweep(&self, work: &mut FillerContext<'_, '_>) -> Result<(), Error> {
         while let Some(sweep) = self.deferred.running() {
             self.apply_now(&sweep.take(), sweep.keys(), work)?;
         }
@@ -276,8 +282,8 @@ impl Filler {
         }
         debug_assert!(self.deferred.running().is_none(), "a thread that starts a sweep finishes it");
         self.deferred.start_sweep();
-        self.join_sweep(&mut ApplyContext {
-            extent: &mut Extent::default(),
+        self.join_sweep(&mut FillerContext {
+            extent: &mut ArenaExtent::default(),
             is_alone: true,
             charge,
             expected_keys: &|_| 0,
@@ -287,18 +293,18 @@ impl Filler {
     /// Applies candidates without deferring them.
     fn apply_now(
         &self,
-        candidates: &[Candidate],
-        keys: Keys<'_>,
-        work: &mut ApplyContext<'_, '_>,
+        candidates: &[KeyCandidate],
+        keys: KeyBuffers<'_>,
+        work: &mut FillerContext<'_, '_>,
     ) -> Result<(), Error> {
-        let ApplyContext { is_alone, charge, expected_keys, .. } = *work;
+        let FillerContext { is_alone, charge, expected_keys, .. } = *work;
         let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
         let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
-        let Source { segments, cache, cpu } = &self.source;
+        let KeySource { segments, cache, cpu } = &self.source;
         let pattern = self.pattern;
 
-        let apply = |access: Access<'_, Index>, candidates: &[Candidate]| {
-            let mut outcome = Applied::default();
+        let apply = |access: InsertAccess<'_, KeyIndex>, candidates: &[KeyCandidate]| {
+            let mut outcome = UpsertOutcome::default();
             let applied = &mut outcome;
             // The two branches differ only in the type of `words`.
             macro_rules! upsert {
@@ -307,14 +313,13 @@ impl Filler {
                     let (words, notes) = $index.table.$access();
                     let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
                     let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
-                    let entries =
-                        KeyEntries { notes, arena, keys, segments, cache, pattern, reads_max, applied };
-                    cpu.run(Upsert { shape, words, candidates, entries })
+                    let rules = KeyRules { notes, arena, keys, segments, cache, pattern, reads_max, applied };
+                    cpu.run(Upsert { shape, words, candidates, rules })
                 }};
             }
             let count = match access {
-                Access::Exclusive(index) => upsert!(index, exclusive),
-                Access::Shared(index) => upsert!(index, shared),
+                InsertAccess::Exclusive(index) => upsert!(index, exclusive),
+                InsertAccess::Shared(index) => upsert!(index, shared),
             };
             self.tombstones.fetch_add(outcome.tombstones, Ordering::Relaxed);
             self.reads.fetch_add(outcome.reads, Ordering::Relaxed);
@@ -351,7 +356,7 @@ impl Filler {
     }
 
     /// Reduces the index to what lookups need: no copies of keys, and no spare capacity.
-    pub(super) fn finish(self, charge: &Charge<'_>) -> Result<Layer, Error> {
+    pub(super) fn finish(self, charge: &Charge<'_>) -> Result<TableLayer, Error> {
         self.apply_deferred(charge)?;
         let mut index = self.index.into_inner();
         index.arena = None;
@@ -364,14 +369,14 @@ impl Filler {
         let entries = index.table.len();
         let tombstones = self.tombstones.into_inner() as usize;
         debug_assert!(tombstones <= entries, "each tombstone is an entry");
-        Ok(Layer::new(Slots::Built(index.table), entries, tombstones, self.source.segments.end_offset))
+        Ok(TableLayer::new(Slots::Built(index.table), entries, tombstones, self.source.segments.end_offset))
     }
 }
 
 /// The state of one thread that applies candidates.
-struct ApplyContext<'a, 'b> {
+struct FillerContext<'a, 'b> {
     /// Its space in the arena.
-    extent: &'a mut Extent,
+    extent: &'a mut ArenaExtent,
     is_alone: bool,
     charge: &'a Charge<'b>,
     expected_keys: &'a dyn Fn(usize) -> usize,
@@ -379,7 +384,7 @@ struct ApplyContext<'a, 'b> {
 
 /// The chunk of the log in which the candidates were found.
 #[derive(Clone, Copy)]
-pub(super) struct Step<'a> {
+pub(super) struct CandidateChunk<'a> {
     /// The bytes that their keys are in, unless they are copies.
     pub(super) window: &'a [u8],
     /// The number of packed batches that they come from.

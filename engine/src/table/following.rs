@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::batches::Cursor;
+use super::batches::RecordCursor;
 use super::interleaved::{add_hidden_commits, complete_transactions};
 use super::layer::Slots;
 use super::load::start_load;
@@ -15,7 +15,7 @@ use super::record::TableRecord;
 use super::records::TableRecords;
 use super::settings::TableSettings;
 use super::snapshot::TableSnapshot;
-use super::state::State;
+use super::state::SnapshotState;
 use super::tail::scan_tail;
 use crate::batch::{BatchFrame, HEADER_LEN, all_spans};
 use crate::error::Error;
@@ -25,7 +25,7 @@ use crate::types::Offset;
 
 /// A new index of a log, which is yet to [replace](TableSnapshot::with_index) the one that serves.
 #[derive(Debug)]
-pub(crate) struct Rebuilt(State);
+pub(crate) struct Rebuilt(SnapshotState);
 
 impl Rebuilt {
     /// Scans the whole log, with at most `memory_budget` bytes of index.
@@ -84,7 +84,9 @@ impl TableSnapshot {
 
     /// Like [`latest`](Self::latest), if that record is at or above an offset. An earlier batch is not read.
     pub(crate) fn latest_from(&self, key: &[u8], from: Offset) -> Result<Option<TableRecord>, Error> {
-        let Some(location) = self.0.find(key, &mut Cursor::new(Pattern::Lookup))? else { return Ok(None) };
+        let Some(location) = self.0.find(key, &mut RecordCursor::new(Pattern::Lookup))? else {
+            return Ok(None);
+        };
         if !self.0.segments.lowest_from(from)?.admits(location) {
             return Ok(None);
         }
@@ -100,7 +102,7 @@ impl TableSnapshot {
     }
 
     /// Extends `index` to a view, and completes its divided transactions. Returns `None` if it cannot follow that view.
-    fn extend(&self, index: &State, view: LogView) -> Result<Option<State>, Error> {
+    fn extend(&self, index: &SnapshotState, view: LogView) -> Result<Option<SnapshotState>, Error> {
         if !index.can_follow(&view) {
             return Ok(None);
         }
@@ -164,7 +166,7 @@ impl TableSnapshot {
         from: Offset,
         mut accepts: impl FnMut(&[u8]) -> bool,
     ) -> Result<bool, Error> {
-        let mut cursor = Cursor::default();
+        let mut cursor = RecordCursor::default();
         for location in self.0.locations_from(from)? {
             if !accepts(cursor.key(&self.0.segments, None, location)?) {
                 return Ok(false);

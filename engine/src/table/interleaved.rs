@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::segments::Segments;
-use super::state::State;
+use super::state::SnapshotState;
 use super::tail::scan_layer;
 use crate::batch::BatchFrame;
 use crate::batch::cursor::Frame;
@@ -26,7 +26,10 @@ use crate::types::{Offset, ProducerId};
 
 /// Adds the remaining records of the divided transactions. `earlier` is a completed state of the same log, at this or a
 /// lower offset. Without one, the batch headers of the whole log may have to be read.
-pub(super) fn complete_transactions(state: &mut State, earlier: Option<&State>) -> Result<(), Error> {
+pub(super) fn complete_transactions(
+    state: &mut SnapshotState,
+    earlier: Option<&SnapshotState>,
+) -> Result<(), Error> {
     debug_assert!(state.stable_segments.is_none(), "a state is completed once");
     state.divided = divided_producers(state, earlier)?;
     let last_offsets = last_offsets(state)?;
@@ -34,7 +37,7 @@ pub(super) fn complete_transactions(state: &mut State, earlier: Option<&State>) 
 }
 
 /// Adds the records of every committed transaction that has its marker below the high watermark.
-pub(super) fn add_hidden_commits(state: &mut State) -> Result<(), Error> {
+pub(super) fn add_hidden_commits(state: &mut SnapshotState) -> Result<(), Error> {
     let mut open = BTreeMap::new();
     let mut last_offsets = BTreeMap::new();
     visit_transactional(&state.view, state.offset(), |frame| {
@@ -49,7 +52,7 @@ pub(super) fn add_hidden_commits(state: &mut State) -> Result<(), Error> {
 }
 
 /// Adds a layer with the committed records of these producers, from the state's offset to the last offset of each.
-fn add_layer(state: &mut State, last_offsets: BTreeMap<ProducerId, Offset>) -> Result<(), Error> {
+fn add_layer(state: &mut SnapshotState, last_offsets: BTreeMap<ProducerId, Offset>) -> Result<(), Error> {
     let Some(end) = last_offsets.values().max().map(|last| last.next()) else { return Ok(()) };
     debug_assert!(end < state.view.offsets().high_watermark, "their markers are replicated");
 
@@ -68,7 +71,10 @@ fn add_layer(state: &mut State, last_offsets: BTreeMap<ProducerId, Offset>) -> R
 }
 
 /// The producers that have records below the state's offset, and their marker at or above it.
-fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<ProducerId>, Error> {
+fn divided_producers(
+    state: &SnapshotState,
+    earlier: Option<&SnapshotState>,
+) -> Result<BTreeSet<ProducerId>, Error> {
     // A divided transaction has its marker above the state's offset. Usually there is no marker there at all.
     let mut has_marker = false;
     visit_transactional(&state.view, state.offset(), |frame| {
@@ -79,7 +85,7 @@ fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<
         return Ok(BTreeSet::new());
     }
 
-    let from = earlier.map_or(state.view.offsets().log_start_offset, State::offset);
+    let from = earlier.map_or(state.view.offsets().log_start_offset, SnapshotState::offset);
     let mut open = earlier.map(|earlier| earlier.divided.clone()).unwrap_or_default();
     visit_transactional(&state.view, from, |frame| {
         if frame.last_offset() >= state.offset() {
@@ -97,7 +103,7 @@ fn divided_producers(state: &State, earlier: Option<&State>) -> Result<BTreeSet<
 }
 
 /// The last offset of each divided transaction that has records at or above the state's offset.
-fn last_offsets(state: &State) -> Result<BTreeMap<ProducerId, Offset>, Error> {
+fn last_offsets(state: &SnapshotState) -> Result<BTreeMap<ProducerId, Offset>, Error> {
     let mut open = state.divided.clone();
     let mut last_offsets = BTreeMap::new();
     if open.is_empty() {

@@ -6,10 +6,10 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::location::{Location, Lowest};
+use super::location::{KeyLocation, Lowest};
 use super::stored_slots::StoredSlots;
 use crate::error::Error;
-use crate::key_index::{Found, Shape, StoredTable, Table};
+use crate::key_index::{ProbedSlot, SlotTable, StoredTable, TableShape};
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::Mutex;
 use crate::types::Offset;
@@ -19,14 +19,14 @@ const BYTES_PER_RANDOM_READ: usize = 32 << 10;
 
 #[derive(Debug)]
 pub(super) enum Slots {
-    Built(Table),
+    Built(SlotTable),
     /// In a checkpoint.
     Stored(StoredSlots),
 }
 
 /// The location of the latest record in a range of the log, for each key there. It never changes.
 #[derive(Debug)]
-pub(super) struct Layer {
+pub(super) struct TableLayer {
     pub(super) slots: Slots,
     /// The number of keys, including deleted ones.
     pub(super) entries: usize,
@@ -44,12 +44,12 @@ pub(super) struct Layer {
 /// The records that a layer supersedes: for each of its keys, the latest record in the layers below, if there is one.
 #[derive(Debug, Default)]
 pub(super) struct Shadowed {
-    pub(super) locations: Vec<Location>,
+    pub(super) locations: Vec<KeyLocation>,
     /// How many of them are not tombstones.
     pub(super) values: usize,
 }
 
-impl Layer {
+impl TableLayer {
     pub(super) fn new(slots: Slots, entries: usize, tombstones: usize, end_offset: Offset) -> Self {
         Self {
             slots,
@@ -72,7 +72,7 @@ impl Layer {
         if let Some((_, added)) = last.filter(|(point, _)| *point == lowest) {
             return Ok(added);
         }
-        let values = |locations: &[Location]| {
+        let values = |locations: &[KeyLocation]| {
             locations.iter().filter(|location| !location.is_tombstone() && lowest.admits(**location)).count()
         };
         let mut locations = Vec::new();
@@ -88,17 +88,17 @@ impl Layer {
         &self,
         cpu: CpuKind,
         hash: u64,
-        mut is_key: impl FnMut(Location) -> bool,
-    ) -> Result<Option<Location>, Error> {
-        let is_key: &mut dyn FnMut(Found) -> bool = &mut |slot| is_key(Location(slot.content()));
+        mut is_key: impl FnMut(KeyLocation) -> bool,
+    ) -> Result<Option<KeyLocation>, Error> {
+        let is_key: &mut dyn FnMut(ProbedSlot) -> bool = &mut |slot| is_key(KeyLocation(slot.content()));
         let table = match &self.slots {
             Slots::Built(table) => table,
             Slots::Stored(slots) => match slots.read(|table| table.find(cpu, hash, is_key)) {
-                Some(found) => return Ok(found.map(|slot| Location(slot.content()))),
+                Some(found) => return Ok(found.map(|slot| KeyLocation(slot.content()))),
                 None => slots.rebuilt()?,
             },
         };
-        Ok(table.find(cpu, hash, is_key).map(|slot| Location(slot.content())))
+        Ok(table.find(cpu, hash, is_key).map(|slot| KeyLocation(slot.content())))
     }
 
     /// Reads a whole stored index in sequence, if that is faster than the random reads of `count` searches.
@@ -111,7 +111,7 @@ impl Layer {
     }
 
     /// Appends the locations of all entries, in no order.
-    pub(super) fn push_locations(&self, locations: &mut Vec<Location>) -> Result<(), Error> {
+    pub(super) fn push_locations(&self, locations: &mut Vec<KeyLocation>) -> Result<(), Error> {
         let len_before = locations.len();
         locations.reserve(self.entries);
         let table = match &self.slots {
@@ -119,7 +119,7 @@ impl Layer {
             Slots::Stored(slots) => {
                 let push = |content| {
                     if content != 0 {
-                        locations.push(Location(content));
+                        locations.push(KeyLocation(content));
                     }
                 };
                 if slots.read(|table| table.visit_contents(push)).is_some() {
@@ -129,12 +129,12 @@ impl Layer {
                 slots.rebuilt()?
             }
         };
-        locations.extend(table.contents().filter(|content| *content != 0).map(Location));
+        locations.extend(table.contents().filter(|content| *content != 0).map(KeyLocation));
         Ok(())
     }
 
     /// The locations of all entries. The plain ones are in log order among themselves, and so are the packed ones.
-    pub(super) fn sorted_locations(&self) -> Result<Vec<Location>, Error> {
+    pub(super) fn sorted_locations(&self) -> Result<Vec<KeyLocation>, Error> {
         let mut locations = Vec::new();
         self.push_locations(&mut locations)?;
         locations.sort_unstable();
@@ -142,7 +142,10 @@ impl Layer {
     }
 
     /// Copies the layer's hash table into an empty one, which `allocate` supplies for a given shape.
-    pub(super) fn copy(&self, allocate: impl Fn(Shape) -> Result<Table, Error>) -> Result<Table, Error> {
+    pub(super) fn copy(
+        &self,
+        allocate: impl Fn(TableShape) -> Result<SlotTable, Error>,
+    ) -> Result<SlotTable, Error> {
         let table = match &self.slots {
             Slots::Built(table) => table,
             Slots::Stored(slots) => {
@@ -161,7 +164,7 @@ impl Layer {
     }
 
     /// The hash table as a checkpoint stores it, in a vector with capacity for `extra_bytes` more.
-    pub(super) fn encode(&self, extra_bytes: usize) -> Result<(Shape, Vec<u8>), Error> {
+    pub(super) fn encode(&self, extra_bytes: usize) -> Result<(TableShape, Vec<u8>), Error> {
         let mut lines = Vec::new();
         let table = match &self.slots {
             Slots::Built(table) => table,

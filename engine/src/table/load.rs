@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::batches::BatchCache;
-use super::checkpoint::{self, Resumed, StoredIndex};
+use super::checkpoint::{self, CheckpointIndex, LoadedCheckpoint};
 use super::checks::{Checks, Coverage};
 use super::counts::TableCounts;
-use super::layer::{Layer, Slots};
+use super::layer::{Slots, TableLayer};
 use super::location::Lowest;
 use super::segments::Segments;
 use super::settings::TableSettings;
-use super::state::{End, Lineage, RecentCache, Scanned, State, visible_end};
+use super::state::{Lineage, RecentCache, ScanEnd, ScannedLayers, SnapshotState, visible_end};
 use super::stored_slots::StoredSlots;
 use super::tail::scan_layer;
 use crate::checkpoint::Mismatch;
@@ -30,7 +30,7 @@ pub(super) fn start_load(
     log: &Log,
     settings: &TableSettings,
     may_start_earlier: bool,
-) -> Result<State, Error> {
+) -> Result<SnapshotState, Error> {
     let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
     let view = log.view();
     let partition = log.topic_partition();
@@ -49,7 +49,7 @@ pub(super) fn start_load(
         }
         None => from_the_start(&view, &segments, None)?,
     };
-    let Resumed { counts, end, .. } = resumed;
+    let LoadedCheckpoint { counts, end, .. } = resumed;
     let record_bytes = counts.record_bytes / counts.records.max(1);
     segments.checks = Arc::new(Checks::new(partition, resumed.coverage, record_bytes));
 
@@ -81,12 +81,12 @@ pub(super) fn start_load(
     Ok(state)
 }
 
-fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end: End) -> State {
-    State {
+fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end: ScanEnd) -> SnapshotState {
+    SnapshotState {
         lineage,
         view,
         segments: Arc::new(segments),
-        scanned: Scanned { layers: Vec::new(), counts: TableCounts::default(), end },
+        scanned: ScannedLayers { layers: Vec::new(), counts: TableCounts::default(), end },
         scanned_bytes: 0,
         lowest: Lowest::START,
         divided: BTreeSet::new(),
@@ -96,9 +96,13 @@ fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end:
 }
 
 /// The start of a load without a checkpoint.
-fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>) -> Result<Resumed, Error> {
+fn from_the_start(
+    view: &LogView,
+    segments: &Segments,
+    rejected: Option<String>,
+) -> Result<LoadedCheckpoint, Error> {
     let log_start_offset = view.offsets().log_start_offset;
-    Ok(Resumed {
+    Ok(LoadedCheckpoint {
         seed: Seed::random(),
         log_start_offset,
         index: None,
@@ -112,19 +116,19 @@ fn from_the_start(view: &LogView, segments: &Segments, rejected: Option<String>)
 }
 
 /// The point before the batch that holds a log start offset.
-fn first_batch(segments: &Segments, log_start: Offset) -> Result<End, Error> {
+fn first_batch(segments: &Segments, log_start: Offset) -> Result<ScanEnd, Error> {
     let first = &segments.parts()[0];
     let base_offset = first.segment.base_offset();
     let mut position = 0;
     if log_start > base_offset {
         position = first.segment.position_of_limit(log_start)?;
     }
-    Ok(End { part: 0, position: position.min(first.len), next_offset: base_offset })
+    Ok(ScanEnd { part: 0, position: position.min(first.len), next_offset: base_offset })
 }
 
 /// The layer of the checkpoint that a state starts from. If it turns out to be damaged, it is rebuilt by scanning the log that it covers.
-fn stored_layer(state: &State, index: StoredIndex) -> Layer {
-    let StoredIndex { table, entries, tombstones } = index;
+fn stored_layer(state: &SnapshotState, index: CheckpointIndex) -> TableLayer {
+    let CheckpointIndex { table, entries, tombstones } = index;
     let end_offset = state.lineage.checkpoint.end_offset;
     let lineage = Arc::clone(&state.lineage);
     // The rebuild must use this view. A later one may lack aborted transactions whose records are still in these segments.
@@ -149,5 +153,5 @@ fn stored_layer(state: &State, index: StoredIndex) -> Layer {
     };
 
     let slots = StoredSlots::new(table, Arc::clone(&state.segments.checks), Box::new(rebuild));
-    Layer::new(Slots::Stored(slots), entries, tombstones, end_offset)
+    TableLayer::new(Slots::Stored(slots), entries, tombstones, end_offset)
 }

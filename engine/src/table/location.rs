@@ -20,9 +20,9 @@ const TOMBSTONE: u64 = 1;
 ///
 /// Of two locations of one kind, the later record compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Location(pub(super) u64);
+pub(super) struct KeyLocation(pub(super) u64);
 
-impl Location {
+impl KeyLocation {
     #[inline(always)]
     pub(super) fn plain(address: u64, is_tombstone: bool) -> Self {
         Self(address << FLAG_BITS | PRESENT | u64::from(is_tombstone))
@@ -59,17 +59,17 @@ impl Location {
 /// A point in the log, as the lowest plain and the lowest packed location after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lowest {
-    pub(super) plain: Location,
-    pub(super) packed: Location,
+    pub(super) plain: KeyLocation,
+    pub(super) packed: KeyLocation,
 }
 
 impl Lowest {
     /// Before every record.
-    pub(super) const START: Self = Self { plain: Location(0), packed: Location(0) };
+    pub(super) const START: Self = Self { plain: KeyLocation(0), packed: KeyLocation(0) };
 
     /// Whether a record is after this point.
     #[inline]
-    pub(super) fn admits(self, location: Location) -> bool {
+    pub(super) fn admits(self, location: KeyLocation) -> bool {
         location >= if location.is_packed() { self.packed } else { self.plain }
     }
 }

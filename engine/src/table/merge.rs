@@ -7,16 +7,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::batches::Cursor;
-use super::candidates::{Candidate, KeyCandidates};
-use super::filler::{Filler, Step};
-use super::layer::Layer;
+use super::batches::RecordCursor;
+use super::candidates::{KeyCandidate, KeyCandidates};
+use super::filler::{CandidateChunk, Filler};
+use super::layer::TableLayer;
 use super::shadows::shadowed_by;
-use super::state::State;
+use super::state::SnapshotState;
 use crate::error::Error;
 use crate::machine::mapping::Pattern;
 use crate::pieces::Threads;
-use crate::scan::{Budget, Candidates, Charge};
+use crate::scan::{Candidates, Charge, MapBudget};
 use crate::threshold::Threshold;
 
 /// Merges keep each layer at more than this many times the entries of all layers above it. So 100 million keys take at most 12 layers,
@@ -32,7 +32,7 @@ const UNSORTED_UPDATES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 3]);
 const READ_AHEAD_DISTANCE_MAX: Threshold<u64> = Threshold::new(64 << 10, &[100]);
 
 /// Merges the newest layers, until [`RATIO`] holds again.
-pub(super) fn merge_top_layers(state: &mut State, budget: &Budget) -> Result<(), Error> {
+pub(super) fn merge_top_layers(state: &mut SnapshotState, budget: &MapBudget) -> Result<(), Error> {
     let due = due_layers(&state.scanned.layers, usize::MAX);
     if !due.is_empty() {
         let merged = merge(state, &state.scanned.layers[due.clone()], budget)?;
@@ -42,7 +42,7 @@ pub(super) fn merge_top_layers(state: &mut State, budget: &Budget) -> Result<(),
 }
 
 /// The newest layers whose merge restores [`RATIO`]. The range stops at a claimed layer, and has at most `entries_max` entries.
-pub(super) fn due_layers(layers: &[Arc<Layer>], entries_max: usize) -> Range<usize> {
+pub(super) fn due_layers(layers: &[Arc<TableLayer>], entries_max: usize) -> Range<usize> {
     let mut first = layers.len();
     let mut entries_above = 0;
     for (number, layer) in layers.iter().enumerate().rev() {
@@ -60,7 +60,7 @@ pub(super) fn due_layers(layers: &[Arc<Layer>], entries_max: usize) -> Range<usi
 /// A claim on consecutive layers. Until it is dropped, other merges leave them alone, so that later snapshots still have them.
 #[derive(Debug)]
 pub(crate) struct Merge {
-    state: Arc<State>,
+    state: Arc<SnapshotState>,
     numbers: Range<usize>,
 }
 
@@ -68,12 +68,12 @@ pub(crate) struct Merge {
 #[derive(Debug)]
 pub(crate) struct Merged {
     claim: Merge,
-    layer: Arc<Layer>,
+    layer: Arc<TableLayer>,
 }
 
 impl Merge {
     /// Claims layers. Returns `None` for fewer than two, or if one is already claimed.
-    pub(super) fn claim(state: &Arc<State>, numbers: Range<usize>) -> Option<Self> {
+    pub(super) fn claim(state: &Arc<SnapshotState>, numbers: Range<usize>) -> Option<Self> {
         let layers = &state.stable_layers()[numbers.clone()];
         if layers.len() < 2 || layers.iter().any(|layer| layer.is_claimed.load(Ordering::Relaxed)) {
             return None;
@@ -87,7 +87,7 @@ impl Merge {
 
     /// Merges the layers, with at most `memory_budget` bytes for the new one.
     pub(crate) fn run(self, memory_budget: Option<u64>) -> Result<Merged, Error> {
-        let layer = Arc::new(merge(&self.state, self.layers(), &Budget::new(memory_budget))?);
+        let layer = Arc::new(merge(&self.state, self.layers(), &MapBudget::new(memory_budget))?);
         let merged = Merged { claim: self, layer };
         let claim = &merged.claim;
         // If these layers know what they supersede, the table's keys are being counted. Find that for the new layer now, or the next
@@ -100,7 +100,7 @@ impl Merge {
         Ok(merged)
     }
 
-    fn layers(&self) -> &[Arc<Layer>] {
+    fn layers(&self) -> &[Arc<TableLayer>] {
         &self.state.scanned.layers[self.numbers.clone()]
     }
 }
@@ -113,7 +113,7 @@ impl Drop for Merge {
 
 impl Merged {
     /// A copy of a state with the new layer. `None` if the state is from another load.
-    pub(super) fn applied_to(&self, state: &State) -> Option<State> {
+    pub(super) fn applied_to(&self, state: &SnapshotState) -> Option<SnapshotState> {
         let old = self.claim.layers();
         let first = state.stable_layers().iter().position(|layer| Arc::ptr_eq(layer, &old[0]))?;
         let numbers = first..first + old.len();
@@ -122,14 +122,18 @@ impl Merged {
             found.iter().map(Arc::as_ptr).eq(old.iter().map(Arc::as_ptr)),
             "claimed layers stay together"
         );
-        let mut state = State { scanned_bytes: 0, ..state.clone() };
+        let mut state = SnapshotState { scanned_bytes: 0, ..state.clone() };
         state.scanned.layers.splice(numbers, [Arc::clone(&self.layer)]);
         Some(state)
     }
 }
 
 /// One layer with the latest entry of each key in some consecutive layers.
-pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Result<Layer, Error> {
+pub(super) fn merge(
+    state: &SnapshotState,
+    layers: &[Arc<TableLayer>],
+    budget: &MapBudget,
+) -> Result<TableLayer, Error> {
     let charge = Charge::new(budget, &state.lineage.partition, Threads::One);
     let filler = match apply_to_copy(state, layers, &charge)? {
         Some(filler) => filler,
@@ -142,7 +146,11 @@ pub(super) fn merge(state: &State, layers: &[Arc<Layer>], budget: &Budget) -> Re
 }
 
 /// Applies the later layers to a copy of the first. Returns `None` if their keys do not fit.
-fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Option<Filler>, Error> {
+fn apply_to_copy(
+    state: &SnapshotState,
+    layers: &[Arc<TableLayer>],
+    charge: &Charge<'_>,
+) -> Result<Option<Filler>, Error> {
     let [first, later @ ..] = layers else { return Ok(None) };
     if later.iter().any(|layer| layer.entries > first.entries) {
         return Ok(None);
@@ -167,7 +175,11 @@ fn apply_to_copy(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> R
 }
 
 /// Applies all layers to a new table.
-fn apply_to_new_table(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>) -> Result<Filler, Error> {
+fn apply_to_new_table(
+    state: &SnapshotState,
+    layers: &[Arc<TableLayer>],
+    charge: &Charge<'_>,
+) -> Result<Filler, Error> {
     charge.release();
     let entries = layers.iter().map(|layer| layer.entries);
     let mut capacity: usize = entries.clone().sum();
@@ -182,13 +194,13 @@ fn apply_to_new_table(state: &State, layers: &[Arc<Layer>], charge: &Charge<'_>)
 
 /// Applies every entry of some layers, which are later than those that the filler has.
 fn apply_layers(
-    state: &State,
-    layers: &[Arc<Layer>],
+    state: &SnapshotState,
+    layers: &[Arc<TableLayer>],
     filler: &Filler,
     charge: &Charge<'_>,
 ) -> Result<(), Error> {
     let mut found = KeyCandidates::default();
-    let mut cursor = Cursor::default();
+    let mut cursor = RecordCursor::default();
     let apply = |found: &mut KeyCandidates| {
         let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
         // Layers usually share keys. So copy the keys of packed (compressed) records at once, instead of decompressing them to compare.
@@ -197,7 +209,12 @@ fn apply_layers(
             // Finish the deferred updates first. Between a plain and a packed record, the one that is applied last wins here.
             filler.apply_deferred(charge)?;
         }
-        filler.apply(found, Step { window: &[], packed_batches: 0, is_alone: true }, charge, &|_| 0)?;
+        filler.apply(
+            found,
+            CandidateChunk { window: &[], packed_batches: 0, is_alone: true },
+            charge,
+            &|_| 0,
+        )?;
         found.clear();
         Ok::<(), Error>(())
     };
@@ -212,7 +229,7 @@ fn apply_layers(
             let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
             let key_at = found.copy_key(from_key, span.key_len);
             // The layers come in log order and have each key once. So a candidate is later than any entry of its key, and gets the highest rank.
-            found.list.push(Candidate {
+            found.list.push(KeyCandidate {
                 hash,
                 location,
                 rank: u64::MAX,

@@ -19,7 +19,7 @@ const PREFETCH_FROM_BYTES: usize = 16 << 10;
 
 /// The whole batches at the start of one segment.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct SegmentPart {
     pub(super) segment: Arc<Segment>,
     /// The number of parts before it.
     pub(super) number: usize,
@@ -40,7 +40,7 @@ pub(super) enum Target {
     Offset(Offset),
 }
 
-impl Part {
+impl SegmentPart {
     #[inline(always)]
     pub(super) fn bytes(&self, pattern: Pattern) -> Result<&Region, Error> {
         match self.mapped[pattern as usize].get() {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::snapshot::TableSnapshot;
-use super::state::{RecentRecord, RecentRecords, State};
+use super::state::{RecentRecord, RecentRecords, SnapshotState};
 use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, HEADER_LEN, Records, all_spans};
 use crate::error::Error;
 use crate::io::Region;
@@ -82,7 +82,7 @@ fn range(positions: &Range<u32>) -> Range<usize> {
 }
 
 /// Lists the records from the end of a state's layers up to `end`. `known` is an earlier list, which has the first of them.
-fn extended(state: &State, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
+fn extended(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
     let scanned = state.scanned.end;
     let bytes = state.active_segment_below(end)?;
     if (bytes.len() as u64).checked_sub(scanned.position)? > BYTES_MAX {
@@ -115,7 +115,7 @@ fn extended(state: &State, known: Option<&RecentRecords>, end: Offset) -> Option
 
 /// Adds the keyed records of the batch at a position. `None` if a record is malformed.
 fn add_records(
-    state: &State,
+    state: &SnapshotState,
     frame: &BatchFrame<'_>,
     position: usize,
     records: &mut Vec<RecentRecord>,

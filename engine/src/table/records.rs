@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::vec;
 
-use super::batches::{Cursor, NEAR_BYTES};
-use super::location::Location;
+use super::batches::{NEAR_BYTES, RecordCursor};
+use super::location::KeyLocation;
 use super::part::Target;
 use super::record::TableRecord;
 use super::shadows::shadowed_by;
-use super::state::State;
+use super::state::SnapshotState;
 use crate::batch::{BatchFrame, HEADER_LEN, has_valid_crc, record_span};
 use crate::error::Error;
 use crate::key_index::radix_sort;
@@ -34,31 +34,31 @@ const PREFETCHED_LINES: usize = 4;
 /// each once, and checks their CRCs.
 #[derive(Debug)]
 pub struct TableRecords {
-    state: Arc<State>,
+    state: Arc<SnapshotState>,
     /// Records below this offset are skipped.
     from: Offset,
     /// Locations of different kinds have no order, so their records are merged by offset.
-    plain: Run,
-    packed: Run,
+    plain: RemainingRecords,
+    packed: RemainingRecords,
     /// The addresses of the last batch that the fast path has checked.
     checked: Range<u64>,
 }
 
 /// The remaining records of one kind, plain or packed.
 #[derive(Debug, Default)]
-struct Run {
-    locations: vec::IntoIter<Location>,
-    cursor: Cursor,
+struct RemainingRecords {
+    locations: vec::IntoIter<KeyLocation>,
+    cursor: RecordCursor,
     next: Option<TableRecord>,
 }
 
-impl Run {
-    fn new(locations: Vec<Location>) -> Self {
+impl RemainingRecords {
+    fn new(locations: Vec<KeyLocation>) -> Self {
         Self { locations: locations.into_iter(), ..Self::default() }
     }
 
     /// Reads the next record, unless it has been read.
-    fn fill(&mut self, state: &State, from: Offset) -> Result<(), Error> {
+    fn fill(&mut self, state: &SnapshotState, from: Offset) -> Result<(), Error> {
         while self.next.is_none()
             && let Some(location) = self.locations.next()
         {
@@ -71,7 +71,7 @@ impl Run {
 
 impl TableRecords {
     /// The latest record of each key with a value.
-    pub(super) fn live(state: &Arc<State>) -> Result<Self, Error> {
+    pub(super) fn live(state: &Arc<SnapshotState>) -> Result<Self, Error> {
         let mut locations = Vec::new();
         let mut superseded = Vec::new();
         for (number, layer) in state.scanned.layers.iter().enumerate() {
@@ -79,8 +79,8 @@ impl TableRecords {
             superseded.extend_from_slice(&shadowed_by(state, number)?.locations);
         }
 
-        radix_sort(&mut locations, Location::rank);
-        radix_sort(&mut superseded, Location::rank);
+        radix_sort(&mut locations, KeyLocation::rank);
+        radix_sort(&mut superseded, KeyLocation::rank);
         let mut superseded = superseded.into_iter().peekable();
         locations.retain(|location| superseded.next_if_eq(location).is_none() && !location.is_tombstone());
         locations.retain(|location| state.lowest.admits(*location));
@@ -88,12 +88,12 @@ impl TableRecords {
     }
 
     /// The entries of all layers from an offset on.
-    pub(super) fn changes(state: &Arc<State>, from: Offset) -> Result<Self, Error> {
+    pub(super) fn changes(state: &Arc<SnapshotState>, from: Offset) -> Result<Self, Error> {
         Ok(Self::new(state, state.locations_from(from)?, from))
     }
 
     /// The entries of all layers that are tombstones.
-    pub(super) fn tombstones(state: &Arc<State>) -> Result<Self, Error> {
+    pub(super) fn tombstones(state: &Arc<SnapshotState>) -> Result<Self, Error> {
         let mut locations = Vec::new();
         for layer in state.scanned.layers.iter().filter(|layer| layer.tombstones > 0) {
             layer.push_locations(&mut locations)?;
@@ -104,15 +104,16 @@ impl TableRecords {
     }
 
     /// The locations must be sorted.
-    fn new(state: &Arc<State>, mut locations: Vec<Location>, from: Offset) -> Self {
-        let mut packed: Vec<Location> = locations.extract_if(.., |location| location.is_packed()).collect();
+    fn new(state: &Arc<SnapshotState>, mut locations: Vec<KeyLocation>, from: Offset) -> Self {
+        let mut packed: Vec<KeyLocation> =
+            locations.extract_if(.., |location| location.is_packed()).collect();
         packed.shrink_to_fit();
         locations.shrink_to_fit();
         Self {
             state: Arc::clone(state),
             from,
-            plain: Run::new(locations),
-            packed: Run::new(packed),
+            plain: RemainingRecords::new(locations),
+            packed: RemainingRecords::new(packed),
             checked: 0..0,
         }
     }
@@ -140,8 +141,8 @@ impl Iterator for TableRecords {
         if let Err(error) =
             self.plain.fill(&self.state, self.from).and_then(|()| self.packed.fill(&self.state, self.from))
         {
-            self.plain = Run::default();
-            self.packed = Run::default();
+            self.plain = RemainingRecords::default();
+            self.packed = RemainingRecords::default();
             return Some(Err(error));
         }
         let run = match (&self.plain.next, &self.packed.next) {

@@ -1,4 +1,4 @@
-//! The range of a log that a table's snapshot covers, as one [`Part`] for each segment.
+//! The range of a log that a table's snapshot covers, as one [`SegmentPart`] for each segment.
 //!
 //! This file turns a record's location into its part. A *plain* record is located by its *address*, a byte position in the concatenated
 //! parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset, without the large gaps between segments.
@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use super::checks::{Checks, Coverage};
-use super::location::{Location, Lowest, NUMBER_BITS};
-use super::part::{Part, Target};
+use super::location::{KeyLocation, Lowest, NUMBER_BITS};
+use super::part::{SegmentPart, Target};
 use crate::batch::cursor::Frame;
 use crate::batch::{HEADER_LEN, Limits, RecordSpan, all_spans};
 use crate::error::Error;
@@ -24,7 +24,7 @@ const SEGMENT_OFFSETS: u64 = 1 << 31;
 /// The batches of a log from the segment of its start offset up to some offset. There is at least one part.
 #[derive(Clone, Debug)]
 pub(super) struct Segments {
-    parts: Vec<Arc<Part>>,
+    parts: Vec<Arc<SegmentPart>>,
     pub(super) checks: Arc<Checks>,
     /// All covered batches end below this offset.
     pub(super) end_offset: Offset,
@@ -70,7 +70,7 @@ impl Segments {
                 });
             }
 
-            parts.push(Arc::new(Part {
+            parts.push(Arc::new(SegmentPart {
                 segment: Arc::clone(segment),
                 number: parts.len(),
                 len,
@@ -87,11 +87,11 @@ impl Segments {
         Ok(Self { parts, checks, end_offset: end, limits: view.limits.clone() })
     }
 
-    pub(super) fn parts(&self) -> &[Arc<Part>] {
+    pub(super) fn parts(&self) -> &[Arc<SegmentPart>] {
         &self.parts
     }
 
-    pub(super) fn last(&self) -> &Part {
+    pub(super) fn last(&self) -> &SegmentPart {
         &self.parts[self.parts.len() - 1]
     }
 
@@ -99,7 +99,7 @@ impl Segments {
     pub(super) fn files(&self, first: usize, storage: Arc<dyn Storage>) -> (PinnedFiles, Vec<SegmentInfo>) {
         let mut segments = Vec::new();
         let mut infos = Vec::new();
-        for Part { segment, len, .. } in self.parts[first..].iter().map(Arc::as_ref) {
+        for SegmentPart { segment, len, .. } in self.parts[first..].iter().map(Arc::as_ref) {
             let path = segment.path(SegmentFileKind::Log);
             infos.push(SegmentInfo { base_offset: segment.base_offset(), path, len: *len, has_index: true });
             segments.push(Arc::clone(segment));
@@ -108,16 +108,16 @@ impl Segments {
     }
 
     #[inline(always)]
-    pub(super) fn part_at(&self, address: u64) -> &Part {
+    pub(super) fn part_at(&self, address: u64) -> &SegmentPart {
         // Of parts with the same address, all but the last are empty.
         &self.parts[self.parts[1..].partition_point(|part| part.address <= address)]
     }
 
-    pub(super) fn part_of_ordinal(&self, ordinal: u64) -> &Part {
+    pub(super) fn part_of_ordinal(&self, ordinal: u64) -> &SegmentPart {
         &self.parts[self.parts[1..].partition_point(|part| part.ordinal <= ordinal)]
     }
 
-    fn part_of_offset(&self, offset: Offset) -> &Part {
+    fn part_of_offset(&self, offset: Offset) -> &SegmentPart {
         &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)]
     }
 
@@ -129,8 +129,8 @@ impl Segments {
         let position = part.segment.position_of_limit(offset)?;
         let ordinal = part.ordinal_of(offset).min(part.ordinal + SEGMENT_OFFSETS);
         Ok(Lowest {
-            plain: Location::plain(part.address + position, false),
-            packed: Location::packed(ordinal, false),
+            plain: KeyLocation::plain(part.address + position, false),
+            packed: KeyLocation::packed(ordinal, false),
         })
     }
 
@@ -147,7 +147,7 @@ impl Segments {
         {
             let is_valid = all_spans(&frame, &frame.bytes()[HEADER_LEN..], |span| {
                 if frame.base_offset().0.wrapping_add(span.offset_delta.into()) < offset.0 {
-                    lowest.plain = Location::plain(address + (HEADER_LEN + span.end) as u64, false);
+                    lowest.plain = KeyLocation::plain(address + (HEADER_LEN + span.end) as u64, false);
                 }
             });
             if !is_valid {
@@ -170,7 +170,11 @@ impl Segments {
 
     /// The bytes of a plain record's part, and the positions of the record's fields in them.
     #[inline]
-    pub(super) fn plain(&self, location: Location, pattern: Pattern) -> Result<(&Region, RecordSpan), Error> {
+    pub(super) fn plain(
+        &self,
+        location: KeyLocation,
+        pattern: Pattern,
+    ) -> Result<(&Region, RecordSpan), Error> {
         let address = location.number();
         let part = self.part_at(address);
         let bytes = part.bytes(pattern)?;

@@ -5,10 +5,10 @@
 
 use std::ops::Range;
 
-use super::batches::Cursor;
+use super::batches::RecordCursor;
 use super::layer::Shadowed;
-use super::location::Location;
-use super::state::State;
+use super::location::KeyLocation;
+use super::state::SnapshotState;
 use crate::error::Error;
 use crate::threshold::Threshold;
 
@@ -28,7 +28,7 @@ struct Sought {
 }
 
 /// The entries that the layer with this index supersedes.
-pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Error> {
+pub(super) fn shadowed_by(state: &SnapshotState, number: usize) -> Result<&Shadowed, Error> {
     let layer = &state.scanned.layers[number];
     if let Some(shadowed) = layer.shadowed.get() {
         return Ok(shadowed);
@@ -37,7 +37,7 @@ pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Err
     let mut shadowed = Shadowed::default();
     let locations = if number == 0 { Vec::new() } else { layer.sorted_locations()? };
     let keys_max = GROUP_KEYS.get().max(state.entries() / GROUPS_MAX);
-    let mut cursor = Cursor::default();
+    let mut cursor = RecordCursor::default();
     let mut sought = Vec::new();
     let mut copies = Vec::new();
 
@@ -61,13 +61,13 @@ pub(super) fn shadowed_by(state: &State, number: usize) -> Result<&Shadowed, Err
 
 /// Looks up each key in the layers below layer `number`, and appends its latest location to `found`.
 fn find_below(
-    state: &State,
+    state: &SnapshotState,
     number: usize,
     sought: &mut Vec<Sought>,
     copies: &[u8],
-    found: &mut Vec<Location>,
+    found: &mut Vec<KeyLocation>,
 ) -> Result<(), Error> {
-    let mut cursor = Cursor::default();
+    let mut cursor = RecordCursor::default();
     for layer in state.scanned.layers[..number].iter().rev() {
         // Collect the slots whose hash matches, and then compare their keys in log order, which decompresses each batch once.
         let mut matches = Vec::new();

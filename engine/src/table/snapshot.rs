@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::batches::{Cursor, ReadBatch};
+use super::batches::{ReadBatch, RecordCursor};
 use super::checkpoint;
 use super::counts::TableCounts;
 use super::load::start_load;
@@ -12,7 +12,7 @@ use super::record::TableRecord;
 use super::records::TableRecords;
 use super::settings::{TableCheckpoint, TableSettings};
 use super::shadows::shadowed_by;
-use super::state::{State, visible_end};
+use super::state::{SnapshotState, visible_end};
 use super::tail::{budget_after, scan_tail};
 use crate::cold::ColdSort;
 use crate::error::Error;
@@ -63,7 +63,7 @@ const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 /// [budget](TableSettings::memory_budget). A large merge, and a scan outside the page cache, collect updates with their keys, to
 /// read the older keys in log order. That takes up to four times the index or 32 MiB, and at most half of the free budget.
 #[derive(Clone, Debug)]
-pub struct TableSnapshot(pub(super) Arc<State>);
+pub struct TableSnapshot(pub(super) Arc<SnapshotState>);
 
 /// The sizes of a table's live records, and of the others in its log. Bytes are counted after decompression.
 #[derive(Clone, Debug)]
@@ -106,7 +106,7 @@ impl TableSnapshot {
         Self::with_tail(start_load(log, settings, false)?)
     }
 
-    fn with_tail(mut state: State) -> Result<Self, Error> {
+    fn with_tail(mut state: SnapshotState) -> Result<Self, Error> {
         let limit = state.lineage.settings.memory_budget;
         scan_tail(&mut state, limit)?;
         let budget = budget_after(&state, limit)?;
@@ -173,7 +173,7 @@ impl TableSnapshot {
 
     /// Like [`get`](Self::get), but a tombstone gives `Some(None)`.
     pub(crate) fn lookup(&self, key: &[u8]) -> Result<Option<Option<Region>>, Error> {
-        let mut cursor = Cursor::new(Pattern::Lookup);
+        let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         if location.is_tombstone() {
             return Ok(Some(None));
@@ -198,7 +198,7 @@ impl TableSnapshot {
     /// # Errors
     /// As [`get`](Self::get).
     pub fn latest(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
-        let mut cursor = Cursor::new(Pattern::Lookup);
+        let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
     }
@@ -206,7 +206,7 @@ impl TableSnapshot {
     /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. Where a checkpoint covers the log, it
     /// reads and checks only the pages of the record and of the batch's header.
     pub(crate) fn latest_alone(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
-        let mut cursor = Cursor::new(Pattern::Lookup);
+        let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         if location.is_packed() {
             return cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some);

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::batches::{BatchCache, Cursor};
+use super::batches::{BatchCache, RecordCursor};
 use super::counts::TableCounts;
-use super::filler::Source;
-use super::layer::Layer;
-use super::location::{Location, Lowest};
+use super::filler::KeySource;
+use super::layer::TableLayer;
+use super::location::{KeyLocation, Lowest};
 use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableSettings;
@@ -43,7 +43,7 @@ pub(super) struct Lineage {
 
 /// The point up to which a log has been scanned.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct End {
+pub(super) struct ScanEnd {
     /// The index of a segment among the table's parts, and then the position of a batch boundary in it.
     pub(super) part: usize,
     pub(super) position: u64,
@@ -53,11 +53,11 @@ pub(super) struct End {
 
 /// The result of scanning a log up to some point.
 #[derive(Clone, Debug)]
-pub(super) struct Scanned {
+pub(super) struct ScannedLayers {
     /// The layers in log order. Each has at least one entry.
-    pub(super) layers: Vec<Arc<Layer>>,
+    pub(super) layers: Vec<Arc<TableLayer>>,
     pub(super) counts: TableCounts,
-    pub(super) end: End,
+    pub(super) end: ScanEnd,
 }
 
 /// The [recent](super::recent) records after the layers of a state.
@@ -92,12 +92,12 @@ impl Clone for RecentCache {
 
 /// The contents of one snapshot.
 #[derive(Clone, Debug)]
-pub(super) struct State {
+pub(super) struct SnapshotState {
     pub(super) lineage: Arc<Lineage>,
     /// The view of the log. It also pins the segments after the state's offset, whose markers decide which records count.
     pub(super) view: LogView,
     pub(super) segments: Arc<Segments>,
-    pub(super) scanned: Scanned,
+    pub(super) scanned: ScannedLayers,
     /// The bytes of log that were read to make this state.
     pub(super) scanned_bytes: u64,
     /// The entries before this point are below the log start offset, and do not count.
@@ -119,13 +119,13 @@ pub(super) fn visible_end(offsets: &LogOffsets, isolation: Isolation) -> Offset 
     end.max(offsets.log_start_offset)
 }
 
-impl State {
+impl SnapshotState {
     pub(super) fn offset(&self) -> Offset {
         visible_end(&self.view.offsets(), self.lineage.settings.isolation)
     }
 
     /// The layers up to the state's offset, without the one that completes divided transactions.
-    pub(super) fn stable_layers(&self) -> &[Arc<Layer>] {
+    pub(super) fn stable_layers(&self) -> &[Arc<TableLayer>] {
         let layers = &self.scanned.layers;
         &layers[..layers.len() - usize::from(self.stable_segments.is_some())]
     }
@@ -187,7 +187,7 @@ impl State {
     }
 
     /// The sorted entries of all layers, from the batch that holds an offset on.
-    pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<Location>, Error> {
+    pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<KeyLocation>, Error> {
         let mut locations = Vec::new();
         for layer in self.scanned.layers.iter().filter(|layer| layer.end_offset > from) {
             layer.push_locations(&mut locations)?;
@@ -202,9 +202,9 @@ impl State {
         self.scanned.layers.iter().map(|layer| layer.entries).sum()
     }
 
-    pub(super) fn source(&self) -> Source {
+    pub(super) fn source(&self) -> KeySource {
         let Lineage { hasher, cache, .. } = &*self.lineage;
-        Source { segments: Arc::clone(&self.segments), cache: Arc::clone(cache), cpu: hasher.cpu() }
+        KeySource { segments: Arc::clone(&self.segments), cache: Arc::clone(cache), cpu: hasher.cpu() }
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -213,7 +213,7 @@ impl State {
 
     /// The location of a key's latest record, which may be a tombstone. If its batch is compressed, `cursor` holds it afterwards.
     #[inline]
-    pub(super) fn find(&self, key: &[u8], cursor: &mut Cursor) -> Result<Option<Location>, Error> {
+    pub(super) fn find(&self, key: &[u8], cursor: &mut RecordCursor) -> Result<Option<KeyLocation>, Error> {
         let Lineage { hasher, cache, .. } = &*self.lineage;
         let hash = hasher.hash(key);
         for layer in self.scanned.layers.iter().rev() {

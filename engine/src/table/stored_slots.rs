@@ -10,18 +10,18 @@ use std::sync::{Arc, OnceLock};
 use super::checks::Checks;
 use crate::checkpoint::Mismatch;
 use crate::error::Error;
-use crate::key_index::{Shape, StoredTable, Table};
+use crate::key_index::{SlotTable, StoredTable, TableShape};
 use crate::machine::sync::Mutex;
 
 /// Scans the records that a checkpoint covers, into a table with the same hash function and the same entries.
-pub(super) type Rebuild = Box<dyn Fn() -> Result<Table, Error> + Send + Sync>;
+pub(super) type Rebuild = Box<dyn Fn() -> Result<SlotTable, Error> + Send + Sync>;
 
 pub(super) struct StoredSlots {
     stored: StoredTable,
     checks: Arc<Checks>,
     /// Locked during the rebuild, so that only one thread does it.
     rebuild: Mutex<Rebuild>,
-    rebuilt: OnceLock<Table>,
+    rebuilt: OnceLock<SlotTable>,
     is_checked: AtomicBool,
 }
 
@@ -60,7 +60,7 @@ impl StoredSlots {
     /// The table as rebuilt from the log. The first call scans the log, and concurrent calls wait for it. After an error, the next call
     /// tries again.
     #[cold]
-    pub(super) fn rebuilt(&self) -> Result<&Table, Error> {
+    pub(super) fn rebuilt(&self) -> Result<&SlotTable, Error> {
         if let Some(table) = self.rebuilt.get() {
             return Ok(table);
         }
@@ -73,13 +73,13 @@ impl StoredSlots {
     }
 
     /// The shape of the stored table.
-    pub(super) fn shape(&self) -> Shape {
+    pub(super) fn shape(&self) -> TableShape {
         self.stored.shape()
     }
 
     /// The size of the table in use.
     pub(super) fn bytes(&self) -> usize {
-        self.rebuilt.get().map_or(self.stored.bytes(), Table::bytes)
+        self.rebuilt.get().map_or(self.stored.bytes(), SlotTable::bytes)
     }
 }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use super::builder::{Aborted, Built, LayerBuilder, ScannedRange};
-use super::state::{End, Lineage, State};
+use super::builder::{Aborted, BuiltLayer, LayerBuilder, ScannedRange};
+use super::state::{Lineage, ScanEnd, SnapshotState};
 use crate::error::Error;
 use crate::io::Cache;
 use crate::log::{Addresses, LogListing, RecoveryState};
@@ -15,17 +15,18 @@ use crate::pieces::Threads;
 use crate::read_committed::Isolation;
 use crate::scan::CHUNK_BYTES_MIN;
 use crate::scan::{
-    Budget, Cancel, Charge, Context, LogRange, ScanConfig, Start, Totals, io_mode, scan_partition_in_parallel,
+    Cancel, Charge, LoadContext, LogRange, MapBudget, ScanConfig, ScanStart, Totals, io_mode,
+    scan_partition_in_parallel,
 };
 use crate::types::{Offset, ProducerId};
 
 /// Extends a state's layers to the end of its segments. `memory_budget` is for all its layers.
-pub(super) fn scan_tail(state: &mut State, memory_budget: Option<u64>) -> Result<(), Error> {
+pub(super) fn scan_tail(state: &mut SnapshotState, memory_budget: Option<u64>) -> Result<(), Error> {
     let part = state.segments.parts().len() - 1;
-    let mut end = End { part, position: state.segments.last().len, ..state.scanned.end };
+    let mut end = ScanEnd { part, position: state.segments.last().len, ..state.scanned.end };
     state.scanned_bytes = unscanned_bytes(state);
     if state.scanned_bytes > 0 {
-        let (Built { layer, counts }, next_offset) = scan_layer(state, memory_budget, None)?;
+        let (BuiltLayer { layer, counts }, next_offset) = scan_layer(state, memory_budget, None)?;
         end.next_offset = next_offset;
         state.scanned.counts.add(&counts);
         if layer.entries > 0 {
@@ -41,8 +42,8 @@ pub(super) fn scan_tail(state: &mut State, memory_budget: Option<u64>) -> Result
 }
 
 /// A budget that the state's layers are charged to.
-pub(super) fn budget_after(state: &State, limit: Option<u64>) -> Result<Budget, Error> {
-    let budget = Budget::new(limit);
+pub(super) fn budget_after(state: &SnapshotState, limit: Option<u64>) -> Result<MapBudget, Error> {
+    let budget = MapBudget::new(limit);
     let charge = Charge::new(&budget, &state.lineage.partition, Threads::One);
     charge.add(state.memory_bytes(), state.entries())?;
     charge.detach();
@@ -50,7 +51,7 @@ pub(super) fn budget_after(state: &State, limit: Option<u64>) -> Result<Budget, 
     Ok(budget)
 }
 
-fn unscanned_bytes(state: &State) -> u64 {
+fn unscanned_bytes(state: &SnapshotState) -> u64 {
     let from = state.scanned.end;
     let last = state.segments.last();
     last.address + last.len - state.segments.parts()[from.part].address - from.position
@@ -58,10 +59,10 @@ fn unscanned_bytes(state: &State) -> u64 {
 
 /// Returns a layer of the unscanned batches, and the offset after the last of them. See [`ScannedRange`] for `only`.
 pub(super) fn scan_layer(
-    state: &State,
+    state: &SnapshotState,
     memory_budget: Option<u64>,
     only: Option<BTreeMap<ProducerId, Offset>>,
-) -> Result<(Built, Offset), Error> {
+) -> Result<(BuiltLayer, Offset), Error> {
     let Lineage { settings, partition, storage, hasher, .. } = &*state.lineage;
     let budget = &budget_after(state, memory_budget)?;
     let end_offset = state.segments.end_offset;
@@ -75,7 +76,8 @@ pub(super) fn scan_layer(
         // An open log was recovered, so it has no torn tail.
         recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
     });
-    let start = Start { position: from.position, last_batch_end: Some(from.next_offset), ..Start::default() };
+    let start =
+        ScanStart { position: from.position, last_batch_end: Some(from.next_offset), ..ScanStart::default() };
 
     let aborted = match settings.isolation {
         Isolation::ReadCommitted => state.view.aborted_between(from.next_offset, end_offset)?,
@@ -93,10 +95,10 @@ pub(super) fn scan_layer(
     let chunks = usize::try_from(unscanned_bytes(state) / chunk_bytes as u64).unwrap_or(usize::MAX);
     let threads = settings.threads.get().min(chunks).max(1);
     let paths = log.segments.iter().map(|segment| segment.path.as_path());
-    let context = Context {
+    let context = LoadContext {
         storage: &files,
         io: io_mode::choose(settings.io, Cache::Warm, false, &files, paths, threads)?,
-        rules: ScanConfig::strict(state.segments.limits.clone(), hasher.cpu()),
+        config: ScanConfig::strict(state.segments.limits.clone(), hasher.cpu()),
         hasher,
         threads,
         segments: log.segments.len(),
@@ -107,7 +109,7 @@ pub(super) fn scan_layer(
         is_abandoned: &AtomicBool::new(false),
         totals: &Totals::default(),
     };
-    let range = LogRange { snapshot: &log, addresses: &Addresses::of(&log)?, start: &start };
+    let range = LogRange { listing: &log, addresses: &Addresses::of(&log)?, start: &start };
     let finished = scan_partition_in_parallel::<LayerBuilder>(range, &input, &context)?;
     Ok((finished.built, finished.last_batch_end.unwrap_or(from.next_offset)))
 }

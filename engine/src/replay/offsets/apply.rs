@@ -19,8 +19,8 @@ use std::io;
 
 use super::common::Common;
 use super::fields::UNIT;
-use super::table::Table;
-use super::update::{Buffers, Update};
+use super::table::OffsetTable;
+use super::update::{RecordBuffers, Update};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 
@@ -37,9 +37,9 @@ const CACHED_BYTES: usize = 512 << 10;
 
 /// Applies updates to a table, in any order.
 pub(super) struct Apply<'a> {
-    pub(super) table: &'a mut Table,
+    pub(super) table: &'a mut OffsetTable,
     pub(super) updates: &'a [Update],
-    pub(super) buffers: Buffers<'a>,
+    pub(super) buffers: RecordBuffers<'a>,
 }
 
 impl Work for Apply<'_> {
@@ -93,7 +93,7 @@ fn apply_cached<'u>(
     cpu: impl Cpu,
     table: &mut Common<'_>,
     mut updates: &'u [Update],
-    buffers: &Buffers<'_>,
+    buffers: &RecordBuffers<'_>,
 ) -> &'u [Update] {
     // The guesses are lost when an update needs the slow path, which is frequent in a new table. So start with a few at a time.
     let mut count = 2;
@@ -123,7 +123,7 @@ fn apply_cached<'u>(
 /// The four-stage loop, which can be resumed after an update that needed the slow path.
 struct Pipeline<'a> {
     updates: &'a [Update],
-    buffers: Buffers<'a>,
+    buffers: RecordBuffers<'a>,
     /// The next step, which is also the number of the update that enters the first stage.
     step: usize,
     /// The position of each update's row in units, by its number modulo the length.

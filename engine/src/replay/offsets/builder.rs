@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::apply::Apply;
 use super::candidates::OffsetCandidates;
-use super::table::Table;
-use super::transactions::{Ended, Event, Open, Span, Transactions};
-use super::update::{Buffers, Update};
+use super::table::OffsetTable;
+use super::transactions::{Ended, LogSpan, ProducerEvent, TransactionSpans, UndecidedTransaction};
+use super::update::{RecordBuffers, Update};
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
 use crate::producer_state::ProducerHash;
-use crate::scan::{Context, MapBuilder, PartitionContext, Scanned};
+use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScannedChunk};
 
 const TABLES_PER_THREAD: usize = 4;
 const TABLES_MAX: usize = 64;
@@ -29,21 +29,21 @@ pub(super) fn table_of(hash: u64, tables: usize) -> usize {
 /// The map of a partition of `__consumer_offsets` while it loads.
 #[derive(Debug)]
 pub(crate) struct OffsetsBuilder {
-    tables: Vec<Mutex<Table>>,
+    tables: Vec<Mutex<OffsetTable>>,
     /// The memory of all tables, in bytes.
     bytes: AtomicUsize,
     keys: AtomicUsize,
-    transactions: Mutex<Transactions>,
+    transactions: Mutex<TransactionSpans>,
     producer_hash: ProducerHash,
     transactional_records: AtomicU64,
     group_records: AtomicU64,
 }
 
 /// The map of a partition whose whole log was applied.
-pub(crate) struct Built {
-    pub(super) tables: Vec<Table>,
+pub(crate) struct BuiltOffsets {
+    pub(super) tables: Vec<OffsetTable>,
     /// The transactions without a marker, each with only the last value of a key.
-    pub(super) open: Vec<Open>,
+    pub(super) open: Vec<UndecidedTransaction>,
     pub(super) transactional_records: u64,
     pub(super) group_records: u64,
     pub(super) bytes: usize,
@@ -55,12 +55,12 @@ impl OffsetsBuilder {
         &self,
         partition: &PartitionContext<'_>,
         updates: &[Update],
-        buffers: Buffers<'_>,
+        buffers: RecordBuffers<'_>,
         by_table: &mut Vec<Vec<Update>>,
     ) -> Result<(), Error> {
-        let apply = |table: &mut Table, updates: &[Update]| {
+        let apply = |table: &mut OffsetTable, updates: &[Update]| {
             let before = (table.bytes(), table.len());
-            let applied = partition.context.rules.cpu.run(Apply { table, updates, buffers });
+            let applied = partition.context.config.cpu.run(Apply { table, updates, buffers });
             if before != (table.bytes(), table.len()) {
                 self.bytes.fetch_add(table.bytes() - before.0, Ordering::Relaxed);
                 self.keys.fetch_add(table.len() - before.1, Ordering::Relaxed);
@@ -113,32 +113,32 @@ impl OffsetsBuilder {
 
 impl MapBuilder for OffsetsBuilder {
     type Candidates = OffsetCandidates;
-    type Built = Built;
+    type Built = BuiltOffsets;
     type Input = ();
 
     /// Keeps the mappings on several threads, which would wait for each other if each chunk mapped its segment again.
-    fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
+    fn keeps_mappings(log: &LogListing, context: &LoadContext<'_>) -> bool {
         context.threads > 1 && context.can_keep_mappings(log)
     }
 
     fn new(partition: &PartitionContext<'_>, (): &()) -> Result<Self, Error> {
-        let PartitionContext { snapshot, context, charge, .. } = partition;
-        let chunks = usize::try_from(snapshot.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
+        let PartitionContext { listing, context, charge, .. } = partition;
+        let chunks = usize::try_from(listing.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
         let count = match context.threads.min(chunks) {
             // With one table, the updates need no sorting, and their records are read in order.
-            _ if !context.is_shared(snapshot) => 1,
+            _ if !context.is_shared(listing) => 1,
             0 | 1 => 1,
             threads => (threads.min(TABLES_MAX / TABLES_PER_THREAD) * TABLES_PER_THREAD).next_power_of_two(),
         };
-        let tables: io::Result<Vec<_>> = (0..count).map(|_| Table::new()).collect();
+        let tables: io::Result<Vec<_>> = (0..count).map(|_| OffsetTable::new()).collect();
         let tables = tables.map_err(|source| charge.allocation_failed(0, &source))?;
 
         let producer_hash = ProducerHash::default();
         let builder = Self {
-            bytes: AtomicUsize::new(tables.iter().map(Table::bytes).sum()),
+            bytes: AtomicUsize::new(tables.iter().map(OffsetTable::bytes).sum()),
             keys: AtomicUsize::new(0),
             tables: tables.into_iter().map(Mutex::new).collect(),
-            transactions: Mutex::new(Transactions::new(partition.first_address(), producer_hash)),
+            transactions: Mutex::new(TransactionSpans::new(partition.first_address(), producer_hash)),
             producer_hash,
             transactional_records: AtomicU64::new(0),
             group_records: AtomicU64::new(0),
@@ -150,19 +150,20 @@ impl MapBuilder for OffsetsBuilder {
         &self,
         partition: &PartitionContext<'_>,
         found: &mut OffsetCandidates,
-        scanned: Scanned<'_>,
+        scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
         let OffsetCandidates {
             updates, group_updates, copied, events, group_records, ended, by_table, ..
         } = found;
         let buffers = [scanned.window, &copied[..]];
         // Apply what the chunk decides by itself. The span takes the commits whose marker is not in the chunk.
-        let span = Span::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
+        let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
 
-        let records =
-            events.iter().map(|event| if let Event::Data(batch) = event { batch.updates.len() } else { 0 });
+        let records = events
+            .iter()
+            .map(|event| if let ProducerEvent::Data(batch) = event { batch.updates.len() } else { 0 });
         self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
         self.group_records.fetch_add(*group_records, Ordering::Relaxed);
 
@@ -178,7 +179,7 @@ impl MapBuilder for OffsetsBuilder {
         self.charge(partition, held_bytes).map(drop)
     }
 
-    fn finish(mut self, partition: &PartitionContext<'_>) -> Result<Built, Error> {
+    fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltOffsets, Error> {
         let transactions = self.transactions.get_mut();
         let mut ended = Ended::default();
         let open = transactions.finish(&mut ended);
@@ -186,7 +187,7 @@ impl MapBuilder for OffsetsBuilder {
         let open = open.ok_or_else(|| self.transaction_too_large(partition))?;
         self.update(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
         let bytes = self.charge(partition, held_bytes)?;
-        Ok(Built {
+        Ok(BuiltOffsets {
             tables: self.tables.into_iter().map(Mutex::into_inner).collect(),
             open,
             transactional_records: self.transactional_records.into_inner(),

@@ -2,7 +2,7 @@
 //! transactional batch or marker, from which the outcome of those updates is decided.
 
 use super::shape::Shapes;
-use super::transactions::{DataBatch, Ended, Event};
+use super::transactions::{DataBatch, Ended, ProducerEvent};
 use super::update::Update;
 use crate::batch::BatchFrame;
 
@@ -15,7 +15,7 @@ pub(crate) struct OffsetCandidates {
     /// Copies of the keys and values that cannot be read in place from the scanned bytes.
     pub(super) copied: Vec<u8>,
     /// The transactional batches and markers, in log order.
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<ProducerEvent>,
     pub(super) group_records: u64,
     /// The layouts of recent records, with which the fast path validates new ones.
     pub(super) shapes: Shapes,
@@ -37,7 +37,7 @@ impl OffsetCandidates {
     #[inline(always)]
     pub(super) fn end_batch(&mut self, frame: &BatchFrame<'_>, first: usize) {
         if awaits_marker(frame) {
-            self.events.push(Event::Data(DataBatch {
+            self.events.push(ProducerEvent::Data(DataBatch {
                 producer_id: frame.producer_id(),
                 producer_epoch: frame.producer_epoch(),
                 is_transactional: frame.is_transactional(),

@@ -16,7 +16,7 @@
 //!
 //! A unit of zeros is therefore a full cell with no value, no tombstone and no space. It stands for every key that has no cell.
 
-use super::fields::{Rank, UNIT, read_u32, write_u32};
+use super::fields::{OffsetRank, UNIT, read_u32, write_u32};
 use crate::types::Offset;
 
 // The positions of the fields in the drawing.
@@ -36,12 +36,12 @@ pub(super) const COMPACT_BYTES_MAX: usize = HEAD_BYTES + TAIL_BYTES;
 const _: () = assert!(FORM + HEAD_BYTES == UNIT && VALUE <= UNIT);
 
 pub(crate) type Head = [u8; HEAD_BYTES];
-pub(super) type Tail = [u8; TAIL_BYTES];
+pub(super) type ValueTail = [u8; TAIL_BYTES];
 
 /// Space in which the value of a compact cell is put together.
-pub(super) struct Scratch([u8; COMPACT_BYTES_MAX]);
+pub(super) struct ValueBuffer([u8; COMPACT_BYTES_MAX]);
 
-impl Default for Scratch {
+impl Default for ValueBuffer {
     fn default() -> Self {
         Self([0; _])
     }
@@ -49,7 +49,7 @@ impl Default for Scratch {
 
 /// The head of a value that fits a compact cell, and its tail if it has one.
 #[inline(always)]
-pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&Tail>)> {
+pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&ValueTail>)> {
     let (head, rest) = value.split_first_chunk::<HEAD_BYTES>()?;
     let tail = if rest.is_empty() { None } else { Some(rest.try_into().ok()?) };
     (head[0] == 0).then_some((head, tail))
@@ -60,12 +60,12 @@ pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&Tail>)> {
 pub(super) struct Cell<'a> {
     /// From the start of the cell to the end of the table.
     bytes: &'a [u8],
-    tail: &'a Tail,
+    tail: &'a ValueTail,
 }
 
 impl<'a> Cell<'a> {
     #[inline(always)]
-    pub(super) fn new(bytes: &'a [u8], tail: &'a Tail) -> Self {
+    pub(super) fn new(bytes: &'a [u8], tail: &'a ValueTail) -> Self {
         assert!(bytes.len() >= UNIT, "one check for all fields");
         Self { bytes, tail }
     }
@@ -82,13 +82,13 @@ impl<'a> Cell<'a> {
 
     /// The rank of the last committed value, even if a tombstone follows it.
     #[inline(always)]
-    pub(super) fn value_rank(self) -> Rank {
-        Rank::read(self.bytes, COMMITTED)
+    pub(super) fn value_rank(self) -> OffsetRank {
+        OffsetRank::read(self.bytes, COMMITTED)
     }
 
     #[inline(always)]
-    pub(super) fn tombstone_rank(self) -> Rank {
-        if self.is_compact() { Rank::NONE } else { Rank::read(self.bytes, DELETED) }
+    pub(super) fn tombstone_rank(self) -> OffsetRank {
+        if self.is_compact() { OffsetRank::NONE } else { OffsetRank::read(self.bytes, DELETED) }
     }
 
     /// The log offset of the last tombstone.
@@ -121,7 +121,7 @@ impl<'a> Cell<'a> {
     }
 
     /// The committed value with its log offset, unless a tombstone follows it. A compact value is put together in `scratch`.
-    pub(super) fn live<'s>(self, Scratch(scratch): &'s mut Scratch) -> Option<(Offset, &'s [u8])>
+    pub(super) fn live<'s>(self, ValueBuffer(scratch): &'s mut ValueBuffer) -> Option<(Offset, &'s [u8])>
     where
         'a: 's,
     {
@@ -139,7 +139,7 @@ impl<'a> Cell<'a> {
 
 /// Writes a compact cell for a value of `len` bytes.
 #[inline(always)]
-pub(super) fn write_compact(cell: &mut [u8], rank: Rank, head: &Head, len: usize) {
+pub(super) fn write_compact(cell: &mut [u8], rank: OffsetRank, head: &Head, len: usize) {
     debug_assert!(len == HEAD_BYTES || len == COMPACT_BYTES_MAX);
     let cell = &mut cell[..UNIT];
     rank.write(cell, COMMITTED);
@@ -155,8 +155,8 @@ pub(super) fn full_size(len: usize) -> usize {
 /// The contents of a full cell.
 #[derive(Clone, Copy)]
 pub(super) struct Full<'a> {
-    pub(super) value_rank: Rank,
-    pub(super) tombstone_rank: Rank,
+    pub(super) value_rank: OffsetRank,
+    pub(super) tombstone_rank: OffsetRank,
     /// The value. If the tombstone has the higher rank, it is never read.
     pub(super) value: &'a [u8],
 }
@@ -175,7 +175,7 @@ impl Full<'_> {
 
 /// Replaces the value of a full cell by one of the same length.
 #[inline(always)]
-pub(super) fn overwrite_full(cell: &mut [u8], rank: Rank, value: &[u8]) {
+pub(super) fn overwrite_full(cell: &mut [u8], rank: OffsetRank, value: &[u8]) {
     rank.write(cell, COMMITTED);
     let to = &mut cell[VALUE..][..value.len()];
     match value.len() {
@@ -194,7 +194,7 @@ fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8]) {
 }
 
 /// Sets the tombstone of a full cell.
-pub(super) fn set_tombstone(cell: &mut [u8], rank: Rank) {
+pub(super) fn set_tombstone(cell: &mut [u8], rank: OffsetRank) {
     debug_assert_eq!(cell[FORM], FULL);
     rank.write(cell, DELETED);
 }

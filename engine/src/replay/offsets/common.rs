@@ -2,14 +2,14 @@
 //! keeps its length.
 //!
 //! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*. For such commits this
-//! has the effect of [`Table::update`](super::table::Table::update). But it calls no function, and it reads through *views* of fixed
+//! has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it calls no function, and it reads through *views* of fixed
 //! size, in which lengths of one byte need no bounds checks.
 
 use super::cell::{self, Cell};
-use super::fields::{Rank, UNIT};
-use super::row::{self, Row};
+use super::fields::{OffsetRank, UNIT};
+use super::row::{self, OffsetRow};
 use super::slot::{bucket, position, tag};
-use super::update::{Buffers, Effect, Update};
+use super::update::{Effect, RecordBuffers, Update};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::{Line, WORDS};
 use crate::machine::prefetch::prefetch_at;
@@ -69,14 +69,14 @@ impl Common<'_> {
         cpu: impl Cpu,
         update: &Update,
         row_at: usize,
-        buffers: &Buffers<'_>,
+        buffers: &RecordBuffers<'_>,
     ) -> Option<()> {
         let key_len = u8::try_from(update.key_len).ok()?;
         let value_len = usize::from(u8::try_from(update.value_len).ok()?);
         let record = view(buffers[usize::from(update.is_copied)], update.key_at as usize)?;
 
         let row_bytes = view(self.arena, row_at)?;
-        let row = Row::new(row_bytes, 0);
+        let row = OffsetRow::new(row_bytes, 0);
         let column = row::column(update.last_byte);
         if update.effect != Effect::Commit || column >= row.width() || !row.is_for_short(cpu, record, key_len)
         {
@@ -87,7 +87,7 @@ impl Common<'_> {
         let cell_at = row::read_pointer(row_bytes, pointer_at);
         let cell = Cell::new(view(self.arena, cell_at)?, row.tail());
         let value = &record[usize::from(key_len) + usize::from(update.gap)..][..value_len];
-        let rank = Rank::of(update.offset);
+        let rank = OffsetRank::of(update.offset);
         let is_newer = rank > cell.value_rank();
 
         // There are three usual cases: a compact cell, no cell yet (position 0), and a full cell with a value of the same length.

@@ -24,7 +24,7 @@
 //! The window here has only bytes of the segment, and the loops are safe Rust.
 //!
 //! - No batch is taken that starts at or after the end of the chunk, or that `BatchFrame::new` does not find whole in the window.
-//! - A record is read through a [`View`] of fixed size, which is taken from the window with a bounds check. That one check
+//! - A record is read through a [`RecordView`] of fixed size, which is taken from the window with a bounds check. That one check
 //!   replaces those of the fields. Near the end of the window there is no view, and the slow path takes the batch.
 //! - A view extends past its record, but a shape's mask is 0 there, and a key is hashed only up to its length.
 //! - A record is not checked against the end of its batch, so the loop may run into the next batch. But each record moves it
@@ -34,8 +34,8 @@ use std::ops::Range;
 
 use super::candidates::OffsetCandidates;
 use super::row::row_hash;
-use super::shape::{RECORD_BYTES_MIN, View};
-use super::transactions::Event;
+use super::shape::{RECORD_BYTES_MIN, RecordView};
+use super::transactions::ProducerEvent;
 use super::update::{Effect, Update};
 use crate::batch::{
     BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
@@ -43,7 +43,7 @@ use crate::batch::{
 use crate::hash::{IdHasher, finish_quick};
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
-use crate::scan::{FastRead, Scan};
+use crate::scan::{BatchScanner, FastRead};
 use crate::types::Offset;
 
 /// The bounds of the distance at which the log is prefetched.
@@ -56,24 +56,25 @@ const RECORD_BYTES_BOUND: usize = 16;
 
 const _: () = assert!(RECORD_BYTES_BOUND <= RECORD_BYTES_MIN);
 // A key's position has one byte, and a block is loaded from there.
-const _: () = assert!(u8::MAX as usize + BLOCK <= size_of::<View>());
+const _: () = assert!(u8::MAX as usize + BLOCK <= size_of::<RecordView>());
 
 /// Reads and counts the batches that start within `positions`.
-pub(super) struct ReadBatches<'a, 's> {
-    pub(super) scan: &'a mut Scan<'s, OffsetCandidates>,
+pub(super) struct ReadOffsetBatches<'a, 's> {
+    pub(super) scan: &'a mut BatchScanner<'s, OffsetCandidates>,
     pub(super) window: &'a [u8],
     pub(super) positions: Range<usize>,
     /// The highest offset that the segment can hold.
     pub(super) last_offset: Offset,
 }
 
-impl Work for ReadBatches<'_, '_> {
+impl Work for ReadOffsetBatches<'_, '_> {
     type Output = FastRead;
     type Loop = loops::ReadOffsetBatches;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> FastRead {
-        let Self { scan: Scan { hasher, found, stats, tracker, .. }, window, positions, last_offset } = self;
+        let Self { scan: BatchScanner { hasher, found, stats, tracker, .. }, window, positions, last_offset } =
+            self;
         let mut at = positions.start;
         while at < positions.end {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
@@ -91,7 +92,7 @@ impl Work for ReadBatches<'_, '_> {
 
             if frame.is_control() {
                 let Some(committed) = marker(&frame) else { break };
-                found.events.push(Event::Marker { producer_id: frame.producer_id(), committed });
+                found.events.push(ProducerEvent::Marker { producer_id: frame.producer_id(), committed });
                 stats.control_batches += 1;
             } else if let Some(tombstones) = cpu.call(
                 loops::ReadOffsetCommits,
@@ -166,7 +167,7 @@ fn commits(
     let slots = &mut updates[first..];
 
     while done < slots.len() {
-        let mut record: &View = window.get(at..)?.first_chunk()?;
+        let mut record: &RecordView = window.get(at..)?.first_chunk()?;
         let shape = shapes.find(cpu, record)?;
         let run_start = done;
         // The cast loses nothing. It shows the compiler that the key starts in the view.
@@ -193,7 +194,7 @@ fn commits(
             slot.key_at = (at + key_at) as u32;
             at += shape.size;
             done += 1;
-            record = window.get(at..at + size_of::<View>())?.first_chunk()?;
+            record = window.get(at..at + size_of::<RecordView>())?.first_chunk()?;
             if !shape.matches(cpu, record) {
                 break;
             }

@@ -7,9 +7,9 @@ pub(super) const UNIT: usize = 32;
 
 /// A log offset plus one. Zeroed memory thus means "no record", and compares lower than any record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank(u64);
+pub(super) struct OffsetRank(u64);
 
-impl Rank {
+impl OffsetRank {
     pub(super) const NONE: Self = Self(0);
 
     #[inline(always)]

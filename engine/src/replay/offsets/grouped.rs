@@ -8,13 +8,13 @@ use std::num::NonZero;
 use std::thread;
 
 use super::builder::table_of;
-use super::cell::Scratch;
+use super::cell::ValueBuffer;
 use super::map::OffsetMap;
 use super::records::OWN_ROW;
-use super::row::{self, Row, hash_key};
+use super::row::{self, OffsetRow, hash_key};
 use super::slot;
 use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue, StoredOffset, StoredPending};
-use super::table::Table;
+use super::table::OffsetTable;
 use crate::cold::ColdSort;
 use crate::hash::IdHasher;
 use crate::offsets_log::{GroupType, Key, OffsetKey, encode_group_key};
@@ -64,7 +64,7 @@ impl GroupedMap {
         self.map.counts().live_bytes
     }
 
-    fn row_of(&self, key: &[u8]) -> Option<Row<'_>> {
+    fn row_of(&self, key: &[u8]) -> Option<OffsetRow<'_>> {
         let hash = hash_key(&self.map.hasher, key);
         self.map.tables[table_of(hash, self.map.tables.len())].row_of(hash, key)
     }
@@ -72,7 +72,7 @@ impl GroupedMap {
 
 impl CommittedGroups for GroupedMap {
     fn ids(&self) -> Vec<&[u8]> {
-        let rows = self.map.tables.iter().flat_map(Table::rows);
+        let rows = self.map.tables.iter().flat_map(OffsetTable::rows);
         let distinct: HashSet<_> = rows.map(group_of).collect();
         let mut ids = Vec::from_iter(distinct);
         ids.cold_sort();
@@ -83,7 +83,7 @@ impl CommittedGroups for GroupedMap {
         let mut key = Vec::new();
         encode_group_key(group, &mut key).ok()?;
         key.push(OWN_ROW);
-        let mut scratch = Scratch::default();
+        let mut scratch = ValueBuffer::default();
         let (_, value) = self.row_of(&key)?.cell(0).live(&mut scratch)?;
         value.strip_prefix(&GroupType::Classic.main_record().to_be_bytes()).map(<[u8]>::to_vec)
     }
@@ -112,12 +112,12 @@ impl CommittedGroups for GroupedMap {
     }
 
     fn bytes(&self) -> usize {
-        self.map.tables.iter().map(Table::bytes).sum()
+        self.map.tables.iter().map(OffsetTable::bytes).sum()
     }
 }
 
 /// Builds the index of one table.
-fn index(table: &Table, hasher: &IdHasher) -> Vec<IndexEntry> {
+fn index(table: &OffsetTable, hasher: &IdHasher) -> Vec<IndexEntry> {
     let mut slots = table.used_slots();
     for number in 0..slots.len() {
         if let Some(later) = slots.get(number + PREFETCH_ROWS) {
@@ -133,7 +133,7 @@ fn index(table: &Table, hasher: &IdHasher) -> Vec<IndexEntry> {
 
 /// The group id of a row, or an empty id for a member's row. A member's key may not be UTF-8, and it is not needed here,
 /// because the member's group has a row of its own.
-fn group_of(row: Row<'_>) -> &[u8] {
+fn group_of(row: OffsetRow<'_>) -> &[u8] {
     match Key::parse(row.key()) {
         Ok(Key::Offset(key)) => key.group,
         Ok(Key::Group { record_type, group }) if record_type == GroupType::Classic.main_record() => group,
@@ -142,7 +142,7 @@ fn group_of(row: Row<'_>) -> &[u8] {
 }
 
 /// The key of column 0, in a row of offsets.
-fn first_key(row: Row<'_>) -> Option<OffsetKey<'_>> {
+fn first_key(row: OffsetRow<'_>) -> Option<OffsetKey<'_>> {
     match Key::parse(row.key()) {
         Ok(Key::Offset(key)) => Some(key),
         _ => None,
@@ -150,9 +150,9 @@ fn first_key(row: Row<'_>) -> Option<OffsetKey<'_>> {
 }
 
 /// The committed offset in one column of a row. `first` is the key of column 0.
-fn offset_in<'a>(row: Row<'a>, first: OffsetKey<'a>, column: usize) -> Option<OffsetRef<'a>> {
+fn offset_in<'a>(row: OffsetRow<'a>, first: OffsetKey<'a>, column: usize) -> Option<OffsetRef<'a>> {
     let cell = row.cell(column);
-    let mut scratch = Scratch::default();
+    let mut scratch = ValueBuffer::default();
     let (log_offset, value) = cell.live(&mut scratch)?;
     let SplitValue { head, head_len, .. } = SplitValue::new(value);
     Some(OffsetRef {

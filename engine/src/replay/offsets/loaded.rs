@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::builder::{Built, OffsetsBuilder};
+use super::builder::{BuiltOffsets, OffsetsBuilder};
 use super::map::OffsetMap;
 use crate::error::Error;
 use crate::io::Cache;
@@ -12,10 +12,10 @@ use crate::log::LogListing;
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::replay::job::Job;
-use crate::replay::log_kind::{LogKind, Summary};
+use crate::replay::job::PartitionJob;
+use crate::replay::log_kind::{LogKind, OutcomeSummary};
 use crate::scan::stats::PartitionStats;
-use crate::scan::{Context, Finished, IoUsed, Start};
+use crate::scan::{Finished, IoUsed, LoadContext, ScanStart};
 use crate::types::TopicPartition;
 
 /// The result of loading one partition of `__consumer_offsets`.
@@ -54,7 +54,7 @@ pub(in crate::replay) struct OffsetsLog;
 
 impl LogKind for OffsetsLog {
     type Builder = OffsetsBuilder;
-    type Covered = Start;
+    type Covered = ScanStart;
     type Map = OffsetMap;
     type Outcome = OffsetsPartition;
 
@@ -62,10 +62,10 @@ impl LogKind for OffsetsLog {
 
     fn map(
         &self,
-        Finished { built, stats, .. }: Finished<Built>,
-        _: &Job<'_, Start>,
+        Finished { built, stats, .. }: Finished<BuiltOffsets>,
+        _: &PartitionJob<'_, ScanStart>,
         _: &Arc<LogListing>,
-        context: &Context<'_>,
+        context: &LoadContext<'_>,
     ) -> Result<(OffsetMap, PartitionStats), Error> {
         let stats = PartitionStats { map_bytes: built.bytes as u64, ..stats };
         Ok((OffsetMap::new(built, Arc::clone(context.hasher)), stats))
@@ -73,7 +73,7 @@ impl LogKind for OffsetsLog {
 
     fn outcome(
         &self,
-        job: &Job<'_, Start>,
+        job: &PartitionJob<'_, ScanStart>,
         result: Result<(OffsetMap, PartitionStats), Error>,
     ) -> OffsetsPartition {
         OffsetsPartition {
@@ -84,9 +84,9 @@ impl LogKind for OffsetsLog {
         }
     }
 
-    fn summary(outcome: &OffsetsPartition) -> Summary<'_> {
+    fn summary(outcome: &OffsetsPartition) -> OutcomeSummary<'_> {
         let result = outcome.result.as_ref().map(|(map, stats)| (map.counts().offsets as usize, stats));
-        Summary { partition: &outcome.topic_partition, result }
+        OutcomeSummary { partition: &outcome.topic_partition, result }
     }
 }
 

@@ -7,11 +7,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::builder::{Built, table_of};
-use super::cell::{Cell, Scratch};
-use super::row::{Row, hash_key};
-use super::table::Table;
-use super::transactions::Open;
+use super::builder::{BuiltOffsets, table_of};
+use super::cell::{Cell, ValueBuffer};
+use super::row::{OffsetRow, hash_key};
+use super::table::OffsetTable;
+use super::transactions::UndecidedTransaction;
 use crate::hash::IdHasher;
 use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit, OffsetKey};
 use crate::transaction_log::decode_utf8;
@@ -115,17 +115,17 @@ pub struct OffsetCounts {
 /// The offsets and groups of one partition of `__consumer_offsets`. It owns its data and reads no file.
 #[derive(Debug)]
 pub struct OffsetMap {
-    pub(super) tables: Vec<Table>,
+    pub(super) tables: Vec<OffsetTable>,
     pub(super) hasher: Arc<IdHasher>,
-    open: Vec<Open>,
+    open: Vec<UndecidedTransaction>,
     open_transactions: Vec<OpenTransaction>,
     counts: OffsetCounts,
 }
 
 /// The parts of a group, before they are decoded.
 #[derive(Default)]
-struct Parts<'a> {
-    offsets: Vec<Row<'a>>,
+struct GroupParts<'a> {
+    offsets: Vec<OffsetRow<'a>>,
     group: Option<Cell<'a>>,
     /// The log offset of each member's record.
     members: Vec<Offset>,
@@ -133,8 +133,8 @@ struct Parts<'a> {
 }
 
 impl OffsetMap {
-    pub(super) fn new(built: Built, hasher: Arc<IdHasher>) -> Self {
-        let Built { tables, open, transactional_records, group_records, .. } = built;
+    pub(super) fn new(built: BuiltOffsets, hasher: Arc<IdHasher>) -> Self {
+        let BuiltOffsets { tables, open, transactional_records, group_records, .. } = built;
         let counts = OffsetCounts {
             offsets: tables.iter().map(|table| table.live().offsets).sum(),
             live_bytes: tables.iter().map(|table| table.live().bytes).sum(),
@@ -161,7 +161,7 @@ impl OffsetMap {
         let mut bytes = Vec::new();
         key.encode(&mut bytes).ok()?;
         let cell = self.cell(hash_key(&self.hasher, &bytes), &bytes)?;
-        CommittedOffset::new(key, cell.live(&mut Scratch::default())?)
+        CommittedOffset::new(key, cell.live(&mut ValueBuffer::default())?)
     }
 
     fn cell(&self, hash: u64, key: &[u8]) -> Option<Cell<'_>> {
@@ -171,8 +171,8 @@ impl OffsetMap {
     /// Every group id in the log, in the order of its UTF-8 bytes. The call takes about 300 bytes for each group, and 40
     /// for up to 16 partitions of each of its topics; the iterator decodes one group at a time.
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
-        let mut groups: BTreeMap<Cow<'_, str>, Parts<'_>> = BTreeMap::new();
-        for row in self.tables.iter().flat_map(Table::rows) {
+        let mut groups: BTreeMap<Cow<'_, str>, GroupParts<'_>> = BTreeMap::new();
+        for row in self.tables.iter().flat_map(OffsetTable::rows) {
             // The key of a group or member ends with an extra byte, which gives it a row of its own. Parsing ignores that byte.
             match Key::parse(row.key()) {
                 Ok(Key::Offset(key)) => groups.entry(decode_utf8(key.group)).or_default().offsets.push(row),
@@ -204,7 +204,7 @@ impl OffsetMap {
     /// Visits the values of open transactions, each with its log offset.
     pub(super) fn for_each_pending<'a>(
         &'a self,
-        mut visit: impl FnMut(&Open, OffsetKey<'a>, (Offset, &[u8])),
+        mut visit: impl FnMut(&UndecidedTransaction, OffsetKey<'a>, (Offset, &[u8])),
     ) {
         for open in &self.open {
             let buffers = open.held.buffers();
@@ -231,7 +231,7 @@ impl OffsetMap {
     }
 }
 
-impl Parts<'_> {
+impl GroupParts<'_> {
     fn decode(self, id: String) -> Group {
         let Self { offsets: rows, group, members, mut pending } = self;
         pending.sort_unstable_by(|a, b| {
@@ -242,7 +242,7 @@ impl Parts<'_> {
 
         // The group's cell has the record type that decided the group's type, followed by a classic group's metadata.
         let deleted = group.and_then(Cell::deleted);
-        let mut scratch = Scratch::default();
+        let mut scratch = ValueBuffer::default();
         let record = group.and_then(|cell| cell.live(&mut scratch));
         let record = record.and_then(|(_, value)| value.split_first_chunk());
         let stated =
@@ -269,15 +269,15 @@ impl Parts<'_> {
 }
 
 /// The offsets in the rows of one group, by topic and partition.
-fn committed_offsets(rows: &[Row<'_>]) -> Vec<CommittedOffset> {
+fn committed_offsets(rows: &[OffsetRow<'_>]) -> Vec<CommittedOffset> {
     let mut rows = Vec::from_iter(rows.iter().filter_map(|row| match Key::parse(row.key()) {
         Ok(Key::Offset(first)) => Some((first, row)),
         _ => None,
     }));
     rows.sort_unstable_by_key(|(first, _)| (first.topic, first.partition));
-    let live = |row: &Row<'_>| row.cells().filter_map(Cell::live_offset).count();
+    let live = |row: &OffsetRow<'_>| row.cells().filter_map(Cell::live_offset).count();
     let mut offsets = Vec::with_capacity(rows.iter().map(|(_, row)| live(row)).sum());
-    let mut scratch = Scratch::default();
+    let mut scratch = ValueBuffer::default();
     for (first, row) in rows {
         for (cell, column) in row.cells().zip(0..) {
             let key = OffsetKey { partition: first.partition + column, ..first };

@@ -13,9 +13,9 @@
 use std::ops::Range;
 
 use super::candidates::OffsetCandidates;
-use super::fast_path::ReadBatches;
+use super::fast_path::ReadOffsetBatches;
 use super::row::hash_key;
-use super::transactions::Event;
+use super::transactions::ProducerEvent;
 use super::update::{Effect, Update};
 use crate::batch::{Batch, ControlRecord, Record};
 use crate::error::Reason;
@@ -25,7 +25,7 @@ use crate::offsets_log::{
     ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
 };
 use crate::scan::stats::UnknownKind;
-use crate::scan::{BatchFailure, Candidates, FastRead, Scan, ScanError, SegmentContext, Window};
+use crate::scan::{BatchFailure, BatchScanner, Candidates, FastRead, ScanError, ScanWindow, SegmentContext};
 use crate::transaction_log::decode_utf8;
 use crate::types::Offset;
 
@@ -108,7 +108,7 @@ pub(crate) fn check_record(
 }
 
 /// Validates a record, and adds its updates with copies of its key and value.
-fn read_record(scan: &mut Scan<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
+fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_>) -> Result<(), ScanError> {
     let offset = record.offset;
     let value = record.value;
     let found = &mut scan.found;
@@ -166,17 +166,17 @@ impl Candidates for OffsetCandidates {
     }
 
     fn read_fast(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         segment: &SegmentContext<'_>,
-        window: Window<'_>,
+        window: ScanWindow<'_>,
         positions: Range<usize>,
     ) -> FastRead {
         let last_offset = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
-        scan.rules.cpu.run(ReadBatches { scan, window: window.log(), positions, last_offset })
+        scan.config.cpu.run(ReadOffsetBatches { scan, window: window.log(), positions, last_offset })
     }
 
     fn read_batch(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
@@ -197,9 +197,9 @@ impl Candidates for OffsetCandidates {
                 (Reason::Records(format!("the record at offset {}: {fault}", record.offset)).into(), None)
             })?;
             let producer_id = frame.producer_id();
-            scan.found
-                .events
-                .extend(control.marker.map(|end| Event::Marker { producer_id, committed: end.committed }));
+            scan.found.events.extend(
+                control.marker.map(|end| ProducerEvent::Marker { producer_id, committed: end.committed }),
+            );
             Ok(())
         });
 

@@ -11,8 +11,8 @@
 //! │        │ rank        │ length │       │          │      │                     │ in the width, as u32   │
 //! ```
 
-use super::cell::{self, Cell, Head, TAIL_BYTES, Tail};
-use super::fields::{Rank, UNIT, read_u32, read_u64, write_u32, write_u64};
+use super::cell::{self, Cell, Head, TAIL_BYTES, ValueTail};
+use super::fields::{OffsetRank, UNIT, read_u32, read_u64, write_u32, write_u64};
 use super::update::Update;
 use crate::hash::IdHasher;
 use crate::machine::cpu::{BLOCK, Cpu};
@@ -32,7 +32,7 @@ pub(super) const KEY: usize = TAIL + TAIL_BYTES;
 pub(super) const COLUMNS: usize = 16;
 pub(super) const POINTER_BYTES: usize = 4;
 
-/// One more than the longest key that [`Row::is_for_short`] takes.
+/// One more than the longest key that [`OffsetRow::is_for_short`] takes.
 const SHORT_KEY_END: usize = 4 * BLOCK;
 /// Comparison masks for keys of any length. The mask for `n` bytes starts at position `SHORT_KEY_END - n`. It selects the bits
 /// that all keys of a row share: all but the last four.
@@ -97,14 +97,14 @@ pub(super) const fn size(key_len: usize, width: usize) -> usize {
 
 /// A row, for reading.
 #[derive(Clone, Copy)]
-pub(super) struct Row<'a> {
+pub(super) struct OffsetRow<'a> {
     /// All rows and cells of its table.
     table: &'a [u8],
     /// From the start of the row to the end of the table.
     bytes: &'a [u8],
 }
 
-impl<'a> Row<'a> {
+impl<'a> OffsetRow<'a> {
     #[inline(always)]
     pub(super) fn new(table: &'a [u8], at: usize) -> Self {
         assert!(at + KEY <= table.len(), "one check for all fields");
@@ -142,7 +142,7 @@ impl<'a> Row<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn tail(self) -> &'a Tail {
+    pub(super) fn tail(self) -> &'a ValueTail {
         &self.bytes[TAIL..KEY].as_chunks().0[0]
     }
 
@@ -181,13 +181,16 @@ impl<'a> Row<'a> {
 
     /// The log offset of the last value in the log for this row, whether or not it was committed.
     pub(super) fn written(self) -> Option<Offset> {
-        self.cells().map(Cell::value_rank).fold(Rank::read(self.bytes, UNCOMMITTED), Rank::max).offset()
+        self.cells()
+            .map(Cell::value_rank)
+            .fold(OffsetRank::read(self.bytes, UNCOMMITTED), OffsetRank::max)
+            .offset()
     }
 }
 
 /// Compares three overlapping words, which takes fewer instructions than the compiler's code for `==`.
 #[inline(always)]
-fn is_same_tail(one: &Tail, other: &Tail) -> bool {
+fn is_same_tail(one: &ValueTail, other: &ValueTail) -> bool {
     one[..8] == other[..8] && one[8..16] == other[8..16] && one[TAIL_BYTES - 8..] == other[TAIL_BYTES - 8..]
 }
 
@@ -232,12 +235,12 @@ pub(super) fn count_value(row: &mut [u8]) {
 }
 
 #[inline(always)]
-pub(super) fn note_uncommitted(row: &mut [u8], rank: Rank) {
-    rank.max(Rank::read(row, UNCOMMITTED)).write(row, UNCOMMITTED);
+pub(super) fn note_uncommitted(row: &mut [u8], rank: OffsetRank) {
+    rank.max(OffsetRank::read(row, UNCOMMITTED)).write(row, UNCOMMITTED);
 }
 
 /// Stores a tail unless the row has one. A tail never changes, because cells depend on it.
-pub(super) fn offer_tail(row: &mut [u8], tail: &Tail) {
+pub(super) fn offer_tail(row: &mut [u8], tail: &ValueTail) {
     if row[HAS_TAIL] == 0 {
         row[HAS_TAIL] = 1;
         row[TAIL..KEY].copy_from_slice(tail);

@@ -53,12 +53,12 @@ const GROUP_LENGTH_LOW_AT: usize = 9;
 const _: () = assert!(RECORD_BYTES_MAX <= u8::MAX as usize + 1, "a position in a record fits a byte");
 
 /// The bytes from the start of a record: enough to load a block from any position in the largest.
-pub(super) type View = [u8; RECORD_BYTES_MAX + BLOCK];
+pub(super) type RecordView = [u8; RECORD_BYTES_MAX + BLOCK];
 
 /// The layout of an offset commit or its tombstone.
 #[derive(Clone, Debug)]
 #[repr(C, align(64))]
-pub(super) struct Shape {
+pub(super) struct RecordShape {
     expected: [u8; RECORD_BYTES_MAX],
     mask: [u8; RECORD_BYTES_MAX],
     pub(super) size: usize,
@@ -68,9 +68,9 @@ pub(super) struct Shape {
     pub(super) update: Update,
 }
 
-impl Shape {
+impl RecordShape {
     #[inline(always)]
-    pub(super) fn matches(&self, cpu: impl Cpu, record: &View) -> bool {
+    pub(super) fn matches(&self, cpu: impl Cpu, record: &RecordView) -> bool {
         let record = record.as_chunks().0;
         let expected = self.expected.as_chunks().0;
         let mask = self.mask.as_chunks().0;
@@ -83,7 +83,7 @@ impl Shape {
     }
 
     /// Parses a record into its shape. Returns `None` unless it is valid, has no headers, and has a key and value as brokers write them.
-    fn of(record: &View) -> Option<Self> {
+    fn of(record: &RecordView) -> Option<Self> {
         let mut rest = &record[..];
         let length = usize::try_from(read_varint(&mut rest)?).ok()?;
         let size = Some(record.len() - rest.len() + length).filter(|size| *size <= RECORD_BYTES_MAX)?;
@@ -167,7 +167,7 @@ fn relax_value(value: &[u8], mask: &mut [u8]) -> Option<()> {
 
 /// The shapes that a thread has met, in a direct-mapped cache.
 #[derive(Debug)]
-pub(super) struct Shapes([Option<Box<Shape>>; CACHED_SHAPES]);
+pub(super) struct Shapes([Option<Box<RecordShape>>; CACHED_SHAPES]);
 
 impl Default for Shapes {
     fn default() -> Self {
@@ -178,7 +178,7 @@ impl Default for Shapes {
 impl Shapes {
     /// The shape of a record, if it has one.
     #[inline(always)]
-    pub(super) fn find(&mut self, cpu: impl Cpu, record: &View) -> Option<&Shape> {
+    pub(super) fn find(&mut self, cpu: impl Cpu, record: &RecordView) -> Option<&RecordShape> {
         // These bytes only choose a slot. In a record of an unusual layout they are other fields, which at worst costs a cache miss.
         let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
@@ -194,8 +194,8 @@ impl Shapes {
 
 /// Parses a record, and stores its shape in a slot of the cache.
 #[inline(never)]
-fn replace(slot: &mut Option<Box<Shape>>, record: &View) -> Option<()> {
-    match (slot, Shape::of(record)?) {
+fn replace(slot: &mut Option<Box<RecordShape>>, record: &RecordView) -> Option<()> {
+    match (slot, RecordShape::of(record)?) {
         (Some(old), new) => **old = new,
         (empty, new) => *empty = Some(Box::new(new)),
     }

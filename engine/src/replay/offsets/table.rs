@@ -9,12 +9,12 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
-use super::cell::{self, Cell, Full, Scratch};
+use super::cell::{self, Cell, Full, ValueBuffer};
 use super::common::{Common, VIEW};
-use super::fields::{Rank, UNIT};
-use super::row::{self, COLUMNS, Row};
+use super::fields::{OffsetRank, UNIT};
+use super::row::{self, COLUMNS, OffsetRow};
 use super::slot::{self, bucket, position, tag};
-use super::update::{Buffers, Effect, Update};
+use super::update::{Effect, RecordBuffers, Update};
 use crate::machine::lines::{Lines, WORDS};
 use crate::machine::pages::Pages;
 use crate::machine::prefetch::prefetch_at;
@@ -46,14 +46,14 @@ impl Live {
 
 /// Positions in the arena: a key's row, and its pointer in that row.
 #[derive(Clone, Copy)]
-struct Place {
+struct KeyPlace {
     row: usize,
     pointer: usize,
 }
 
 /// The keys of a partition, or of a share of its hash values.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct OffsetTable {
     buckets: Lines,
     arena: Pages,
     /// Bytes of `arena` in use.
@@ -63,7 +63,7 @@ pub(super) struct Table {
     live: Live,
 }
 
-impl Table {
+impl OffsetTable {
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
             buckets: Lines::zeroed(64)?,
@@ -94,13 +94,13 @@ impl Table {
         Some(self.row_of(hash, key)?.cell(row::column(*key.last()?)))
     }
 
-    pub(super) fn row_of(&self, hash: u64, key: &[u8]) -> Option<Row<'_>> {
+    pub(super) fn row_of(&self, hash: u64, key: &[u8]) -> Option<OffsetRow<'_>> {
         let (_, found) = self.find(tag(hash), |at| self.row(at).is_for(key));
         found.map(|at| self.row(at))
     }
 
     /// All rows, in the order of their memory.
-    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = OffsetRow<'_>> {
         let mut slots = self.used_slots();
         // The position is a slot's upper half, so this sorts by position.
         slots.sort_unstable();
@@ -122,8 +122,8 @@ impl Table {
     }
 
     #[inline(always)]
-    pub(super) fn row(&self, at: usize) -> Row<'_> {
-        Row::new(&self.arena, at)
+    pub(super) fn row(&self, at: usize) -> OffsetRow<'_> {
+        OffsetRow::new(&self.arena, at)
     }
 
     /// Searches for a row. Returns its slot's index and its position, or the index of the first free slot and `None`.
@@ -159,7 +159,11 @@ impl Table {
     /// Finds, widens or creates the row for the key of the first update, and returns its position. A new row is made wide enough for
     /// the updates that follow directly.
     #[inline(never)]
-    pub(super) fn prepare_row(&mut self, updates: &[Update], buffers: &Buffers<'_>) -> io::Result<usize> {
+    pub(super) fn prepare_row(
+        &mut self,
+        updates: &[Update],
+        buffers: &RecordBuffers<'_>,
+    ) -> io::Result<usize> {
         if self.rows >= ROWS_PER_BUCKET * self.buckets.len() {
             self.grow()?;
         }
@@ -199,10 +203,15 @@ impl Table {
 
     /// Applies any update to a row that has a place for its key.
     #[inline(never)]
-    pub(super) fn update(&mut self, row: usize, update: &Update, buffers: &Buffers<'_>) -> io::Result<()> {
-        let place = Place { row, pointer: row + row::pointer_of(update) };
+    pub(super) fn update(
+        &mut self,
+        row: usize,
+        update: &Update,
+        buffers: &RecordBuffers<'_>,
+    ) -> io::Result<()> {
+        let place = KeyPlace { row, pointer: row + row::pointer_of(update) };
         let key = update.key(buffers);
-        let rank = Rank::of(update.offset);
+        let rank = OffsetRank::of(update.offset);
         if matches!(update.effect, Effect::Commit | Effect::Uncommitted) {
             row::count_value(&mut self.arena[row..]);
         }
@@ -217,12 +226,12 @@ impl Table {
 
     /// The position of a key's cell, which is 0 if it has none, and the cell.
     #[inline(always)]
-    fn cell(&self, place: Place) -> (usize, Cell<'_>) {
+    fn cell(&self, place: KeyPlace) -> (usize, Cell<'_>) {
         let at = row::read_pointer(&self.arena, place.pointer);
         (at, self.row(place.row).cell_at(at))
     }
 
-    fn commit(&mut self, place: Place, key: &[u8], rank: Rank, value: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, place: KeyPlace, key: &[u8], rank: OffsetRank, value: &[u8]) -> io::Result<()> {
         if let Some((_, Some(tail))) = cell::split(value) {
             row::offer_tail(&mut self.arena[place.row..], tail);
         }
@@ -245,7 +254,7 @@ impl Table {
         Ok(())
     }
 
-    fn delete(&mut self, place: Place, key: &[u8], rank: Rank) -> io::Result<()> {
+    fn delete(&mut self, place: KeyPlace, key: &[u8], rank: OffsetRank) -> io::Result<()> {
         let (at, cell) = self.cell(place);
         if rank <= cell.tombstone_rank() {
             return Ok(());
@@ -256,7 +265,7 @@ impl Table {
         // The value survives if it is later than the tombstone, and was only applied first.
         let after = before.filter(|_| value_rank > rank);
         if at == 0 || cell.is_compact() {
-            let kept = after.and_then(|_| Some(cell.live(&mut Scratch::default())?.1.to_vec()));
+            let kept = after.and_then(|_| Some(cell.live(&mut ValueBuffer::default())?.1.to_vec()));
             let value = kept.as_deref().unwrap_or_default();
             self.write_full(place, Full { value_rank, tombstone_rank: rank, value })?;
         } else {
@@ -267,7 +276,7 @@ impl Table {
     }
 
     /// Replaces a key's cell, in its place if there is space.
-    fn write_full(&mut self, place: Place, full: Full<'_>) -> io::Result<()> {
+    fn write_full(&mut self, place: KeyPlace, full: Full<'_>) -> io::Result<()> {
         let (mut at, cell) = self.cell(place);
         let mut size = cell.size();
         let needed = cell::full_size(full.value.len());
@@ -284,7 +293,7 @@ impl Table {
 
     /// Points a key to a new cell, and returns its position.
     #[inline(always)]
-    fn new_cell(&mut self, place: Place, size: usize) -> io::Result<usize> {
+    fn new_cell(&mut self, place: KeyPlace, size: usize) -> io::Result<usize> {
         let at = self.allocate(size)?;
         row::write_pointer(&mut self.arena, place.pointer, at);
         self.cells += 1;

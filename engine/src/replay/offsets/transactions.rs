@@ -1,7 +1,7 @@
 //! Matches transactional offset commits with their markers, while the chunks of the log arrive in any order.
 //!
 //! A commit's outcome is its producer's next marker, which is usually in the same chunk. What a chunk leaves undecided is summarized
-//! as a [`Span`]: each producer's first marker, which decides commits before the span, and its commits after its last marker, which
+//! as a [`LogSpan`]: each producer's first marker, which decides commits before the span, and its commits after its last marker, which
 //! are *held*. Adjacent spans are joined as soon as both exist, so memory depends on the open transactions and not on the length of
 //! the log.
 
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::collections::hash_map::{Entry, HashMap};
 use std::ops::Range;
 
-use super::update::{Buffers, Effect, Update};
+use super::update::{Effect, RecordBuffers, Update};
 use crate::producer_state::ProducerHash;
 use crate::types::{Offset, ProducerId};
 
@@ -20,7 +20,7 @@ const SPARE_BYTES_MAX: usize = 4 << 10;
 
 /// A batch that has a producer id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum ProducerEvent {
     Data(DataBatch),
     Marker { producer_id: ProducerId, committed: bool },
 }
@@ -44,7 +44,7 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    pub(super) fn buffers(&self) -> Buffers<'_> {
+    pub(super) fn buffers(&self) -> RecordBuffers<'_> {
         [&[], &self.bytes]
     }
 
@@ -58,7 +58,7 @@ impl Copies {
     fn add(
         &mut self,
         updates: &[Update],
-        buffers: &Buffers<'_>,
+        buffers: &RecordBuffers<'_>,
         effect: impl Fn(Effect) -> Option<Effect>,
     ) -> Option<()> {
         let (Some(first), Some(last)) = (updates.first(), updates.last()) else { return Some(()) };
@@ -107,7 +107,7 @@ impl Ended {
 
 /// A transaction whose marker has not been found.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct UndecidedTransaction {
     pub(super) first: DataBatch,
     /// The epoch of its last batch.
     pub(super) producer_epoch: i16,
@@ -117,7 +117,7 @@ pub(super) struct Open {
     distinct: usize,
 }
 
-impl Open {
+impl UndecidedTransaction {
     fn new(first: &DataBatch, held: Copies) -> Self {
         Self { first: first.clone(), producer_epoch: first.producer_epoch, held, distinct: 0 }
     }
@@ -149,16 +149,16 @@ impl Open {
 
 /// What a range of the log leaves undecided.
 #[derive(Debug)]
-pub(super) struct Span {
+pub(super) struct LogSpan {
     addresses: Range<u64>,
     /// Whether each producer's first marker commits.
     first_markers: HashMap<ProducerId, bool, ProducerHash>,
-    open: HashMap<ProducerId, Open, ProducerHash>,
+    open: HashMap<ProducerId, UndecidedTransaction, ProducerHash>,
     /// The memory of `open`.
     bytes: usize,
 }
 
-impl Span {
+impl LogSpan {
     fn new(addresses: Range<u64>, hash: ProducerHash) -> Self {
         Self {
             addresses,
@@ -172,9 +172,9 @@ impl Span {
     pub(super) fn of(
         addresses: Range<u64>,
         hash: ProducerHash,
-        events: &[Event],
+        events: &[ProducerEvent],
         updates: &mut Vec<Update>,
-        buffers: &Buffers<'_>,
+        buffers: &RecordBuffers<'_>,
         ended: &mut Ended,
     ) -> Option<Self> {
         let mut span = Self::new(addresses, hash);
@@ -184,10 +184,10 @@ impl Span {
         // Go backwards, so that `first_markers` always has each producer's next marker.
         for event in events.iter().rev() {
             match event {
-                Event::Marker { producer_id, committed } => {
+                ProducerEvent::Marker { producer_id, committed } => {
                     span.first_markers.insert(*producer_id, *committed);
                 }
-                Event::Data(batch) => match span.first_markers.get(&batch.producer_id) {
+                ProducerEvent::Data(batch) => match span.first_markers.get(&batch.producer_id) {
                     Some(true) => {}
                     Some(false) => set_effect(&mut updates[batch.updates.clone()], Effect::Uncommitted),
                     None => undecided.push(batch),
@@ -201,7 +201,7 @@ impl Span {
             let open = span
                 .open
                 .entry(batch.producer_id)
-                .or_insert_with(|| Open::new(batch, ended.spare.pop().unwrap_or_default()));
+                .or_insert_with(|| UndecidedTransaction::new(batch, ended.spare.pop().unwrap_or_default()));
             open.producer_epoch = batch.producer_epoch;
             let updates = &mut updates[batch.updates.clone()];
             open.held.add(updates, buffers, |effect| (effect == Effect::Commit).then_some(effect))?;
@@ -209,7 +209,7 @@ impl Span {
         }
 
         updates.extract_if(first_held.., |update| update.effect == Effect::Held).for_each(drop);
-        span.bytes = span.open.values().map(Open::bytes).sum();
+        span.bytes = span.open.values().map(UndecidedTransaction::bytes).sum();
         Some(span)
     }
 
@@ -259,20 +259,20 @@ fn set_effect(updates: &mut [Update], effect: Effect) {
 
 /// The spans of a partition so far.
 #[derive(Debug)]
-pub(super) struct Transactions {
+pub(super) struct TransactionSpans {
     /// The span from the start of the log.
-    first: Span,
+    first: LogSpan,
     /// The other spans, by their first address. A part of the log that has not arrived yet precedes each.
-    later: BTreeMap<u64, Span>,
+    later: BTreeMap<u64, LogSpan>,
 }
 
-impl Transactions {
+impl TransactionSpans {
     pub(super) fn new(start: u64, hash: ProducerHash) -> Self {
-        Self { first: Span::new(start..start, hash), later: BTreeMap::new() }
+        Self { first: LogSpan::new(start..start, hash), later: BTreeMap::new() }
     }
 
     /// Adds a span and joins it with its neighbours. The updates that this decides go to `ended`.
-    pub(super) fn add(&mut self, mut span: Span, ended: &mut Ended) -> Option<()> {
+    pub(super) fn add(&mut self, mut span: LogSpan, ended: &mut Ended) -> Option<()> {
         let Range { start, end } = span.addresses;
         if start == end {
             return Some(());
@@ -289,7 +289,7 @@ impl Transactions {
     }
 
     /// Joins all spans, across any ranges that were not read, and takes out the open transactions, without repeated keys.
-    pub(super) fn finish(&mut self, ended: &mut Ended) -> Option<Vec<Open>> {
+    pub(super) fn finish(&mut self, ended: &mut Ended) -> Option<Vec<UndecidedTransaction>> {
         std::mem::take(&mut self.later)
             .into_values()
             .try_for_each(|span| self.first.join(span, true, ended))?;
@@ -299,7 +299,7 @@ impl Transactions {
     /// The memory of the held commits and markers.
     pub(super) fn bytes(&self) -> usize {
         let bytes =
-            |span: &Span| span.bytes + span.first_markers.capacity() * size_of::<(ProducerId, bool)>();
+            |span: &LogSpan| span.bytes + span.first_markers.capacity() * size_of::<(ProducerId, bool)>();
         self.later.values().chain([&self.first]).map(bytes).sum()
     }
 }

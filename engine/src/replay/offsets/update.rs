@@ -36,7 +36,7 @@ pub(super) struct Update {
 }
 
 /// The window and the copied bytes.
-pub(super) type Buffers<'a> = [&'a [u8]; 2];
+pub(super) type RecordBuffers<'a> = [&'a [u8]; 2];
 
 impl Update {
     /// A placeholder.
@@ -54,12 +54,12 @@ impl Update {
 
     /// The bytes from the key to the end of its buffer.
     #[inline(always)]
-    pub(super) fn bytes<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
+    pub(super) fn bytes<'a>(&self, buffers: &RecordBuffers<'a>) -> &'a [u8] {
         &buffers[usize::from(self.is_copied)][self.key_at as usize..]
     }
 
     #[inline(always)]
-    pub(super) fn key<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
+    pub(super) fn key<'a>(&self, buffers: &RecordBuffers<'a>) -> &'a [u8] {
         &self.bytes(buffers)[..self.key_len as usize]
     }
 
@@ -70,7 +70,7 @@ impl Update {
     }
 
     #[inline(always)]
-    pub(super) fn value<'a>(&self, buffers: &Buffers<'a>) -> &'a [u8] {
+    pub(super) fn value<'a>(&self, buffers: &RecordBuffers<'a>) -> &'a [u8] {
         &self.bytes(buffers)[self.key_len as usize + usize::from(self.gap)..][..self.value_len as usize]
     }
 }

@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::fast_path::{Input, ReadRun, RunResult, Scratch};
+use super::fast_path::{Input, ReadRun, RunResult, RunScratch};
 use super::sizes::BatchSizes;
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
-use crate::key_index::Extent;
-use crate::replay::transactions::index::{CandidateList, Mark, Newest, Side, SideRecord};
+use crate::key_index::ArenaExtent;
+use crate::replay::transactions::index::{CandidateList, Mark, NewestRecord, Side, SideRecord};
 use crate::scan::stats::UnknownKind;
 use crate::scan::{
-    BatchFailure, Candidates, FastRead, OffsetTracker, Scan, ScanError, SegmentContext, Window,
+    BatchFailure, BatchScanner, Candidates, FastRead, OffsetTracker, ScanError, ScanWindow, SegmentContext,
 };
 use crate::state_record::{self, StateValue};
 use crate::transaction_log::{Key, decode_utf8};
@@ -29,20 +29,20 @@ const UNMERGED_STEP_BYTES: usize = 224 << 10;
 const NUMBER_MASK: u64 = (1 << 33) - 1;
 
 /// A batch whose side entries are not in the index yet: its address, and its records with their ids.
-type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
+type NewSideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
 
 /// The records that may be the newest of their transactional ids.
 #[derive(Debug, Default)]
 pub(crate) struct IdCandidates {
     pub(crate) list: CandidateList,
     /// This thread's part of the index's arena.
-    pub(crate) extent: Extent,
+    pub(crate) extent: ArenaExtent,
     pub(crate) sizes: BatchSizes,
-    side: Vec<SideBatch>,
+    side: Vec<NewSideBatch>,
     /// The addresses of the multi-record batches that have only tombstones.
     tombstone_batches: Vec<u64>,
     /// The fast path's memory. It is allocated on first use, because a load from checkpoints may have nothing to scan.
-    scratch: Option<Box<Scratch>>,
+    scratch: Option<Box<RunScratch>>,
 }
 
 impl IdCandidates {
@@ -62,23 +62,24 @@ impl Candidates for IdCandidates {
     const ACCEPTS_LEGACY: bool = false;
 
     fn read_fast(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         segment: &SegmentContext<'_>,
-        Window { bytes: window, at: window_at, len }: Window<'_>,
+        ScanWindow { bytes: window, at: window_at, len }: ScanWindow<'_>,
         positions: Range<usize>,
     ) -> FastRead {
-        let Scan { rules, hasher, found: Self { list, scratch, sizes, .. }, stats, tracker, .. } = scan;
+        let BatchScanner { config, hasher, found: Self { list, scratch, sizes, .. }, stats, tracker, .. } =
+            scan;
         let start = positions.start;
         let input = Input { window, address: segment.address + window_at, hasher, list };
         // A segment holds offsets below its base offset plus 2³¹.
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
-        let scratch = scratch.get_or_insert_with(Scratch::boxed);
+        let scratch = scratch.get_or_insert_with(RunScratch::boxed);
 
-        let run = match rules.cpu.run(ReadRun { input, len, positions, offsets, scratch }) {
+        let run = match config.cpu.run(ReadRun { input, len, positions, offsets, scratch }) {
             RunResult::Accepted(run) => run,
             RunResult::Declined { until } => return FastRead::Declined { until },
         };
-        if rules.keeps_sizes {
+        if config.keeps_sizes {
             sizes.push(segment.address + window_at + start as u64, scratch.sizes(run.end - start));
         }
 
@@ -94,7 +95,7 @@ impl Candidates for IdCandidates {
     }
 
     fn read_batch(
-        scan: &mut Scan<'_, Self>,
+        scan: &mut BatchScanner<'_, Self>,
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
@@ -112,7 +113,7 @@ impl Candidates for IdCandidates {
             let hasher = scan.hasher;
             let list = &mut scan.found.list;
             let input = Input { window, address: address - at as u64, hasher, list };
-            if scan.rules.cpu.run(ReadTombstones { input, frame, at }) {
+            if scan.config.cpu.run(ReadTombstones { input, frame, at }) {
                 let records = u64::from(frame.records_count().unsigned_abs());
                 scan.stats.records += records;
                 scan.stats.tombstones += records;
@@ -123,7 +124,7 @@ impl Candidates for IdCandidates {
 
         let before = scan.found.list.used();
         let number_before = scan.stats.records & NUMBER_MASK;
-        let is_alone = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
+        let is_single = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
         let mut limit = before.0 + CANDIDATES_MAX;
         let mut is_refused = false;
 
@@ -140,9 +141,9 @@ impl Candidates for IdCandidates {
                 return Ok(());
             }
             // Until the batch is done, the address is the number of the record.
-            scan.push(id, Newest::new((scan.stats.records - 1) & NUMBER_MASK, mark))
+            scan.push(id, NewestRecord::new((scan.stats.records - 1) & NUMBER_MASK, mark))
         })
-        .and_then(|()| scan.assign_addresses(before.0, address, number_before, is_alone, frame.size()))
+        .and_then(|()| scan.assign_addresses(before.0, address, number_before, is_single, frame.size()))
         .inspect_err(|_| scan.found.list.truncate(before))
     }
 
@@ -179,7 +180,7 @@ impl Candidates for IdCandidates {
     }
 
     fn leave(&mut self) {
-        self.extent = Extent::default();
+        self.extent = ArenaExtent::default();
         self.sizes = BatchSizes::default();
     }
 }
@@ -197,7 +198,7 @@ fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
     last.len()
 }
 
-impl Scan<'_, IdCandidates> {
+impl BatchScanner<'_, IdCandidates> {
     /// Replaces the record numbers of a batch's candidates, which start at index `first`, with addresses. Keeps only the last
     /// record of each id. `is_single` says that the batch is uncompressed and has one record, and `size` is its size.
     fn assign_addresses(
@@ -205,15 +206,15 @@ impl Scan<'_, IdCandidates> {
         first: usize,
         address: u64,
         number_before: u64,
-        is_alone: bool,
+        is_single: bool,
         size: usize,
     ) -> Result<(), BatchFailure> {
         let list = &mut self.found.list;
-        if is_alone {
+        if is_single {
             for candidate in &mut list.slots[first..list.len] {
-                candidate.newest = Newest::new(address, candidate.newest.mark());
+                candidate.newest = NewestRecord::new(address, candidate.newest.mark());
             }
-            if self.rules.keeps_sizes {
+            if self.config.keeps_sizes {
                 self.found.sizes.push(address, u16::try_from(size).into_iter());
             }
             return Ok(());
@@ -234,7 +235,7 @@ impl Scan<'_, IdCandidates> {
             let ordinal = candidate.newest.address().wrapping_sub(number_before) & NUMBER_MASK;
             records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });
             copies.push(candidate.id(&list.long_ids).into());
-            candidate.newest = Newest::new(address + rank as u64, Mark::Side);
+            candidate.newest = NewestRecord::new(address + rank as u64, Mark::Side);
         }
         if !records.is_empty() {
             self.found.side.push((address, records, copies));
@@ -269,7 +270,7 @@ impl Scan<'_, IdCandidates> {
     }
 
     /// Adds a candidate with a copy of its id, decoded as Kafka does.
-    fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchFailure> {
+    fn push(&mut self, id: &[u8], newest: NewestRecord) -> Result<(), BatchFailure> {
         let text = decode_utf8(id);
         self.found
             .list

@@ -10,8 +10,8 @@
 //!          └─────── 32 bytes ───────┘
 //! ```
 
-use super::framing::{Batches, CLASSES, CRC_BLOCK};
-use super::layout::{Ahead, LEAD, Span, View, bytes, is_in_view};
+use super::framing::{CLASSES, CRC_BLOCK, FramedRun};
+use super::layout::{Ahead, LEAD, RunView, ViewSpan, bytes, is_in_view};
 use crate::batch::{CRC_START, has_valid_crc};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::crc::Padded;
@@ -30,7 +30,7 @@ const _: () = assert!(CRC_BLOCK * (CLASSES - 2) <= PADDED_BYTES && is_in_view(PA
 
 /// Checks the CRCs of a run. Returns the advanced prefetcher, or `None` if any CRC is wrong.
 #[inline(always)]
-pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ahead) -> Option<Ahead> {
+pub(super) fn check(cpu: impl Cpu, view: &RunView, batches: &FramedRun, mut ahead: Ahead) -> Option<Ahead> {
     let mut wrong = 0;
     for (blocks, spans) in batches.by_size.lists() {
         // The usual sizes get loops without inner branches.
@@ -58,7 +58,7 @@ pub(super) fn check(cpu: impl Cpu, view: &View, batches: &Batches, mut ahead: Ah
 /// Checks the batches of one size class, whose CRCs cover `blocks` blocks. Returns 0 if all are correct, and otherwise the bits
 /// in which any CRC differs from the stored one.
 #[inline(always)]
-fn differences(cpu: impl Cpu, view: &View, ahead: &mut Ahead, spans: &[Span], blocks: usize) -> u32 {
+fn differences(cpu: impl Cpu, view: &RunView, ahead: &mut Ahead, spans: &[ViewSpan], blocks: usize) -> u32 {
     let mut wrong = 0;
     let (groups, rest) = spans.as_chunks::<TOGETHER>();
     // Fill an incomplete last group with repeats of the last batch.

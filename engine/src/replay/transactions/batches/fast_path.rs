@@ -35,13 +35,13 @@
 //!  │ any │ batch │ batch │ … │ batch │ bat│ any bytes                                     │
 //! ```
 //!
-//! - **Every load is inside the [`View`],** an array of fixed size. It is borrowed from the window if that has so many bytes,
-//!   and is otherwise a padded copy, the [`Tail`]. The loops are safe Rust, so a load outside it would be a panic, not a stray
+//! - **Every load is inside the [`RunView`],** an array of fixed size. It is borrowed from the window if that has so many bytes,
+//!   and is otherwise a padded copy, the [`WindowCopy`]. The loops are safe Rust, so a load outside it would be a panic, not a stray
 //!   read. None happens: a position has 16 bits, and the view extends past the largest by more than any loop advances from
 //!   one. Each loop asserts its reach at compile time with [`is_in_view`](super::layout::is_in_view). The compiler can then
 //!   drop most bounds checks, which is the purpose of the fixed size.
 //! - **No batch is taken that starts at or after `until`,** the end of the chunk, **or that ends after `log_end`,** the end of
-//!   the segment's bytes in the window. `Batches::find` checks both for each batch. The last batch may end after `until`: a
+//!   the segment's bytes in the window. `FramedRun::find` checks both for each batch. The last batch may end after `until`: a
 //!   batch belongs to the chunk in which it starts.
 //! - **No byte outside a batch decides that it is accepted.** Lengths only lead forward, and the last one that is followed must
 //!   lead exactly to the end of the batch: `common_record` and `values::is_common` check that, and `only_record` and the parser
@@ -51,9 +51,9 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use super::framing::{Batches, Single};
-use super::layout::{Ahead, LEAD, SPAN, View, bytes};
-use super::recent::{RecentIds, Records};
+use super::framing::{FramedRun, Single};
+use super::layout::{Ahead, LEAD, RunView, SPAN, bytes};
+use super::recent::{RecentIds, RunRecords};
 use super::tag_patterns::TagPatterns;
 use super::{checksums, values};
 use crate::batch::single_header_on;
@@ -61,7 +61,7 @@ use crate::hash::IdHasher;
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::fault_ahead;
 use crate::replay::transactions::index::CandidateList;
-use crate::scan::Window;
+use crate::scan::ScanWindow;
 
 /// Bytes of a segment, and where their records go.
 pub(crate) struct Input<'a> {
@@ -74,16 +74,16 @@ pub(crate) struct Input<'a> {
 
 /// Memory that is reused from run to run.
 #[derive(Debug, Default)]
-pub(crate) struct Scratch {
-    batches: Batches,
-    tail: Tail,
+pub(crate) struct RunScratch {
+    batches: FramedRun,
+    copy: WindowCopy,
     tags: TagPatterns,
     recent: RecentIds,
     /// The mean size of the last run's batches, which sets the step of the prefetches.
     batch_bytes: usize,
 }
 
-impl Scratch {
+impl RunScratch {
     /// Allocates the scratch memory. It is large and is built on the stack first, so this must not be inlined: the caller
     /// would then touch dozens of pages of its frame for every run.
     #[cold]
@@ -101,16 +101,16 @@ impl Scratch {
     pub(crate) fn frame<'a>(
         &'a mut self,
         cpu: impl Cpu,
-        window: Window<'a>,
+        window: ScanWindow<'a>,
         at: usize,
         checks_crcs: bool,
-    ) -> Option<(&'a View, &'a [Single], Ahead)> {
-        let Self { batches, tail, batch_bytes, .. } = self;
+    ) -> Option<(&'a RunView, &'a [Single], Ahead)> {
+        let Self { batches, copy, batch_bytes, .. } = self;
         let rest = &window.log()[at..];
         single_header_on(rest, cpu)?;
         fault_ahead(rest, 0);
 
-        let view = tail.view_in(window.bytes, at..window.len, window.at);
+        let view = copy.view_in(window.bytes, at..window.len, window.at);
         let log_end = LEAD + rest.len().min(SPAN);
         let (end, mut ahead) = cpu.call(
             loops::FrameBatches,
@@ -143,21 +143,21 @@ impl Scratch {
 
     /// Invalidates the copy of the window's end. Call this before scanning a window that may have other bytes at the same address.
     pub(crate) fn forget_window(&mut self) {
-        self.tail.addresses = 0..0;
+        self.copy.addresses = 0..0;
     }
 }
 
-/// A copy of a part of a window that has no whole [`View`] around it, usually its end.
+/// A copy of a part of a window that has no whole [`RunView`] around it, usually its end.
 #[derive(Debug, Default)]
-struct Tail {
+struct WindowCopy {
     bytes: Vec<u8>,
     addresses: Range<u64>,
 }
 
-impl Tail {
+impl WindowCopy {
     /// A view of the range `rest` of a window that starts at `address`. It is a copy only if necessary.
     #[inline(always)]
-    fn view_in<'a>(&'a mut self, window: &'a [u8], rest: Range<usize>, address: u64) -> &'a View {
+    fn view_in<'a>(&'a mut self, window: &'a [u8], rest: Range<usize>, address: u64) -> &'a RunView {
         match window.get(rest.start.wrapping_sub(LEAD)..).and_then(<[u8]>::first_chunk) {
             Some(view) => view,
             None => self.view(&window[rest.clone()], address + rest.start as u64),
@@ -165,19 +165,19 @@ impl Tail {
     }
 
     /// A view with a copy of the first [`SPAN`] bytes of `rest` at position [`LEAD`]. `address` is that of `rest` in the log.
-    fn view(&mut self, rest: &[u8], address: u64) -> &View {
+    fn view(&mut self, rest: &[u8], address: u64) -> &RunView {
         // One copy serves several runs.
         if address < self.addresses.start || address + rest.len().min(SPAN) as u64 > self.addresses.end {
-            let rest = &rest[..rest.len().min(size_of::<View>())];
+            let rest = &rest[..rest.len().min(size_of::<RunView>())];
             if self.bytes.is_empty() {
-                self.bytes = vec![0; 2 * size_of::<View>()];
+                self.bytes = vec![0; 2 * size_of::<RunView>()];
             }
             self.bytes[LEAD..][..rest.len()].copy_from_slice(rest);
             self.addresses = address..address + rest.len() as u64;
         }
         // At most one view's length was copied, so a view that starts within it ends within `bytes`.
         let at = (address - self.addresses.start) as usize;
-        debug_assert!(at <= size_of::<View>());
+        debug_assert!(at <= size_of::<RunView>());
         bytes(&self.bytes, at)
     }
 }
@@ -191,13 +191,13 @@ pub(crate) struct ReadRun<'a> {
     pub(crate) positions: Range<usize>,
     /// The permitted offsets, below `i64::MAX`. Gaps are counted from the start.
     pub(crate) offsets: RangeInclusive<i64>,
-    pub(crate) scratch: &'a mut Scratch,
+    pub(crate) scratch: &'a mut RunScratch,
 }
 
 /// The result of [`ReadRun`].
 #[derive(Debug)]
 pub(crate) enum RunResult {
-    Accepted(Run),
+    Accepted(AcceptedRun),
     /// No candidate was added. The slow path must read the next batch, and all others that start before `until`.
     Declined {
         until: usize,
@@ -206,7 +206,7 @@ pub(crate) enum RunResult {
 
 /// The counts of an accepted run, which has at least one batch.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct AcceptedRun {
     /// The position after the last batch.
     pub(crate) end: usize,
     pub(crate) batches: u64,
@@ -224,7 +224,7 @@ impl Work for ReadRun<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> RunResult {
         let Self { input: Input { window, address, hasher, list }, len, positions, offsets, scratch } = self;
-        let Scratch { batches, tail, tags, recent, batch_bytes } = scratch;
+        let RunScratch { batches, copy, tags, recent, batch_bytes } = scratch;
         let rest = &window[positions.start..len];
         if single_header_on(rest, cpu).is_none() {
             return RunResult::Declined { until: positions.start };
@@ -235,7 +235,7 @@ impl Work for ReadRun<'_> {
         // copy, and adding a position in it to `view_at` wraps back.
         let view_at = positions.start.wrapping_sub(LEAD);
         let log_end = LEAD + rest.len().min(SPAN);
-        let view = tail.view_in(window, positions.start..len, address);
+        let view = copy.view_in(window, positions.start..len, address);
         let until = LEAD + positions.len();
         let ahead = Ahead::new(*batch_bytes);
 
@@ -278,13 +278,13 @@ impl Work for ReadRun<'_> {
         // 4. Candidates. This is the first step that changes anything outside the scratch memory.
         let before = list.used();
         let address = address.wrapping_add(view_at as u64);
-        if recent.add(cpu, Records { view, address, singles, hasher, ahead }, list).is_none() {
+        if recent.add(cpu, RunRecords { view, address, singles, hasher, ahead }, list).is_none() {
             // An id is not UTF-8. Merges into earlier candidates are not undone, which is harmless: the slow path adds
             // the same records again.
             list.truncate(before);
             return declined;
         }
-        RunResult::Accepted(Run {
+        RunResult::Accepted(AcceptedRun {
             end,
             batches: singles.len() as u64,
             tombstones,
@@ -311,7 +311,7 @@ mod tests {
     /// The id and mark of each record, the size of the batch, and whether a value has warnings.
     type Parsed = (Vec<(Vec<u8>, Mark)>, usize, bool);
 
-    fn fast_path(hasher: &IdHasher, scratch: &mut Scratch, window: &[u8]) -> Option<Parsed> {
+    fn fast_path(hasher: &IdHasher, scratch: &mut RunScratch, window: &[u8]) -> Option<Parsed> {
         scratch.forget_window();
         let list = &mut CandidateList::default();
         let len = window.len();
@@ -447,7 +447,7 @@ mod tests {
     /// Returns whether the fast path accepts a batch. If so, it must agree with the slow path.
     fn oracle() -> impl FnMut(&[u8]) -> bool {
         let hashers: Vec<_> = CpuKind::all().into_iter().map(|cpu| IdHasher::new(false, cpu)).collect();
-        let mut scratch = Scratch::default();
+        let mut scratch = RunScratch::default();
         move |bytes| {
             let found = fast_path(&hashers[0], &mut scratch, bytes);
             assert!(found.is_none() || found == slow_path(bytes), "{found:?}: {bytes:02x?}");

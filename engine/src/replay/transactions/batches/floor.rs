@@ -1,23 +1,23 @@
 //! A baseline for the benchmarks: only the framing and CRC checks of a load, which no checked load can avoid.
 
-use super::fast_path::Scratch;
+use super::fast_path::RunScratch;
 use super::layout::{Ahead, LEAD, LENGTH_AT, bytes};
 use crate::batch::{BatchFrame, LOG_OVERHEAD};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
-use crate::scan::Window;
+use crate::scan::ScanWindow;
 
-/// The loops that [`Scratch::frame`] runs.
+/// The loops that [`RunScratch::frame`] runs.
 const FRAME_LOOPS: usize = 2;
 
 /// Follows the lengths in a segment of `__transaction_state` and checks each CRC, with the first two loops of a load. It parses no
 /// value and builds no map. Returns the position after the last intact batch.
 pub fn check_crcs(segment: &[u8]) -> usize {
-    CpuKind::detect().run(CheckRuns { segment, scratch: &mut Scratch::boxed() })
+    CpuKind::detect().run(CheckRuns { segment, scratch: &mut RunScratch::boxed() })
 }
 
 struct CheckRuns<'a> {
     segment: &'a [u8],
-    scratch: &'a mut Scratch,
+    scratch: &'a mut RunScratch,
 }
 
 impl Work for CheckRuns<'_> {
@@ -30,7 +30,7 @@ impl Work for CheckRuns<'_> {
         let mut position = 0;
         loop {
             if let Some((view, singles @ [.., last], mut ahead)) =
-                scratch.frame(cpu, Window::exact(segment, 0), position, true)
+                scratch.frame(cpu, ScanWindow::exact(segment, 0), position, true)
             {
                 // A load has two more loops, which also prefetch. Take their steps here.
                 (0..singles.len() * (Ahead::LOOPS - FRAME_LOOPS)).for_each(|_| ahead.step(view));

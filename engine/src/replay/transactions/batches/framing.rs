@@ -9,12 +9,12 @@ use std::hint::black_box;
 
 use super::layout::{
     Ahead, COMMON_ID_AT, ID_IN_KEY_AT, LEAD, LENGTH_AT, LENGTH_LIMIT, RECORD_BODY_AT, RECORD_LENGTH_AT,
-    RUN_BYTES, SPAN, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view,
+    RUN_BYTES, RunView, SPAN, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view,
 };
 use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::transactions::index::{Mark, Newest};
+use crate::replay::transactions::index::{Mark, NewestRecord};
 
 /// The most batches in a run. About this many of the smallest batches with a value fit in [`RUN_BYTES`].
 const BATCHES: usize = 256;
@@ -54,11 +54,11 @@ const _: () =
 // `any_record` loads the topic count of a value that starts within its batch, however short the value is.
 const _: () = assert!(is_in_view(TOPIC_COUNT_AT + 1));
 
-/// A batch of one record, by the positions of its fields in the [`View`].
+/// A batch of one record, by the positions of its fields in the [`RunView`].
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(crate) struct Single {
-    /// The start of the batch and its status, as [`Newest::relative`] packs them.
+    /// The start of the batch and its status, as [`NewestRecord::relative`] packs them.
     pub(crate) newest: u32,
     pub(crate) id_at: u16,
     pub(crate) id_len: u16,
@@ -69,7 +69,7 @@ pub(crate) struct Single {
 impl Single {
     /// The position of the batch in its view.
     pub(crate) fn start(&self) -> usize {
-        Newest::position_of(self.newest) as usize
+        NewestRecord::position_of(self.newest) as usize
     }
 }
 
@@ -78,7 +78,7 @@ impl Single {
 pub(super) struct Classes {
     /// The positions in `items` after each list.
     ends: [u32; CLASSES],
-    items: [Span; ITEMS],
+    items: [ViewSpan; ITEMS],
 }
 
 /// The capacity of all lists together. It is a power of two, so that a mask replaces the bounds check.
@@ -101,7 +101,7 @@ impl Classes {
     }
 
     #[inline(always)]
-    fn push(&mut self, class: usize, item: Span) {
+    fn push(&mut self, class: usize, item: ViewSpan) {
         // Both remainders change nothing. They only replace bounds checks.
         debug_assert!(class < CLASSES);
         let end = &mut self.ends[class % CLASSES];
@@ -113,7 +113,7 @@ impl Classes {
 
     /// The lists that are not empty, with their classes.
     #[inline(always)]
-    pub(super) fn lists(&self) -> impl Iterator<Item = (usize, &[Span])> {
+    pub(super) fn lists(&self) -> impl Iterator<Item = (usize, &[ViewSpan])> {
         let is_used = |class: usize| u32::from(self.ends[class] != (class * Self::STRIDE) as u32);
         let mut used = (0..CLASSES).fold(0, |used, class| used | is_used(class) << class);
         std::iter::from_fn(move || {
@@ -127,7 +127,7 @@ impl Classes {
 
 /// The batches of a run.
 #[derive(Debug)]
-pub(super) struct Batches {
+pub(super) struct FramedRun {
     singles: [Single; BATCHES],
     /// The base offsets as they are stored, from index 1. Index 0 has the first permitted offset minus one.
     offsets: [[u8; 8]; BATCHES + 1],
@@ -139,7 +139,7 @@ pub(super) struct Batches {
     pub(super) tombstones: u64,
 }
 
-impl Default for Batches {
+impl Default for FramedRun {
     fn default() -> Self {
         let singles = [Single::default(); _];
         Self {
@@ -154,7 +154,7 @@ impl Default for Batches {
 }
 
 /// The expected bytes of common records.
-struct Expected {
+struct ExpectedBytes {
     /// By batch size, from [`RECORD_LENGTH_AT`]: the record length, the attributes and the timestamp delta.
     record_lengths: [[u8; 4]; COMMON_BYTES],
     /// By the low byte of the id length, from [`RECORD_BODY_AT`]: the attributes, both deltas, the key length, the key version
@@ -175,14 +175,17 @@ const fn varint(len: usize) -> ([u8; 2], usize) {
     }
 }
 
-static EXPECTED: Expected = {
+static EXPECTED: ExpectedBytes = {
     // An entry that the loop below does not set must match no batch, which saves a check of its index:
     // - a record length of 0xff bytes overlaps the key prefix, and every key prefix starts with two zeros;
     // - a key prefix of zeros ends with the very byte that selects it, and that is 60 or more;
     // - a value length of zeros is left only for fewer than two bytes after the id. It can match, but the value then starts at
     //   or after the end of its batch, and `values` declines it.
-    let mut all =
-        Expected { record_lengths: [[0xff; 4]; _], key_prefixes: [[0; 8]; _], value_lengths: [[0; 2]; _] };
+    let mut all = ExpectedBytes {
+        record_lengths: [[0xff; 4]; _],
+        key_prefixes: [[0; 8]; _],
+        value_lengths: [[0; 2]; _],
+    };
     let mut n = 0;
     while n < COMMON_BYTES {
         // An id of n bytes.
@@ -209,7 +212,7 @@ static EXPECTED: Expected = {
     all
 };
 
-impl Batches {
+impl FramedRun {
     #[inline(always)]
     pub(crate) fn singles(&self) -> &[Single] {
         &self.singles[..self.len]
@@ -221,7 +224,7 @@ impl Batches {
     pub(super) fn find(
         &mut self,
         cpu: impl Cpu,
-        view: &View,
+        view: &RunView,
         until: usize,
         log_end: usize,
         mut ahead: Ahead,
@@ -258,7 +261,7 @@ impl Batches {
                 single.id_at = (start + COMMON_ID_AT) as u16;
                 single.id_len = id_len as u16;
                 single.value_at = value_at as u16;
-                single.newest = Newest::relative(start, view[value_at + STATUS_AT]);
+                single.newest = NewestRecord::relative(start, view[value_at + STATUS_AT]);
                 self.by_topics.push(stored_count, [value_at as u16, end as u16]);
                 self.by_size.push(size_class(size), [start as u16, end as u16]);
             } else if self.any_record(view, start, size, count).is_none() {
@@ -294,7 +297,7 @@ impl Batches {
     /// batch to the slow path.
     #[inline(never)]
     #[cold]
-    fn any_record(&mut self, view: &View, start: usize, size: usize, number: usize) -> Option<()> {
+    fn any_record(&mut self, view: &RunView, start: usize, size: usize, number: usize) -> Option<()> {
         let batch = view.get(start..start + size).filter(|_| size >= HEADER_LEN)?;
         let ((key_at, key_len), value) = only_record(batch)?;
         let id_at = (start + key_at + ID_IN_KEY_AT) as u16;
@@ -302,11 +305,15 @@ impl Batches {
 
         let (value_at, status) = match value {
             Some((at, _)) => (start + at, view[start + at + STATUS_AT]),
-            // `Newest::at` adds one to a status to get its mark.
+            // `NewestRecord::at` adds one to a status to get its mark.
             None => (start, Mark::Tombstone.code() as u8 - 1),
         };
-        self.singles[number] =
-            Single { newest: Newest::relative(start, status), id_at, id_len, value_at: value_at as u16 };
+        self.singles[number] = Single {
+            newest: NewestRecord::relative(start, status),
+            id_at,
+            id_len,
+            value_at: value_at as u16,
+        };
 
         let span = [start as u16, (start + size) as u16];
         self.by_size.push(size_class(size).min(CLASSES - 1), span);
@@ -330,7 +337,12 @@ const fn size_class(size: usize) -> usize {
 /// The length of the id and the position of the value, if the batch is a common one. The lengths of its record, key and value
 /// then add up to its size.
 #[inline(always)]
-fn common_record(expected: &Expected, view: &View, start: usize, size: usize) -> Option<(usize, usize)> {
+fn common_record(
+    expected: &ExpectedBytes,
+    view: &RunView,
+    start: usize,
+    size: usize,
+) -> Option<(usize, usize)> {
     // The key prefix checks that the high byte is 0.
     let id_len = usize::from(view[start + COMMON_ID_AT - 1]);
     let id_end = start + COMMON_ID_AT + id_len;

@@ -1,4 +1,4 @@
-//! Where the fast path expects the fields of a batch, and the [`View`] through which it reads them.
+//! Where the fast path expects the fields of a batch, and the [`RunView`] through which it reads them.
 //!
 //! The fast path checks a *run* of adjacent batches at a time. It is quickest for the layout that coordinators usually write.
 //!
@@ -86,20 +86,20 @@ const REACH_MAX: usize = 16 << 10;
 
 /// The bytes of a run, with arbitrary ones before and after it. The size is fixed, so that the compiler can see that a 16-bit
 /// position plus a few one-byte lengths needs no bounds check.
-pub(crate) type View = [u8; POSITIONS + REACH_MAX];
+pub(crate) type RunView = [u8; POSITIONS + REACH_MAX];
 
 /// Whether a view has `reach` bytes from every 16-bit position on.
 pub(super) const fn is_in_view(reach: usize) -> bool {
-    POSITIONS + reach <= size_of::<View>()
+    POSITIONS + reach <= size_of::<RunView>()
 }
 
 const _: () = assert!(LEAD + SPAN < POSITIONS, "every position in a run fits 16 bits");
-const _: () = assert!(LEAD + SPAN <= size_of::<View>(), "a copy of one view holds a run");
+const _: () = assert!(LEAD + SPAN <= size_of::<RunView>(), "a copy of one view holds a run");
 const _: () =
-    assert!(LEAD <= WINDOW_LEAD && size_of::<View>() <= WINDOW_SLACK, "a read buffer needs no copy");
+    assert!(LEAD <= WINDOW_LEAD && size_of::<RunView>() <= WINDOW_SLACK, "a read buffer needs no copy");
 
-/// The start and end of a range in a [`View`].
-pub(super) type Span = [u16; 2];
+/// The start and end of a range in a [`RunView`].
+pub(super) type ViewSpan = [u16; 2];
 
 /// The `N` bytes at a position. The bounds are checked, unless the compiler can prove them.
 #[inline(always)]
@@ -128,7 +128,7 @@ impl Ahead {
     }
 
     #[inline(always)]
-    pub(crate) fn step(&mut self, view: &View) {
+    pub(crate) fn step(&mut self, view: &RunView) {
         prefetch_far(view, self.at, 1);
         self.at += self.step;
     }

@@ -8,11 +8,11 @@
 //! equal. If the cache misses a merge, the index makes it later.
 
 use super::framing::Single;
-use super::layout::{Ahead, PRODUCER_ID_AT, View, bytes, is_in_view};
+use super::layout::{Ahead, PRODUCER_ID_AT, RunView, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::cpu::{cold_path, loops};
-use crate::replay::transactions::index::{Candidate, CandidateList, Newest};
+use crate::replay::transactions::index::{CandidateList, IdCandidate, NewestRecord};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
 const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;
@@ -28,12 +28,12 @@ const _: () = assert!(is_in_view(BLOCK) && is_in_view(PRODUCER_ID_LOW_AT + 4));
 
 /// A slot is selected by the top bits of a hash of the producer id. It holds a tag, which is the 16 low bits of that hash, and
 /// the index of a candidate. A stale index only costs a comparison.
-type Cache = [u32; 1 << SLOT_BITS];
+type RecentIdSlots = [u32; 1 << SLOT_BITS];
 
 /// The cache, and the hit rate that decides whether to use it.
 #[derive(Debug)]
 pub(crate) struct RecentIds {
-    cache: Cache,
+    cache: RecentIdSlots,
     /// The records in the current sample, and how many of them were merged.
     sampled: usize,
     merged: usize,
@@ -49,8 +49,8 @@ impl Default for RecentIds {
 
 /// The valid records of a run.
 #[derive(Clone, Copy)]
-pub(super) struct Records<'a> {
-    pub(crate) view: &'a View,
+pub(super) struct RunRecords<'a> {
+    pub(crate) view: &'a RunView,
     /// The address of the view.
     pub(crate) address: u64,
     pub(crate) singles: &'a [Single],
@@ -70,7 +70,7 @@ impl RecentIds {
     pub(super) fn add(
         &mut self,
         cpu: impl Cpu,
-        mut records: Records<'_>,
+        mut records: RunRecords<'_>,
         list: &mut CandidateList,
     ) -> Option<()> {
         let before = list.len;
@@ -141,15 +141,15 @@ impl RecentIds {
     }
 }
 
-impl<'a> Records<'a> {
+impl<'a> RunRecords<'a> {
     #[inline(always)]
-    fn newest(self, single: &Single) -> Newest {
-        Newest::at(self.address, single.newest)
+    fn newest(self, single: &Single) -> NewestRecord {
+        NewestRecord::at(self.address, single.newest)
     }
 
     /// A record's slot in the cache, and its tag, shifted to its place above the index.
     #[inline(always)]
-    fn slot<'c>(self, single: &Single, cache: &'c mut Cache) -> (&'c mut u32, u32) {
+    fn slot<'c>(self, single: &Single, cache: &'c mut RecentIdSlots) -> (&'c mut u32, u32) {
         let producer_id =
             u32::from_be_bytes(*bytes(self.view, usize::from(single.value_at) + PRODUCER_ID_LOW_AT));
         // Fibonacci hashing: 2³² divided by the golden ratio.
@@ -181,7 +181,7 @@ impl<'a> Records<'a> {
     fn add_short<const MERGES: bool>(
         mut self,
         cpu: impl Cpu,
-        cache: &mut Cache,
+        cache: &mut RecentIdSlots,
         list: &mut CandidateList,
     ) -> Self {
         let slots = &mut list.slots[..];
@@ -226,7 +226,7 @@ impl<'a> Records<'a> {
         self,
         cpu: impl Cpu,
         single: &Single,
-        cache: Option<&mut Cache>,
+        cache: Option<&mut RecentIdSlots>,
         list: &mut CandidateList,
     ) -> Option<()> {
         let id = &self.view[single.id_at.into()..];
@@ -247,7 +247,7 @@ impl<'a> Records<'a> {
 
 /// Hashes the ids of the candidates. Returns `None` if one is not valid UTF-8.
 #[inline(always)]
-fn hash_all(cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [Candidate], long_ids: &[u8]) -> Option<()> {
+fn hash_all(cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [IdCandidate], long_ids: &[u8]) -> Option<()> {
     let short_keys = hasher.short_keys().copied();
     for candidate in candidates {
         let len = candidate.id_len as usize;
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
     use crate::machine::cpu::{CpuKind, Work};
 
-    struct Add<'a>(Records<'a>, &'a mut CandidateList);
+    struct Add<'a>(RunRecords<'a>, &'a mut CandidateList);
 
     impl Work for Add<'_> {
         type Output = Option<()>;
@@ -295,9 +295,9 @@ mod tests {
         for (cpu, len) in CpuKind::all().into_iter().flat_map(|cpu| [3, 64, 65, 130].map(|len| (cpu, len))) {
             let mut view: Vec<u8> =
                 b"aaabb".iter().flat_map(|last| [vec![b'x'; len - 1], vec![*last]].concat()).collect();
-            view.resize(size_of::<View>(), 0);
+            view.resize(size_of::<RunView>(), 0);
             let single = |(number, id_len): (usize, usize)| Single {
-                newest: Newest::relative(number, 0),
+                newest: NewestRecord::relative(number, 0),
                 id_at: (number * len) as u16,
                 id_len: id_len as u16,
                 value_at: 0,
@@ -306,7 +306,7 @@ mod tests {
             let hasher = &IdHasher::new(false, cpu);
             let mut list = CandidateList::default();
             let records =
-                Records { view: bytes(&view, 0), address: 0, singles, hasher, ahead: Ahead::new(0) };
+                RunRecords { view: bytes(&view, 0), address: 0, singles, hasher, ahead: Ahead::new(0) };
             cpu.run(Add(records, &mut list)).expect("ASCII");
             assert!(list.candidates().iter().map(|kept| kept.newest.address()).eq([2, 3, 4]), "{len} bytes");
         }

@@ -4,9 +4,9 @@
 //! log again costs a cache miss for each id.
 
 use crate::batch::HEADER_LEN;
-use crate::replay::transactions::index::Index;
+use crate::replay::transactions::index::IdIndex;
 use crate::replay::transactions::query::LiveRecords;
-use crate::scan::Budget;
+use crate::scan::MapBudget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;
@@ -19,7 +19,7 @@ const BUDGET_PER_BYTE: u64 = 8;
 /// Runs of adjacent batches, in any order.
 #[derive(Debug, Default)]
 pub(crate) struct BatchSizes {
-    runs: Vec<Run>,
+    runs: Vec<SizeRun>,
     batches: usize,
     /// Whether keeping the sizes has become too expensive, so that none are kept.
     has_given_up: bool,
@@ -27,14 +27,14 @@ pub(crate) struct BatchSizes {
 
 /// The sizes of adjacent batches, of which the first is at `address`.
 #[derive(Debug)]
-struct Run {
+struct SizeRun {
     address: u64,
     sizes: Box<[u16]>,
 }
 
 impl BatchSizes {
     /// Whether the sizes for this many bytes of log are small next to the budget.
-    pub(in crate::replay) fn fit(log_bytes: u64, budget: &Budget) -> bool {
+    pub(in crate::replay) fn fit(log_bytes: u64, budget: &MapBudget) -> bool {
         let bytes_max = log_bytes / HEADER_LEN as u64 * size_of::<u16>() as u64;
         bytes_max <= budget.free() / BUDGET_PER_BYTE
     }
@@ -44,7 +44,7 @@ impl BatchSizes {
         if !self.has_given_up {
             let sizes: Box<[u16]> = sizes.collect();
             self.batches += sizes.len();
-            self.runs.push(Run { address, sizes });
+            self.runs.push(SizeRun { address, sizes });
         }
     }
 
@@ -68,7 +68,7 @@ impl BatchSizes {
 
     /// The total size of the live records of an index with this many ids. `None` if a size is missing, as for a batch that is
     /// compressed or very large, or has several records.
-    pub(crate) fn live_bytes(mut self, index: &Index, ids: usize, log_bytes: u64) -> Option<u64> {
+    pub(crate) fn live_bytes(mut self, index: &IdIndex, ids: usize, log_bytes: u64) -> Option<u64> {
         if self.runs.is_empty() {
             return None;
         }
@@ -77,7 +77,7 @@ impl BatchSizes {
         self.runs.sort_unstable_by_key(|run| run.address);
         let mut batches = 0;
         let mut bytes = 0;
-        for Run { mut address, sizes } in self.runs {
+        for SizeRun { mut address, sizes } in self.runs {
             for size in sizes.iter().copied().map(u64::from) {
                 let is_live = live.has_single(address);
                 batches += usize::from(is_live);

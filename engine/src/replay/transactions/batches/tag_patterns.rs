@@ -21,7 +21,7 @@ const WORDS: usize = PATTERN_BYTES / 8;
 
 #[derive(Clone, Copy, Debug)]
 #[repr(align(64))]
-struct Pattern {
+struct TagPattern {
     expected: [u64; WORDS],
     mask: [u64; WORDS],
 }
@@ -29,13 +29,13 @@ struct Pattern {
 /// The patterns by length.
 #[derive(Debug)]
 pub(super) struct TagPatterns {
-    patterns: [Pattern; PATTERN_BYTES],
+    patterns: [TagPattern; PATTERN_BYTES],
     is_set: [bool; PATTERN_BYTES],
 }
 
 impl Default for TagPatterns {
     fn default() -> Self {
-        Self { patterns: [Pattern { expected: [0; _], mask: [0; _] }; _], is_set: [false; _] }
+        Self { patterns: [TagPattern { expected: [0; _], mask: [0; _] }; _], is_set: [false; _] }
     }
 }
 
@@ -44,7 +44,7 @@ impl TagPatterns {
     /// False does not mean that they are invalid, only that the caller must parse them.
     #[inline(always)]
     pub(super) fn accepts(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
-        let Some(Pattern { expected, mask }) = self.patterns.get(len) else { return false };
+        let Some(TagPattern { expected, mask }) = self.patterns.get(len) else { return false };
         let found = words(bytes);
         let different = (0..WORDS).fold(0, |different, at| different | (found[at] ^ expected[at]) & mask[at]);
         if self.is_set[len] && different == 0 {
@@ -63,7 +63,7 @@ impl TagPatterns {
         let omit = |_, data| mask.get_mut(data).map_or((), |data: &mut [u8]| data.fill(0));
         let is_valid = bytes[len] == 0 && is_plain_tags(&bytes[..len], omit);
         if is_valid {
-            self.patterns[len] = Pattern { expected: words(bytes), mask: words(&mask) };
+            self.patterns[len] = TagPattern { expected: words(bytes), mask: words(&mask) };
             self.is_set[len] = true;
         }
         is_valid

@@ -15,7 +15,7 @@ use super::recent::hash_text;
 use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::transactions::index::{Mark, Newest};
+use crate::replay::transactions::index::{Mark, NewestRecord};
 
 /// The bits that may be set in a zigzag-encoded length that is not negative and has at most two bytes of seven bits.
 const SHORT_LENGTH_BITS: usize = (1 << 14) - 2;
@@ -72,7 +72,8 @@ impl ReadTombstones<'_> {
             }
 
             // The address is one batch header before the record, so that its key is found like that of a single record.
-            let newest = Newest::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
+            let newest =
+                NewestRecord::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
             let id = self.input.window.get(key_at + ID_IN_KEY_AT..)?;
             let len = id_len(bytes, key_at, key_len / 2)?;
             self.input.list.push(id, len, hash_text(cpu, self.input.hasher, id, len)?, newest)?;

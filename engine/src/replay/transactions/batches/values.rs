@@ -5,8 +5,8 @@
 //! checks once that they lead to the end of the batch. The values are sorted by their number of topics, so the
 //! end of that inner loop is predictable.
 
-use super::framing::{Batches, CLASSES};
-use super::layout::{Ahead, STATUS_AT, Span, TOPIC_COUNT_AT, View, bytes, is_in_view};
+use super::framing::{CLASSES, FramedRun};
+use super::layout::{Ahead, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};
 use super::tag_patterns::{PATTERN_BYTES, TagPatterns};
 use crate::machine::cpu::cold_path;
 use crate::transaction_log::{TransactionState, Value, is_plain_tags, plain_state};
@@ -31,8 +31,8 @@ const _: () = assert!(is_in_view(TOPIC_COUNT_AT + REACH));
 /// is invalid, or if its record has headers.
 #[inline(always)]
 pub(super) fn count_odd(
-    view: &View,
-    batches: &Batches,
+    view: &RunView,
+    batches: &FramedRun,
     tags: &mut TagPatterns,
     mut ahead: Ahead,
 ) -> Option<(u64, Ahead)> {
@@ -54,10 +54,10 @@ pub(super) fn count_odd(
 /// Does the work of [`count_odd`] for the values with one topic count. `stored_count` is that count plus one, or 0 for null.
 #[inline(always)]
 fn count_in_class(
-    view: &View,
+    view: &RunView,
     tags: &mut TagPatterns,
     ahead: &mut Ahead,
-    values: &[Span],
+    values: &[ViewSpan],
     stored_count: usize,
 ) -> Option<u64> {
     let mut odd = 0;
@@ -76,7 +76,7 @@ fn count_in_class(
 ///
 /// It accepts only version 1 with one-byte lengths and short tagged fields. After false, the full parser decides.
 #[inline(always)]
-fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_count: usize) -> bool {
+fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_count: usize) -> bool {
     debug_assert!(stored_count <= TOPICS_MAX + 1);
     let at = usize::from(at);
     let status = view[at + STATUS_AT];
@@ -114,7 +114,7 @@ fn is_common(view: &View, tags: &mut TagPatterns, at: u16, end: u16, stored_coun
 
 /// Validates any value, and the header count after it. Returns whether the value has warnings, or `None` if either is invalid.
 #[inline(never)]
-fn has_warnings(view: &View, tags: &mut TagPatterns, at: u16, end: u16) -> Option<bool> {
+fn has_warnings(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16) -> Option<bool> {
     let at = usize::from(at);
     let value = view.get(at..end.into())?.strip_suffix(&[0])?;
 

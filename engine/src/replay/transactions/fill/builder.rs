@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use super::memory;
 use crate::cold::ColdSort;
 use crate::error::Error;
-use crate::key_index::{Access, Growing};
+use crate::key_index::{Growing, InsertAccess};
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
 use crate::replay::transactions::batches::candidates::IdCandidates;
 use crate::replay::transactions::batches::sizes::BatchSizes;
-use crate::replay::transactions::index::{ApplyContext, CandidateList, Form, Index, Side};
-use crate::scan::{Context, MapBuilder, PartitionContext, Scanned, Start};
+use crate::replay::transactions::index::{ApplyContext, CandidateList, Form, IdIndex, Side};
+use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScanStart, ScannedChunk};
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
@@ -42,7 +42,7 @@ const NOTES_PER_SORTED: usize = 4;
 /// The index of a partition of `__transaction_state` while it loads.
 #[derive(Debug)]
 pub(crate) struct IndexBuilder {
-    index: Growing<Index>,
+    index: Growing<IdIndex>,
     /// The entries of compressed and multi-record batches, which an address alone cannot locate.
     side: Side,
     sizes: Mutex<BatchSizes>,
@@ -54,7 +54,7 @@ pub(crate) struct IndexBuilder {
 
 /// The index of a partition whose whole log was applied.
 pub(crate) struct BuiltIndex {
-    pub(crate) index: Index,
+    pub(crate) index: IdIndex,
     pub(crate) side: Side,
     pub(crate) sizes: BatchSizes,
 }
@@ -64,20 +64,20 @@ impl MapBuilder for IndexBuilder {
     type Built = BuiltIndex;
     type Input = ();
 
-    fn keeps_mappings(log: &LogListing, context: &Context<'_>) -> bool {
+    fn keeps_mappings(log: &LogListing, context: &LoadContext<'_>) -> bool {
         context.can_keep_mappings(log)
     }
 
     fn new(partition: &PartitionContext<'_>, (): &()) -> Result<Self, Error> {
-        let PartitionContext { snapshot, context, start, .. } = *partition;
+        let PartitionContext { listing, context, start, .. } = *partition;
         let capacity =
-            initial_capacity(snapshot, start).max(context.budget.likely_keys(start.remaining(snapshot)));
+            initial_capacity(listing, start).max(context.budget.likely_keys(start.remaining(listing)));
 
-        let is_empty = start.remaining(snapshot) == 0;
-        let form = if is_empty || context.can_keep_mappings(snapshot) {
+        let is_empty = start.remaining(listing) == 0;
+        let form = if is_empty || context.can_keep_mappings(listing) {
             Form::InLog
         } else if !context.hasher.has_digests()
-            && start.remaining(snapshot)
+            && start.remaining(listing)
                 <= context.budget.free() / FREE_PER_LISTED_BYTE / context.threads as u64
         {
             Form::Listed
@@ -100,7 +100,7 @@ impl MapBuilder for IndexBuilder {
         &self,
         partition: &PartitionContext<'_>,
         found: &mut IdCandidates,
-        scanned: Scanned<'_>,
+        scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
         let has_side_entries = found.flush_side_entries(&self.side);
         self.prepare_for_list(partition, &mut found.list, has_side_entries)?;
@@ -109,7 +109,7 @@ impl MapBuilder for IndexBuilder {
         let list = found.list.candidates();
         let long_ids = &found.list.long_ids[..];
         let candidates = self.applied.fetch_add(list.len(), Ordering::Relaxed);
-        let apply = |access: Access<'_, Index>, left: &[_]| {
+        let apply = |access: InsertAccess<'_, IdIndex>, left: &[_]| {
             let with = ApplyContext {
                 hasher: context.hasher,
                 long_ids,
@@ -118,8 +118,8 @@ impl MapBuilder for IndexBuilder {
                 extent: &mut found.extent,
             };
             Ok(match access {
-                Access::Exclusive(index) => index.apply_exclusive(left, with),
-                Access::Shared(index) => index.apply_shared(left, with),
+                InsertAccess::Exclusive(index) => index.apply_exclusive(left, with),
+                InsertAccess::Shared(index) => index.apply_shared(left, with),
             })
         };
         self.index.apply_all(list, scanned.is_alone, apply, |index| {
@@ -132,14 +132,14 @@ impl MapBuilder for IndexBuilder {
 
         let index = self.index.read();
         partition.keys.store(index.len(), Ordering::Relaxed);
-        if context.rules.keeps_sizes {
+        if context.config.keeps_sizes {
             self.sizes.lock().take_from(&mut found.sizes, index.len());
         }
         memory::charge_for(charge, &index, &self.side)?;
 
         // With a mapped log, start or give up the optional notes. Check again under the write lock.
         let wants_notes = self.wants_notes(&index, candidates, context);
-        let has_notes = |index: &Index| index.form() != Form::InLog;
+        let has_notes = |index: &IdIndex| index.form() != Form::InLog;
         if !mappings.are_kept() || wants_notes == has_notes(&index) && !index.is_arena_full() {
             return Ok(());
         }
@@ -157,7 +157,7 @@ impl MapBuilder for IndexBuilder {
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltIndex, Error> {
         let index = memory::trim(&partition.charge, self.index.into_inner(), &mut self.side)?;
-        partition.context.budget.loaded(index.len(), partition.start.remaining(partition.snapshot));
+        partition.context.budget.loaded(index.len(), partition.start.remaining(partition.listing));
         // A resumed load takes the live bytes from its checkpoint.
         let sizes =
             if partition.start.is_resumed() { BatchSizes::default() } else { self.sizes.into_inner() };
@@ -204,7 +204,7 @@ impl IndexBuilder {
 
     /// Whether an index whose log is mapped should have notes. They are faster than comparing with keys in the log if most
     /// candidates are updates. But they are optional, so they may take only a small part of the free budget.
-    fn wants_notes(&self, index: &Index, candidates: usize, context: &Context<'_>) -> bool {
+    fn wants_notes(&self, index: &IdIndex, candidates: usize, context: &LoadContext<'_>) -> bool {
         let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
         let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
         // The next chunk can add its own size in copies.
@@ -216,7 +216,7 @@ impl IndexBuilder {
             && !self.has_given_up.load(Ordering::Relaxed)
     }
 
-    fn give_up_notes(&self, index: &mut Index, partition: &PartitionContext<'_>) -> Result<(), Error> {
+    fn give_up_notes(&self, index: &mut IdIndex, partition: &PartitionContext<'_>) -> Result<(), Error> {
         self.has_given_up.store(true, Ordering::Relaxed);
         index.end_notes();
         memory::charge_for(&partition.charge, index, &self.side)
@@ -226,7 +226,7 @@ impl IndexBuilder {
     /// already given up.
     fn do_without_notes(
         &self,
-        index: &mut Index,
+        index: &mut IdIndex,
         partition: &PartitionContext<'_>,
         error: Error,
     ) -> Result<(), Error> {
@@ -235,13 +235,13 @@ impl IndexBuilder {
     }
 }
 
-fn form_with_notes(context: &Context<'_>) -> Form {
+fn form_with_notes(context: &LoadContext<'_>) -> Form {
     if context.hasher.has_digests() { Form::ByHash } else { Form::Arena }
 }
 
 /// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.
-fn initial_capacity(snapshot: &LogListing, start: &Start) -> usize {
-    let bytes = start.remaining(snapshot);
+fn initial_capacity(listing: &LogListing, start: &ScanStart) -> usize {
+    let bytes = start.remaining(listing);
     // Give a short tail enough capacity at once, because the system calls of growing would cost more than its scan.
     let short = if start.is_resumed() { bytes.min(SHORT_TAIL_BYTES) / BYTES_PER_TAIL_ID } else { 0 };
     usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)

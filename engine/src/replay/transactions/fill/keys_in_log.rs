@@ -1,11 +1,11 @@
 //! Lets the index compare an id with the key of an older record in the mapped log, so that it needs no copies of ids.
 
 use crate::batch::{HEADER_LEN, read_varint, read_varlong};
-use crate::replay::transactions::index::{BatchHead, Keys};
+use crate::replay::transactions::index::{BatchHead, LogKeys};
 use crate::scan::Mappings;
 use crate::transaction_log::{Key, decode_utf8};
 
-impl Keys for Mappings<'_> {
+impl LogKeys for Mappings<'_> {
     #[inline(always)]
     fn from(&self, address: u64) -> &[u8] {
         self.at(address)
@@ -48,11 +48,13 @@ mod tests {
     use crate::batch::{BatchBuilder, NewRecord};
     use crate::hash::IdHasher;
     use crate::io::memory::MemoryStorage;
-    use crate::key_index::Extent;
+    use crate::key_index::ArenaExtent;
     use crate::log::{Addresses, LogListing, RecoveryState, SegmentInfo};
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
-    use crate::replay::transactions::index::{ApplyContext, CandidateList, Index, Mark, Newest, Side};
+    use crate::replay::transactions::index::{
+        ApplyContext, CandidateList, IdIndex, Mark, NewestRecord, Side,
+    };
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
 
@@ -61,12 +63,12 @@ mod tests {
         let (window, len) = only_id(batch).unwrap();
         let mut list = CandidateList::default();
         for address in [address, 1 << 30] {
-            list.push(window, len, 0, Newest::new(address, Mark::Tombstone)).unwrap();
+            list.push(window, len, 0, NewestRecord::new(address, Mark::Tombstone)).unwrap();
         }
-        let mut index = Index::new(0, Lines::zeroed).unwrap();
+        let mut index = IdIndex::new(0, Lines::zeroed).unwrap();
         let hasher = &IdHasher::new(false, cpu);
         let side = &Side::default();
-        let extent = &mut Extent::default();
+        let extent = &mut ArenaExtent::default();
         let with = ApplyContext { hasher, long_ids: &list.long_ids, keys, side, extent };
         assert_eq!(index.apply_exclusive(list.candidates(), with), 2);
         index.len() == 1
@@ -102,15 +104,15 @@ mod tests {
         let path = std::path::PathBuf::from("/t-0/00000000000000000000.log");
         let len = bytes.len() as u64;
         storage.write(&path, bytes);
-        let snapshot = LogListing {
+        let listing = LogListing {
             topic_partition: TopicPartition { topic: "t".to_owned(), partition: 0 },
             directory: "/t-0".into(),
             segments: vec![SegmentInfo { base_offset: Offset(0), path, len, has_index: false }],
             log_start_checkpoint: None,
             recovery: RecoveryState::default(),
         };
-        let addresses = Addresses::of(&snapshot).unwrap();
-        let mappings = Mappings::new(&storage, &snapshot, &addresses, true);
+        let addresses = Addresses::of(&listing).unwrap();
+        let mappings = Mappings::new(&storage, &listing, &addresses, true);
         mappings.open(0).unwrap();
 
         let step = if cfg!(miri) { 11 } else { 1 };

@@ -8,7 +8,7 @@ use std::io;
 use crate::error::Error;
 use crate::key_index::Arena;
 use crate::machine::lines::{Line, Lines};
-use crate::replay::transactions::index::{Form, Index, Side};
+use crate::replay::transactions::index::{Form, IdIndex, Side};
 use crate::scan::Charge;
 
 fn bytes_of(lines: usize) -> u64 {
@@ -16,7 +16,7 @@ fn bytes_of(lines: usize) -> u64 {
 }
 
 /// Releases the current share and allocates an empty index.
-pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Result<Index, Error> {
+pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Result<IdIndex, Error> {
     charge.release();
     // The budget's own allocation faults its pages in. For a table above the budget, that could get the process killed before
     // `charge_for` refuses it.
@@ -28,7 +28,7 @@ pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Res
         }
     };
 
-    let mut index = Index::new(capacity, allocate).map_err(|fault| charge.cannot_grow(0, &fault))?;
+    let mut index = IdIndex::new(capacity, allocate).map_err(|fault| charge.cannot_grow(0, &fault))?;
     charge_for(charge, &index, &Side::default())?;
     match form {
         Form::InLog => {}
@@ -39,31 +39,31 @@ pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Res
 }
 
 /// Sets the share to the map's current size.
-pub(super) fn charge_for(charge: &Charge<'_>, index: &Index, side: &Side) -> Result<(), Error> {
+pub(super) fn charge_for(charge: &Charge<'_>, index: &IdIndex, side: &Side) -> Result<(), Error> {
     charge.set_bytes((index.bytes() + side.bytes()) as u64, index.len())
 }
 
 /// Gives an index a form with notes. After an error it is unchanged.
-pub(super) fn start_notes(charge: &Charge<'_>, index: &mut Index, form: Form) -> Result<(), Error> {
+pub(super) fn start_notes(charge: &Charge<'_>, index: &mut IdIndex, form: Form) -> Result<(), Error> {
     let notes = new_notes(charge, index)?;
     index.start_notes(form, notes, || Arena::new(charge.budget.key_buffer()));
     Ok(())
 }
 
 /// Allocates a zeroed note for each slot.
-pub(super) fn new_notes(charge: &Charge<'_>, index: &Index) -> Result<Lines, Error> {
+pub(super) fn new_notes(charge: &Charge<'_>, index: &IdIndex) -> Result<Lines, Error> {
     charge.add(bytes_of(index.lines()), index.len())?;
     let notes = charge.budget.lines(index.lines(), charge.threads());
     notes.map_err(|source| charge.allocation_failed(index.len(), &source))
 }
 
 /// Grows an index to hold `ids`, and at least doubles it. After an error it is unchanged.
-pub(super) fn grow(charge: &Charge<'_>, index: &mut Index, ids: usize) -> Result<(), Error> {
+pub(super) fn grow(charge: &Charge<'_>, index: &mut IdIndex, ids: usize) -> Result<(), Error> {
     // If the estimate exceeds the budget, only double.
     grow_to(charge, index, ids).or_else(|_| grow_to(charge, index, 0))
 }
 
-fn grow_to(charge: &Charge<'_>, index: &mut Index, ids: usize) -> Result<(), Error> {
+fn grow_to(charge: &Charge<'_>, index: &mut IdIndex, ids: usize) -> Result<(), Error> {
     let bytes = index.bytes_to_grow(ids) as u64;
     charge.add(bytes, index.len())?;
     match index.grow(ids, charge.threads(), |count| charge.budget.lines(count, charge.threads())) {
@@ -80,12 +80,12 @@ fn grow_to(charge: &Charge<'_>, index: &mut Index, ids: usize) -> Result<(), Err
     }
 }
 
-pub(super) fn grow_arena(charge: &Charge<'_>, index: &mut Index) -> Result<(), Error> {
+pub(super) fn grow_arena(charge: &Charge<'_>, index: &mut IdIndex) -> Result<(), Error> {
     index.grow_arena().map_err(|source| charge.allocation_failed(index.len(), &source))
 }
 
 /// Reduces a complete map to what lookups need: no copies of ids, and no spare capacity.
-pub(super) fn trim(charge: &Charge<'_>, mut index: Index, side: &mut Side) -> Result<Index, Error> {
+pub(super) fn trim(charge: &Charge<'_>, mut index: IdIndex, side: &mut Side) -> Result<IdIndex, Error> {
     let (notes, arena) = index.end_notes();
     if let Some(arena) = arena {
         let resident = arena.bytes() as u64;
@@ -109,13 +109,13 @@ pub(super) fn trim(charge: &Charge<'_>, mut index: Index, side: &mut Side) -> Re
 mod tests {
     use super::*;
     use crate::pieces::Threads;
-    use crate::scan::Budget;
+    use crate::scan::MapBudget;
     use crate::types::TopicPartition;
 
     #[test]
     fn a_grown_table_stays_charged() {
         let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
-        let budget = Budget::new(Some(100_000));
+        let budget = MapBudget::new(Some(100_000));
         let charge = Charge::new(&budget, &partition, Threads::One);
         let mut index = new_index(&charge, Form::ByHash, 1).unwrap();
         let mut bytes = index.bytes() as u64;
@@ -141,7 +141,7 @@ mod tests {
     #[cfg_attr(miri, ignore = "reads /proc")]
     fn a_first_table_above_the_budget_is_never_resident() {
         let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
-        let budget = Budget::new(Some(1000));
+        let budget = MapBudget::new(Some(1000));
         let refused =
             new_index(&Charge::new(&budget, &partition, Threads::One), Form::InLog, 100_000_000).map(drop);
         assert!(matches!(refused, Err(Error::Memory { needed: 0x4000_0000, .. })), "{refused:?}");

@@ -3,29 +3,29 @@
 //! Of two records of one id, the one with the higher address wins. Comparing ids is left to the index's current form. This file
 //! also counts the ids by state as they change, so that a load needs no final pass over the table.
 
-use super::candidate::Candidate;
-use super::entry::Newest;
-use super::identity::Identity;
+use super::candidate::IdCandidate;
+use super::entry::NewestRecord;
+use super::identity::IdComparison;
 use super::side::Side;
-use crate::key_index::{Entries, Found, Insertion, Words};
+use crate::key_index::{Insertion, ProbedSlot, UpsertRules, Words};
 use crate::machine::cpu::Cpu;
 
 /// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A decrease wraps below zero.
-pub(super) type Changes = [usize; 16];
+pub(super) type CountChanges = [usize; 16];
 
 /// The rules for one call of the upsert loop.
-pub(super) struct IdEntries<'a, I> {
+pub(super) struct IdRules<'a, I> {
     pub(super) side: &'a Side,
     pub(super) identity: I,
-    pub(super) changes: &'a mut Changes,
+    pub(super) changes: &'a mut CountChanges,
 }
 
-impl<I: Identity> Entries for IdEntries<'_, I> {
-    type Candidate = Candidate;
+impl<I: IdComparison> UpsertRules for IdRules<'_, I> {
+    type Candidate = IdCandidate;
     type Located = I::Location;
 
     #[inline(always)]
-    fn hash(candidate: &Candidate) -> u64 {
+    fn hash(candidate: &IdCandidate) -> u64 {
         candidate.hash
     }
 
@@ -35,17 +35,23 @@ impl<I: Identity> Entries for IdEntries<'_, I> {
     }
 
     #[inline(always)]
-    fn locate(&self, slot: Found, candidate: &Candidate) -> I::Location {
+    fn locate(&self, slot: ProbedSlot, candidate: &IdCandidate) -> I::Location {
         self.identity.locate(slot, candidate)
     }
 
     #[inline(always)]
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, _: Found, located: I::Location) -> bool {
+    fn is_common_key(
+        &self,
+        cpu: impl Cpu,
+        candidate: &IdCandidate,
+        _: ProbedSlot,
+        located: I::Location,
+    ) -> bool {
         self.identity.is_common_key(cpu, candidate, located)
     }
 
     #[inline(always)]
-    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &IdCandidate, slot: ProbedSlot) -> bool {
         self.identity.is_key(cpu, candidate, slot)
     }
 
@@ -53,8 +59,8 @@ impl<I: Identity> Entries for IdEntries<'_, I> {
     fn insert(
         &mut self,
         cpu: impl Cpu,
-        candidate: &Candidate,
-        slot: Found,
+        candidate: &IdCandidate,
+        slot: ProbedSlot,
         claim: impl FnOnce(u64) -> bool,
     ) -> Insertion {
         let insertion = self.identity.insert(cpu, candidate, slot, || claim(candidate.newest.0));
@@ -64,8 +70,8 @@ impl<I: Identity> Entries for IdEntries<'_, I> {
     }
 
     #[inline(always)]
-    fn update(&mut self, words: &mut impl Words, candidate: &Candidate, slot: Found) -> Option<()> {
-        let older = Newest(slot.raise(words, candidate.newest.0));
+    fn update(&mut self, words: &mut impl Words, candidate: &IdCandidate, slot: ProbedSlot) -> Option<()> {
+        let older = NewestRecord(slot.raise(words, candidate.newest.0));
         self.side.supersede(older, candidate.newest);
         for (entry, change) in [(older, -1), (older.max(candidate.newest), 1)] {
             self.changes[entry.code()] = self.changes[entry.code()].wrapping_add_signed(change);

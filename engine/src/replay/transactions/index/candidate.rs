@@ -2,25 +2,25 @@
 //!
 //! The copies are packed closely, so they stay in the CPU cache. They also let the scan reuse its read buffer at once.
 
-use super::entry::Newest;
+use super::entry::NewestRecord;
 use crate::machine::cpu::{BLOCK, padded_block};
 
 /// A record that may be the newest of its id.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(32))]
-pub(crate) struct Candidate {
+pub(crate) struct IdCandidate {
     /// The first 64 bytes of the id. If the id is shorter, the rest is arbitrary.
     pub(crate) head: [u8; BLOCK],
     pub(crate) hash: u64,
-    pub(crate) newest: Newest,
+    pub(crate) newest: NewestRecord,
     /// The id's length. It needs 32 bits, because replacement characters can make a malformed id three times as long as its key.
     pub(crate) id_len: u32,
     /// The position in [`CandidateList::long_ids`] of an id that is longer than the head.
     long_at: u32,
 }
 
-impl Candidate {
-    const NONE: Self = Self { head: [0; _], hash: 0, newest: Newest(0), id_len: 0, long_at: 0 };
+impl IdCandidate {
+    const NONE: Self = Self { head: [0; _], hash: 0, newest: NewestRecord(0), id_len: 0, long_at: 0 };
 
     /// The id, followed by at least enough arbitrary bytes to fill its last block of 64.
     #[inline(always)]
@@ -39,7 +39,7 @@ impl Candidate {
 pub(crate) struct CandidateList {
     /// The first `len` are the candidates. The vector never shrinks, so the fast path can write past `len` without
     /// initializing a slot first.
-    pub(crate) slots: Vec<Candidate>,
+    pub(crate) slots: Vec<IdCandidate>,
     pub(crate) len: usize,
     /// The whole ids that are longer than a candidate's head, each padded to whole blocks.
     pub(crate) long_ids: Vec<u8>,
@@ -48,7 +48,7 @@ pub(crate) struct CandidateList {
 }
 
 impl CandidateList {
-    pub(crate) fn candidates(&self) -> &[Candidate] {
+    pub(crate) fn candidates(&self) -> &[IdCandidate] {
         &self.slots[..self.len]
     }
 
@@ -71,14 +71,14 @@ impl CandidateList {
     #[inline(always)]
     pub(crate) fn reserve(&mut self, more: usize) {
         if self.slots.len() < self.len + more {
-            self.slots.resize(self.len + more, Candidate::NONE);
+            self.slots.resize(self.len + more, IdCandidate::NONE);
         }
     }
 
     /// Adds a candidate whose id is the first `len` of `bytes`. It is faster if `bytes` has a whole block. Returns `None` if the
     /// long ids would exceed 4 GiB.
     #[inline(always)]
-    pub(crate) fn push(&mut self, bytes: &[u8], len: usize, hash: u64, newest: Newest) -> Option<()> {
+    pub(crate) fn push(&mut self, bytes: &[u8], len: usize, hash: u64, newest: NewestRecord) -> Option<()> {
         let long_at = self.long_ids.len();
         let head = bytes.first_chunk().copied().unwrap_or_else(|| padded_block(bytes));
         if len > BLOCK {
@@ -87,7 +87,8 @@ impl CandidateList {
             self.long_ids.resize(end as usize, 0);
         }
         self.reserve(1);
-        self.slots[self.len] = Candidate { head, hash, newest, id_len: len as u32, long_at: long_at as u32 };
+        self.slots[self.len] =
+            IdCandidate { head, hash, newest, id_len: len as u32, long_at: long_at as u32 };
         self.len += 1;
         Some(())
     }

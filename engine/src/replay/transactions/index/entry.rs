@@ -39,9 +39,9 @@ impl Mark {
 
 /// An address and its mark in 44 bits, never 0. The address is the upper part, so a newer record compares greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Newest(pub(super) u64);
+pub(crate) struct NewestRecord(pub(super) u64);
 
-impl Newest {
+impl NewestRecord {
     #[inline(always)]
     pub(crate) fn new(address: u64, mark: Mark) -> Self {
         Self(address << MARK_BITS | mark.code() as u64)
@@ -94,6 +94,6 @@ impl Newest {
 }
 
 /// Sorts entries into log order.
-pub(crate) fn sort_by_address(entries: &mut Vec<Newest>) {
-    radix_sort(entries, Newest::address);
+pub(crate) fn sort_by_address(entries: &mut Vec<NewestRecord>) {
+    radix_sort(entries, NewestRecord::address);
 }

@@ -9,13 +9,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::candidate::Candidate;
-use super::entry::Newest;
+use super::candidate::IdCandidate;
+use super::entry::NewestRecord;
 use super::side::Side;
 use crate::batch::{HEADER_LEN, first_key_position};
 use crate::hash::IdHasher;
-use crate::key_index::arena::{self, Writer};
-use crate::key_index::{Found, Insertion};
+use crate::key_index::arena::{self, ArenaWriter};
+use crate::key_index::{Insertion, ProbedSlot};
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::{prefetch, prefetch_at};
@@ -24,7 +24,7 @@ use crate::machine::prefetch::{prefetch, prefetch_at};
 pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];
 
 /// The log, for comparing ids with older records.
-pub(crate) trait Keys {
+pub(crate) trait LogKeys {
     /// The log from an address onward, or nothing if it is not in memory.
     fn from(&self, address: u64) -> &[u8];
 
@@ -39,7 +39,7 @@ pub(crate) trait Keys {
 }
 
 /// A way to compare ids.
-pub(super) trait Identity {
+pub(super) trait IdComparison {
     /// The location of a slot's id.
     type Location: Copy + Default;
 
@@ -48,17 +48,23 @@ pub(super) trait Identity {
     fn prefetch(&self, _line: usize) {}
 
     /// Locates the id of a slot and prefetches it.
-    fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location;
+    fn locate(&self, slot: ProbedSlot, candidate: &IdCandidate) -> Self::Location;
 
     /// A fast comparison. True means that the ids are equal. After false, [`is_key`](Self::is_key) decides.
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, location: Self::Location) -> bool;
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &IdCandidate, location: Self::Location) -> bool;
 
     /// Whether the slot has the candidate's id.
-    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool;
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &IdCandidate, slot: ProbedSlot) -> bool;
 
     /// Fills a vacant slot with `claim`, which returns whether the slot was still empty.
     #[inline(always)]
-    fn insert(&mut self, _: impl Cpu, _: &Candidate, _: Found, claim: impl FnOnce() -> bool) -> Insertion {
+    fn insert(
+        &mut self,
+        _: impl Cpu,
+        _: &IdCandidate,
+        _: ProbedSlot,
+        claim: impl FnOnce() -> bool,
+    ) -> Insertion {
         Insertion::of_claim(claim())
     }
 }
@@ -70,12 +76,12 @@ pub(super) struct InLog<'a, K> {
     pub(super) side: &'a Side,
 }
 
-impl<'a, K: Keys> Identity for InLog<'a, K> {
+impl<'a, K: LogKeys> IdComparison for InLog<'a, K> {
     type Location = Option<&'a BatchHead>;
 
     #[inline(always)]
-    fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location {
-        let older = Newest(slot.content());
+    fn locate(&self, slot: ProbedSlot, candidate: &IdCandidate) -> Self::Location {
+        let older = NewestRecord(slot.content());
         let head = self.keys.head(older.address()).filter(|_| !older.is_side())?;
         // Prefetch every cache line of the bytes that `is_common_key` reads, and more of them for a long id.
         prefetch_at(head, HEADER_LEN + 2);
@@ -96,7 +102,7 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
     ///
     /// With a record length of any other width, these bytes would mean an empty key, which is never loaded.
     #[inline(always)]
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, head: Self::Location) -> bool {
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &IdCandidate, head: Self::Location) -> bool {
         let (Some(head), len @ ..60) = (head, u64::from(candidate.id_len)) else { return false };
         let (lead, older) = head[HEADER_LEN + 2..].split_at(8);
         u64::from_be_bytes(lead.as_chunks().0[0]) == (len + 4) << 33 | len
@@ -104,8 +110,8 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
     }
 
     #[inline(always)]
-    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
-        let older = Newest(slot.content());
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &IdCandidate, slot: ProbedSlot) -> bool {
+        let older = NewestRecord(slot.content());
         let len = candidate.id_len as usize;
         if older.is_side() {
             return self.side.is(older.address(), candidate.id(self.long_ids));
@@ -143,7 +149,7 @@ pub(super) trait Note {
 }
 
 /// The note is the position and length of a copy of the id in the arena.
-impl<'a> Note for Writer<'a> {
+impl<'a> Note for ArenaWriter<'a> {
     type Location = &'a [AtomicU64; WORDS];
 
     #[inline(always)]
@@ -212,7 +218,7 @@ pub(super) struct Noted<'a, K, N> {
 
 impl<'a, K, N> Noted<'a, K, N> {
     #[inline(always)]
-    fn id<'c>(&self, candidate: &'c Candidate) -> (&'c [u8], usize)
+    fn id<'c>(&self, candidate: &'c IdCandidate) -> (&'c [u8], usize)
     where
         'a: 'c,
     {
@@ -220,7 +226,7 @@ impl<'a, K, N> Noted<'a, K, N> {
     }
 }
 
-impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
+impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
     type Location = Option<N::Location>;
 
     #[inline(always)]
@@ -229,7 +235,7 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
     }
 
     #[inline(always)]
-    fn locate(&self, slot: Found, candidate: &Candidate) -> Self::Location {
+    fn locate(&self, slot: ProbedSlot, candidate: &IdCandidate) -> Self::Location {
         let note = self.notes[slot.at].load(Ordering::Acquire);
         if note == 0 {
             crate::machine::cpu::cold_path();
@@ -241,13 +247,13 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
     }
 
     #[inline(always)]
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, location: Self::Location) -> bool {
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &IdCandidate, location: Self::Location) -> bool {
         let Some(location) = location else { return false };
         self.meaning.is_common(cpu, location, &candidate.head, candidate.id_len as usize)
     }
 
     #[inline(always)]
-    fn is_key(&mut self, cpu: impl Cpu, candidate: &Candidate, slot: Found) -> bool {
+    fn is_key(&mut self, cpu: impl Cpu, candidate: &IdCandidate, slot: ProbedSlot) -> bool {
         let (id, len) = self.id(candidate);
         loop {
             match self.notes[slot.at].load(Ordering::Acquire) {
@@ -270,8 +276,8 @@ impl<K: Keys, N: Note> Identity for Noted<'_, K, N> {
     fn insert(
         &mut self,
         cpu: impl Cpu,
-        candidate: &Candidate,
-        slot: Found,
+        candidate: &IdCandidate,
+        slot: ProbedSlot,
         claim: impl FnOnce() -> bool,
     ) -> Insertion {
         let (id, len) = self.id(candidate);

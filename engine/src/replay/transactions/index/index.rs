@@ -1,4 +1,4 @@
-//! [`Index`], the hash table from each transactional id to the address of its newest record.
+//! [`IdIndex`], the hash table from each transactional id to the address of its newest record.
 //!
 //! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two forms keep
 //! a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs neither.
@@ -6,15 +6,15 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::apply::IdEntries;
-use super::candidate::Candidate;
-use super::entry::{Mark, Newest};
-use super::identity::{Digest, InLog, Keys, Noted};
+use super::apply::IdRules;
+use super::candidate::IdCandidate;
+use super::entry::{Mark, NewestRecord};
+use super::identity::{Digest, InLog, LogKeys, Noted};
 use super::list::{IdList, ListIds, ListedIds, WriteNotes};
 use super::side::Side;
 use crate::hash::IdHasher;
-use crate::key_index::arena::{Arena, Extent};
-use crate::key_index::{CONTENT_SHIFT, GrowError, Growable, Table, Upsert};
+use crate::key_index::arena::{Arena, ArenaExtent};
+use crate::key_index::{CONTENT_SHIFT, GrowError, Growable, SlotTable, Upsert};
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::{Lines, WORDS};
 use crate::pieces::Threads;
@@ -34,8 +34,8 @@ pub(crate) enum Form {
 
 /// The index of one partition.
 #[derive(Debug)]
-pub(crate) struct Index {
-    table: Table,
+pub(crate) struct IdIndex {
+    table: SlotTable,
     form: Form,
     /// Whether some entries are older than the form, and so have no note.
     is_late: bool,
@@ -52,10 +52,10 @@ pub(crate) struct ApplyContext<'a, K> {
     pub(crate) long_ids: &'a [u8],
     pub(crate) keys: &'a K,
     pub(crate) side: &'a Side,
-    pub(crate) extent: &'a mut Extent,
+    pub(crate) extent: &'a mut ArenaExtent,
 }
 
-/// Applies candidates through `Table::exclusive` or `Table::shared`. It is a macro because those borrow the index differently.
+/// Applies candidates through `SlotTable::exclusive` or `SlotTable::shared`. It is a macro because those borrow the index differently.
 macro_rules! apply {
     ($index:ident, $access:ident, $candidates:ident, $with:expr) => {{
         let ApplyContext { hasher, long_ids, keys, side, extent } = $with;
@@ -69,8 +69,8 @@ macro_rules! apply {
 
         let applied = match ($index.form, &$index.arena) {
             (Form::InLog, _) => {
-                let entries = IdEntries { side, identity: log, changes };
-                cpu.run(Upsert { shape, words, candidates, entries })
+                let rules = IdRules { side, identity: log, changes };
+                cpu.run(Upsert { shape, words, candidates, rules })
             }
             (Form::Listed, Some(arena)) => {
                 let ids = ListedIds { list: &$index.list, arena };
@@ -78,15 +78,15 @@ macro_rules! apply {
                     return 0;
                 }
                 let identity = InLog { long_ids, keys: &ids, side };
-                cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
+                cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
             (_, Some(arena)) => {
                 let identity = Noted { notes, meaning: arena.writer(extent), log, is_late };
-                cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
+                cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
             (_, None) => {
                 let identity = Noted { notes, meaning: Digest(hasher), log, is_late };
-                cpu.run(Upsert { shape, words, candidates, entries: IdEntries { side, identity, changes } })
+                cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
         };
 
@@ -97,13 +97,13 @@ macro_rules! apply {
     }};
 }
 
-impl Index {
+impl IdIndex {
     /// An empty index for `capacity` ids, which compares them in the log.
     pub(crate) fn new(
         capacity: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
-        let table = Table::with_capacity(capacity, allocate)?;
+        let table = SlotTable::with_capacity(capacity, allocate)?;
         Ok(Self {
             table,
             form: Form::InLog,
@@ -209,14 +209,18 @@ impl Index {
     /// Applies candidates until the table or the arena must grow, and returns how many were applied.
     pub(crate) fn apply_exclusive(
         &mut self,
-        candidates: &[Candidate],
-        with: ApplyContext<'_, impl Keys>,
+        candidates: &[IdCandidate],
+        with: ApplyContext<'_, impl LogKeys>,
     ) -> usize {
         apply!(self, exclusive, candidates, with)
     }
 
     /// [`apply_exclusive`](Self::apply_exclusive) for one of several concurrent threads.
-    pub(crate) fn apply_shared(&self, candidates: &[Candidate], with: ApplyContext<'_, impl Keys>) -> usize {
+    pub(crate) fn apply_shared(
+        &self,
+        candidates: &[IdCandidate],
+        with: ApplyContext<'_, impl LogKeys>,
+    ) -> usize {
         apply!(self, shared, candidates, with)
     }
 
@@ -225,13 +229,15 @@ impl Index {
         &self,
         cpu: CpuKind,
         hash: u64,
-        is_key: &mut dyn FnMut(Newest) -> bool,
-    ) -> Option<Newest> {
-        self.table.find(cpu, hash, |slot| is_key(Newest(slot.content()))).map(|slot| Newest(slot.content()))
+        is_key: &mut dyn FnMut(NewestRecord) -> bool,
+    ) -> Option<NewestRecord> {
+        self.table
+            .find(cpu, hash, |slot| is_key(NewestRecord(slot.content())))
+            .map(|slot| NewestRecord(slot.content()))
     }
 
     /// Calls `visit` with the newest record of every id, in no order.
-    pub(crate) fn for_each(&self, mut visit: impl FnMut(Newest)) {
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(NewestRecord)) {
         self.table.for_each_line(|slots| {
             slots.iter().map(newest).filter(|entry| entry.0 != 0).for_each(&mut visit)
         });
@@ -243,7 +249,7 @@ impl Index {
     }
 
     /// The entries with one of `marks`, in no order.
-    pub(crate) fn with_marks(&self, marks: impl IntoIterator<Item = Mark>) -> Vec<Newest> {
+    pub(crate) fn with_marks(&self, marks: impl IntoIterator<Item = Mark>) -> Vec<NewestRecord> {
         let mut found = Vec::new();
         self.for_each_with_marks(marks, |entries| found.extend_from_slice(entries));
         found
@@ -253,10 +259,10 @@ impl Index {
     pub(crate) fn for_each_with_marks(
         &self,
         marks: impl IntoIterator<Item = Mark>,
-        mut visit: impl FnMut(&[Newest]),
+        mut visit: impl FnMut(&[NewestRecord]),
     ) {
         let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
-        let mut buffer = [Newest(0); 256];
+        let mut buffer = [NewestRecord(0); 256];
         let mut count = 0;
         self.table.for_each_line(|slots| {
             for entry in slots.iter().map(newest) {
@@ -272,7 +278,7 @@ impl Index {
     }
 }
 
-impl Growable for Index {
+impl Growable for IdIndex {
     fn size(&self) -> usize {
         self.lines() + self.arena.as_ref().map_or(0, Arena::reserved)
     }
@@ -280,6 +286,6 @@ impl Growable for Index {
 
 /// The content of a slot.
 #[inline(always)]
-fn newest(word: &AtomicU64) -> Newest {
-    Newest(word.load(Ordering::Acquire) >> CONTENT_SHIFT)
+fn newest(word: &AtomicU64) -> NewestRecord {
+    NewestRecord(word.load(Ordering::Acquire) >> CONTENT_SHIFT)
 }

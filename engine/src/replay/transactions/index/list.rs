@@ -14,11 +14,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::candidate::Candidate;
-use super::entry::Newest;
-use super::identity::Keys;
+use super::candidate::IdCandidate;
+use super::entry::NewestRecord;
+use super::identity::LogKeys;
 use crate::key_index::arena::{self, Arena, LEN_BITS};
-use crate::key_index::{Probe, Table, Words};
+use crate::key_index::{ProbeResult, SlotTable, Words};
 use crate::machine::cpu::{BLOCK, Cpu, Work, cold_path, loops};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::prefetch_at;
@@ -26,7 +26,7 @@ use crate::machine::sync::RwLock;
 
 /// The words of an entry before its id.
 const HEADER_WORDS: usize = 2;
-/// The most entries of a [`Run`].
+/// The most entries of a [`ListedRun`].
 const RUN_ENTRIES: usize = 16;
 /// The prefetch distance in the arena.
 const AHEAD_WORDS: usize = 2 * RUN_ENTRIES * WORDS;
@@ -37,7 +37,7 @@ const NOTES_PER_SEARCH: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct IdList {
     /// The runs of each call of [`add`](Self::add), by their last address. They do not overlap.
-    parts: RwLock<BTreeMap<u64, Vec<Run>>>,
+    parts: RwLock<BTreeMap<u64, Vec<ListedRun>>>,
     runs: AtomicUsize,
     /// The work that notes would have saved, as the number of notes that could be written in that time.
     cost: AtomicUsize,
@@ -45,7 +45,7 @@ pub(super) struct IdList {
 
 /// Consecutive entries, which are searched one by one.
 #[derive(Debug)]
-struct Run {
+struct ListedRun {
     first_address: u64,
     /// The index of the first word.
     at: usize,
@@ -53,7 +53,7 @@ struct Run {
 }
 
 /// An entry of the list, as read from the arena.
-struct Entry {
+struct ListedId {
     address: u64,
     hash: u64,
     /// The index of the id's first word.
@@ -61,13 +61,13 @@ struct Entry {
     id_len: usize,
 }
 
-impl Run {
+impl ListedRun {
     #[inline(always)]
-    fn entries(&self, words: &[AtomicU64]) -> impl Iterator<Item = Entry> {
+    fn entries(&self, words: &[AtomicU64]) -> impl Iterator<Item = ListedId> {
         let mut at = self.at;
         (0..self.len).map(move |_| {
             let first = words[at].load(Ordering::Relaxed);
-            let entry = Entry {
+            let entry = ListedId {
                 address: first >> LEN_BITS,
                 hash: words[at + 1].load(Ordering::Relaxed),
                 id_at: at + HEADER_WORDS,
@@ -87,7 +87,7 @@ fn entry_words(id_len: usize) -> usize {
 impl IdList {
     /// Copies candidates that are in log order, before they are applied. `None` if the arena must grow.
     #[inline(always)]
-    fn add(&self, cpu: impl Cpu, arena: &Arena, candidates: &[Candidate], long_ids: &[u8]) -> Option<()> {
+    fn add(&self, cpu: impl Cpu, arena: &Arena, candidates: &[IdCandidate], long_ids: &[u8]) -> Option<()> {
         debug_assert!(candidates.is_sorted_by_key(|candidate| candidate.newest));
         let Some(last) = candidates.last() else { return Some(()) };
         // After the table has grown, the remaining candidates of a call are applied again. They are listed already.
@@ -100,7 +100,7 @@ impl IdList {
         let words = arena.words();
         let mut runs = Vec::with_capacity(candidates.len().div_ceil(RUN_ENTRIES));
         for run in candidates.chunks(RUN_ENTRIES) {
-            runs.push(Run { first_address: run[0].newest.address(), at, len: run.len() });
+            runs.push(ListedRun { first_address: run[0].newest.address(), at, len: run.len() });
             for candidate in run {
                 let id_len = candidate.id_len as usize;
                 let [first, hash, head @ ..]: &[_; HEADER_WORDS + WORDS] =
@@ -124,7 +124,7 @@ impl IdList {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.runs.load(Ordering::Relaxed) * size_of::<Run>()
+        self.runs.load(Ordering::Relaxed) * size_of::<ListedRun>()
     }
 
     /// Adds to [`cost`](Self::cost), and returns the new total.
@@ -140,7 +140,7 @@ pub(super) struct ListedIds<'a> {
     pub(super) arena: &'a Arena,
 }
 
-impl Keys for ListedIds<'_> {
+impl LogKeys for ListedIds<'_> {
     /// The list has no log bytes, so every comparison goes to `is`.
     #[inline(always)]
     fn from(&self, _: u64) -> &[u8] {
@@ -166,7 +166,7 @@ impl Keys for ListedIds<'_> {
 /// [`IdList::add`], in the form that is compiled for each CPU path.
 pub(super) struct ListIds<'a> {
     pub(super) ids: ListedIds<'a>,
-    pub(super) candidates: &'a [Candidate],
+    pub(super) candidates: &'a [IdCandidate],
     pub(super) long_ids: &'a [u8],
 }
 
@@ -183,7 +183,7 @@ impl Work for ListIds<'_> {
 /// Gives each slot of a table the note of the listed id at its address.
 pub(super) struct WriteNotes<'a> {
     pub(super) ids: ListedIds<'a>,
-    pub(super) table: &'a mut Table,
+    pub(super) table: &'a mut SlotTable,
 }
 
 impl Work for WriteNotes<'_> {
@@ -205,9 +205,9 @@ impl Work for WriteNotes<'_> {
             for entry in run.entries(words) {
                 // A superseded entry has no slot.
                 let probe = shape.probe(cpu, &mut slots, entry.hash, |slot| {
-                    Newest(slot.content()).address() == entry.address
+                    NewestRecord(slot.content()).address() == entry.address
                 });
-                if let Probe::Found(slot) = probe {
+                if let ProbeResult::Found(slot) = probe {
                     notes[slot.at].store(arena::note(entry.id_at, entry.id_len), Ordering::Relaxed);
                 }
             }

@@ -31,8 +31,8 @@ mod side;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use candidate::{Candidate, CandidateList};
-pub(crate) use entry::{Mark, Newest, sort_by_address};
-pub(crate) use identity::{BatchHead, Keys};
-pub(crate) use index::{ApplyContext, Form, Index};
+pub(crate) use candidate::{CandidateList, IdCandidate};
+pub(crate) use entry::{Mark, NewestRecord, sort_by_address};
+pub(crate) use identity::{BatchHead, LogKeys};
+pub(crate) use index::{ApplyContext, Form, IdIndex};
 pub(crate) use side::{Side, SideRecord};

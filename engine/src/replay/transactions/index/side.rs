@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::entry::{Mark, Newest};
+use super::entry::{Mark, NewestRecord};
 use crate::machine::sync::RwLock;
 
 /// The last record of one id in a batch.
@@ -36,10 +36,10 @@ impl SideBatch {
 
 /// The side entries of a partition.
 #[derive(Debug, Default)]
-pub(crate) struct Side(RwLock<Batches>);
+pub(crate) struct Side(RwLock<SideBatches>);
 
 #[derive(Debug, Default)]
-struct Batches {
+struct SideBatches {
     /// A batch is removed when all its records are superseded.
     by_address: BTreeMap<u64, SideBatch>,
     /// Memory use of `by_address`.
@@ -70,7 +70,7 @@ impl Side {
     }
 
     /// The address of an entry's batch, after the load.
-    pub(crate) fn batch(&self, newest: Newest) -> Option<u64> {
+    pub(crate) fn batch(&self, newest: NewestRecord) -> Option<u64> {
         match newest.mark() {
             Mark::Side => self.get(newest.address()).map(|(batch, _)| batch),
             Mark::BatchedTombstone => {
@@ -82,7 +82,7 @@ impl Side {
     }
 
     /// The state of an entry, or a tombstone mark.
-    pub(crate) fn mark(&self, newest: Newest) -> Mark {
+    pub(crate) fn mark(&self, newest: NewestRecord) -> Mark {
         match newest.mark() {
             Mark::Side => self.get(newest.address()).map_or(Mark::Tombstone, |(_, record)| record.mark),
             mark => mark,
@@ -99,7 +99,7 @@ impl Side {
 
     /// Frees the side entry of the older of two records of one id, if it has one. Repeating the call is harmless.
     #[inline(always)]
-    pub(super) fn supersede(&self, one: Newest, other: Newest) {
+    pub(super) fn supersede(&self, one: NewestRecord, other: NewestRecord) {
         let older = one.min(other);
         if older.is_side() && one != other {
             self.release(older.address());
@@ -108,7 +108,7 @@ impl Side {
 
     #[cold]
     fn release(&self, address: u64) {
-        let Batches { by_address, bytes, .. } = &mut *self.0.write();
+        let SideBatches { by_address, bytes, .. } = &mut *self.0.write();
         let Some((&batch, entry)) = by_address.range_mut(..=address).next_back() else { return };
         let Some(id) = entry.ids.get_mut((address - batch) as usize).and_then(Option::take) else { return };
 
@@ -122,7 +122,7 @@ impl Side {
 
     /// Frees the copies of the ids after the load, and sorts the tombstone batches.
     pub(crate) fn drop_keys(&mut self) {
-        let Batches { by_address, bytes, tombstones } = self.0.get_mut();
+        let SideBatches { by_address, bytes, tombstones } = self.0.get_mut();
         tombstones.sort_unstable();
         by_address.values_mut().for_each(|entry| entry.ids = Vec::new());
         *bytes = by_address.values().map(SideBatch::bytes).sum();

@@ -7,18 +7,18 @@ use std::{io, thread};
 use super::entry::ADDRESS_BITS;
 use super::*;
 use crate::hash::IdHasher;
-use crate::key_index::{Arena, Extent, Found, GrowError, Probe, Table};
+use crate::key_index::{Arena, ArenaExtent, GrowError, ProbeResult, ProbedSlot, SlotTable};
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::machine::lines::Lines;
 use crate::pieces::Threads;
 use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 
 /// A log of ids, in which an address is a record number.
-struct Log {
+struct IdLog {
     ids: Vec<Vec<u8>>,
 }
 
-impl Keys for &Log {
+impl LogKeys for &IdLog {
     fn from(&self, _: u64) -> &[u8] {
         &[]
     }
@@ -42,7 +42,7 @@ impl Numbers {
     }
 }
 
-fn log(records: usize, ids: usize, seed: u64) -> Log {
+fn log(records: usize, ids: usize, seed: u64) -> IdLog {
     let mut numbers = Numbers(seed);
     let id = |number: usize| match number % 7 {
         0 => format!("{number}").into_bytes(),
@@ -50,21 +50,21 @@ fn log(records: usize, ids: usize, seed: u64) -> Log {
         2 => vec![0; number % 90],
         _ => format!("id-{number}").into_bytes(),
     };
-    Log { ids: (0..records).map(|_| id(numbers.below(ids))).collect() }
+    IdLog { ids: (0..records).map(|_| id(numbers.below(ids))).collect() }
 }
 
 /// Every record as a candidate, and the long ids.
-fn candidates(log: &Log, hasher: &IdHasher) -> (Vec<Candidate>, Vec<u8>) {
+fn candidates(log: &IdLog, hasher: &IdHasher) -> (Vec<IdCandidate>, Vec<u8>) {
     let mut list = CandidateList::default();
     for (address, id) in log.ids.iter().enumerate() {
         let state = if address % 3 == 0 { Ongoing } else { CompleteCommit };
-        list.push(id, id.len(), hasher.hash(id), Newest::new(address as u64, Mark::State(state)))
+        list.push(id, id.len(), hasher.hash(id), NewestRecord::new(address as u64, Mark::State(state)))
             .expect("space");
     }
     (list.candidates().to_vec(), list.long_ids)
 }
 
-fn start_notes(index: &mut Index, form: Form) {
+fn start_notes(index: &mut IdIndex, form: Form) {
     if form == Form::Listed {
         index.start_list(Arena::default());
     } else if form != Form::InLog {
@@ -72,25 +72,25 @@ fn start_notes(index: &mut Index, form: Form) {
     }
 }
 
-fn index(form: Form, capacity: usize) -> Index {
-    let mut index = Index::new(capacity, lines).expect("memory");
+fn index(form: Form, capacity: usize) -> IdIndex {
+    let mut index = IdIndex::new(capacity, lines).expect("memory");
     start_notes(&mut index, form);
     index
 }
 
-fn newest(log: &Log) -> HashMap<&[u8], u64> {
+fn newest(log: &IdLog) -> HashMap<&[u8], u64> {
     log.ids.iter().enumerate().map(|(address, id)| (&id[..], address as u64)).collect()
 }
 
 const FORMS: [Form; 4] = [Form::InLog, Form::Listed, Form::Arena, Form::ByHash];
 
-fn get(index: &Index, hasher: &IdHasher, id: &[u8], keys: &impl Keys) -> Option<Newest> {
+fn get(index: &IdIndex, hasher: &IdHasher, id: &[u8], keys: &impl LogKeys) -> Option<NewestRecord> {
     index.find(hasher.cpu(), hasher.hash(id), &mut |entry| keys.is(entry.address(), id))
 }
 
 /// Finishes an index, and checks that it has exactly the newest record of each id in the log.
 #[track_caller]
-fn assert_is(mut index: Index, log: &Log, hasher: &IdHasher) {
+fn assert_is(mut index: IdIndex, log: &IdLog, hasher: &IdHasher) {
     let expected = newest(log);
     let index = &mut index;
     index.end_notes();
@@ -127,15 +127,15 @@ fn assert_is(mut index: Index, log: &Log, hasher: &IdHasher) {
 
 /// Applies candidates on one thread, and grows the index as needed. A large table grows on two threads.
 fn apply_all(
-    index: &mut Index,
-    candidates: &[Candidate],
+    index: &mut IdIndex,
+    candidates: &[IdCandidate],
     long_ids: &[u8],
-    log: &Log,
+    log: &IdLog,
     hasher: &IdHasher,
     expected: usize,
 ) {
     let side = Side::default();
-    let mut extent = Extent::default();
+    let mut extent = ArenaExtent::default();
     let mut left = candidates;
     while !left.is_empty() {
         let with = ApplyContext { hasher, long_ids, keys: &log, side: &side, extent: &mut extent };
@@ -167,7 +167,7 @@ fn notes_that_begin_during_a_load_find_the_earlier_ids() {
         apply_all(&mut index, late, &long_ids, &log, &hasher, 0);
         // Every id has a note after one more round, so the log is no longer needed.
         apply_all(&mut index, &candidates, &long_ids, &log, &hasher, 0);
-        apply_all(&mut index, &candidates, &long_ids, &Log { ids: Vec::new() }, &hasher, 0);
+        apply_all(&mut index, &candidates, &long_ids, &IdLog { ids: Vec::new() }, &hasher, 0);
         assert_is(index, &log, &hasher);
     }
 }
@@ -202,7 +202,7 @@ fn every_form_keeps_the_newest_record_of_each_id_in_any_order() {
 #[test]
 fn a_list_that_gets_notes_at_any_point_needs_no_log() {
     let (records, ids) = if cfg!(miri) { (40, 19) } else { (4_000, 2_000) };
-    let no_log = Log { ids: Vec::new() };
+    let no_log = IdLog { ids: Vec::new() };
     for (cpu, listed_parts) in
         CpuKind::all().into_iter().flat_map(|cpu| [0, 1, 3, 4].map(|parts| (cpu, parts)))
     {
@@ -224,7 +224,7 @@ fn a_list_that_gets_notes_at_any_point_needs_no_log() {
 #[test]
 fn a_list_asks_for_notes_after_updates_but_not_after_distinct_ids() {
     let hasher = IdHasher::new(false, CpuKind::detect());
-    let log = Log { ids: (0..220).map(|number| format!("id-{}", number % 200).into_bytes()).collect() };
+    let log = IdLog { ids: (0..220).map(|number| format!("id-{}", number % 200).into_bytes()).collect() };
     let (candidates, long_ids) = candidates(&log, &hasher);
     let mut index = index(Form::Listed, 1000);
     apply_all(&mut index, &candidates[..200], &long_ids, &log, &hasher, 0);
@@ -248,12 +248,12 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
             (0..7).for_each(|_| index.grow_arena().expect("memory"));
             let side = Side::default();
             let next = AtomicUsize::new(0);
-            let chunks: Vec<&[Candidate]> = candidates.chunks(10).collect();
+            let chunks: Vec<&[IdCandidate]> = candidates.chunks(10).collect();
 
             thread::scope(|scope| {
                 for _ in 0..4 {
                     scope.spawn(|| {
-                        let mut extent = Extent::default();
+                        let mut extent = ArenaExtent::default();
                         while let Some(chunk) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
                             let hasher = &hasher;
                             let long_ids = &extra[..];
@@ -283,13 +283,13 @@ fn side_entries_are_distinguished_and_freed() {
     assert_eq!(side.get(101), Some((100, record(4))));
     let bytes = side.bytes();
     let holds = |side: &Side, batch| side.get(batch).is_some();
-    side.supersede(Newest::new(100, Mark::Side), Newest::new(200, Mark::Side));
-    side.supersede(Newest::new(200, Mark::Side), Newest::new(100, Mark::Side));
+    side.supersede(NewestRecord::new(100, Mark::Side), NewestRecord::new(200, Mark::Side));
+    side.supersede(NewestRecord::new(200, Mark::Side), NewestRecord::new(100, Mark::Side));
     assert!(side.is(101, b"b"), "one of two is left");
-    side.supersede(Newest::new(300, Mark::Tombstone), Newest::new(101, Mark::Side));
+    side.supersede(NewestRecord::new(300, Mark::Tombstone), NewestRecord::new(101, Mark::Side));
     assert!(!holds(&side, 100) && holds(&side, 200) && side.bytes() < bytes);
     // A record does not supersede itself.
-    side.supersede(Newest::new(200, Mark::Side), Newest::new(200, Mark::Side));
+    side.supersede(NewestRecord::new(200, Mark::Side), NewestRecord::new(200, Mark::Side));
     assert!(holds(&side, 200));
 }
 
@@ -303,12 +303,12 @@ fn newest_keeps_address_and_mark_and_sorts_by_address() {
     let largest = (1 << ADDRESS_BITS) - 1;
     for mark in marks {
         for address in [0, 1, largest] {
-            let newest = Newest::new(address, mark);
+            let newest = NewestRecord::new(address, mark);
             assert_eq!((newest.address(), newest.mark()), (address, mark));
             assert!(newest.0 > 0 && newest.0 < 1 << crate::key_index::CONTENT_BITS);
             assert_eq!(newest.is_side(), mark == Mark::Side);
         }
-        assert!(Newest::new(1, Mark::State(TransactionState::Empty)) > Newest::new(0, mark));
+        assert!(NewestRecord::new(1, Mark::State(TransactionState::Empty)) > NewestRecord::new(0, mark));
     }
 }
 
@@ -316,17 +316,17 @@ fn newest_keeps_address_and_mark_and_sorts_by_address() {
 #[test]
 fn a_table_grows_until_its_bits_run_out() {
     fn grow(doublings: u32) -> Result<(), GrowError> {
-        let mut table = Table::with_capacity(1, lines).expect("memory");
+        let mut table = SlotTable::with_capacity(1, lines).expect("memory");
         let mut numbers = Numbers(7);
         let mut number = || (numbers.below(1 << 30) as u64) << 34 | (numbers.below(1 << 30) as u64) << 4;
         let hashes: Vec<u64> = (0..40).map(|_| number()).collect();
         for (content, hash) in hashes.iter().enumerate() {
             let shape = table.shape();
-            let is_key = |found: Found| found.content() == content as u64 + 1;
+            let is_key = |found: ProbedSlot| found.content() == content as u64 + 1;
             let Ok(CpuKind::Portable(cpu)) = CpuKind::select(CpuPath::Portable) else {
                 panic!("no portable path")
             };
-            let Probe::Vacant(slot) = shape.probe(cpu, &mut table.exclusive().0, *hash, is_key) else {
+            let ProbeResult::Vacant(slot) = shape.probe(cpu, &mut table.exclusive().0, *hash, is_key) else {
                 panic!("no slot")
             };
             assert!(shape.insert(&mut table.exclusive().0, slot, content as u64 + 1));
@@ -351,7 +351,7 @@ fn a_table_grows_until_its_bits_run_out() {
         assert!(matches!(grow(16), Err(GrowError::Exhausted(15))));
     }
 
-    let mut table = Table::with_capacity(1, lines).expect("memory");
+    let mut table = SlotTable::with_capacity(1, lines).expect("memory");
     let refuses = |_| Err(io::ErrorKind::OutOfMemory.into());
     assert!(matches!(table.grow(0, Threads::One, refuses), Err(GrowError::Memory { .. })));
     assert_eq!(table.len(), 0, "as it was");
@@ -364,7 +364,7 @@ fn different_ids_with_equal_hashes_stay_distinct_in_every_form() {
         .flat_map(|len| [vec![0; len], [vec![0; len], vec![1]].concat()]);
     let mut ids: Vec<_> = ids.collect();
     ids.extend_from_within(..);
-    let log = Log { ids };
+    let log = IdLog { ids };
     for (form, cpu) in
         FORMS.into_iter().flat_map(|form| CpuKind::all().into_iter().map(move |cpu| (form, cpu)))
     {

@@ -12,7 +12,7 @@ use super::replayed_partition::ReplayedPartition;
 use crate::compaction::{Cleaner, CleaningReport};
 use crate::error::Error;
 use crate::log::{Addresses, Log, LogListing, SegmentInfo};
-use crate::replay::transactions::query::LogRecords;
+use crate::replay::transactions::query::RecordReader;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
@@ -85,10 +85,10 @@ impl ReplayedPartition {
 }
 
 /// Pins the loaded segments. Returns the offset below which every segment was loaded completely.
-fn pin_loaded(records: &LogRecords, log: &Log) -> Result<Offset, Error> {
+fn pin_loaded(records: &RecordReader, log: &Log) -> Result<Offset, Error> {
     let view = log.view();
     let segments = view.pinned_segments();
-    let loaded = &records.snapshot.segments;
+    let loaded = &records.listing.segments;
     records.pin_if(segments, &|number, segment| {
         let len = loaded[number].len;
         let has_grown = number + 1 == loaded.len() && segment.size() > len;
@@ -119,8 +119,8 @@ fn reload(map: &PartitionMap, log: &Log, end: Offset) -> Result<(), Error> {
 }
 
 /// The segments that now hold the loaded records; `None` if no segment was replaced.
-fn after_compaction(old: &LogRecords, log: &Log, end: Offset) -> Result<Option<LogRecords>, Error> {
-    let last_loaded = old.snapshot.segments.last().map(|last| last.base_offset);
+fn after_compaction(old: &RecordReader, log: &Log, end: Offset) -> Result<Option<RecordReader>, Error> {
+    let last_loaded = old.listing.segments.last().map(|last| last.base_offset);
     let mut pinned = log.view().pinned_segments().to_vec();
     pinned.retain(|segment| segment.base_offset() < end || Some(segment.base_offset()) == last_loaded);
     if pinned.iter().map(Arc::as_ptr).eq(old.pinned().iter().map(Arc::as_ptr)) {
@@ -128,7 +128,7 @@ fn after_compaction(old: &LogRecords, log: &Log, end: Offset) -> Result<Option<L
     }
 
     // Only the last loaded segment can have grown, and the map does not cover what was appended.
-    let loaded_len = |segment: &Arc<Segment>| match old.pinned().last().zip(old.snapshot.segments.last()) {
+    let loaded_len = |segment: &Arc<Segment>| match old.pinned().last().zip(old.listing.segments.last()) {
         Some((last, info)) if Arc::ptr_eq(last, segment) => info.len,
         _ => segment.size(),
     };
@@ -138,11 +138,11 @@ fn after_compaction(old: &LogRecords, log: &Log, end: Offset) -> Result<Option<L
         len: loaded_len(segment),
         has_index: true,
     });
-    let snapshot = LogListing { segments: segments.collect(), ..LogListing::clone(&old.snapshot) };
-    Ok(Some(LogRecords {
+    let listing = LogListing { segments: segments.collect(), ..LogListing::clone(&old.listing) };
+    Ok(Some(RecordReader {
         storage: Arc::clone(&old.storage),
-        addresses: Addresses::of(&snapshot)?,
-        snapshot: Arc::new(snapshot),
+        addresses: Addresses::of(&listing)?,
+        listing: Arc::new(listing),
         limits: old.limits.clone(),
         pinned: OnceLock::from(pinned),
     }))

@@ -7,15 +7,15 @@ use super::replayed_partition::{Decoded, ReplayedPartition};
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::log::LogListing;
-use crate::replay::job::{Job, Origin};
-use crate::replay::log_kind::{LogKind, Summary};
-use crate::replay::settings::Settings;
+use crate::replay::job::{LogOrigin, PartitionJob};
+use crate::replay::log_kind::{LogKind, OutcomeSummary};
+use crate::replay::settings::LoadSettings;
 use crate::replay::transactions::fill::IndexBuilder;
 use crate::replay::transactions::fill::builder::BuiltIndex;
-use crate::replay::transactions::query::{Layer, LogRecords};
+use crate::replay::transactions::query::{IdLayer, RecordReader};
 use crate::replay::transactions::resume::{self, Resumed, Stack};
 use crate::scan::stats::PartitionStats;
-use crate::scan::{Cancel, Context, Finished, Mappings};
+use crate::scan::{Cancel, Finished, LoadContext, Mappings};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 /// The [`LogKind`] of `__transaction_state`, with its options.
@@ -34,22 +34,22 @@ impl LogKind for TransactionLog {
 
     const TOPIC: &str = TRANSACTION_STATE_TOPIC;
 
-    fn resume(settings: &Settings, job: &mut Job<'_, Resumed>, cancel: &Cancel) {
+    fn resume(settings: &LoadSettings, job: &mut PartitionJob<'_, Resumed>, cancel: &Cancel) {
         resume::resume(settings, job, cancel);
     }
 
     fn map(
         &self,
         finished: Finished<BuiltIndex>,
-        job: &Job<'_, Resumed>,
+        job: &PartitionJob<'_, Resumed>,
         log: &Arc<LogListing>,
-        context: &Context<'_>,
+        context: &LoadContext<'_>,
     ) -> Result<(PartitionMap, PartitionStats), Error> {
         let mut stats = finished.stats.clone();
-        let records = log_records(job, log, context.rules.limits.clone());
-        let layer = Layer::new(finished, job.covered.base.end.clone(), Arc::clone(context.hasher), records);
+        let records = log_records(job, log, context.config.limits.clone());
+        let layer = IdLayer::new(finished, job.covered.base.end.clone(), Arc::clone(context.hasher), records);
         // A coordinator loads its open log, and will ask for the unfinished transactions as soon as it is elected.
-        if matches!(job.origin, Origin::Open(_)) {
+        if matches!(job.origin, LogOrigin::Open(_)) {
             layer.remember_unfinished();
         }
         let map = PartitionMap::new(Stack::new(job.covered.base.clone(), layer, context.budget.limit()));
@@ -64,7 +64,7 @@ impl LogKind for TransactionLog {
 
     fn outcome(
         &self,
-        job: &Job<'_, Resumed>,
+        job: &PartitionJob<'_, Resumed>,
         result: Result<(PartitionMap, PartitionStats), Error>,
     ) -> Self::Outcome {
         Arc::new(ReplayedPartition {
@@ -78,21 +78,21 @@ impl LogKind for TransactionLog {
         })
     }
 
-    fn summary(outcome: &Self::Outcome) -> Summary<'_> {
+    fn summary(outcome: &Self::Outcome) -> OutcomeSummary<'_> {
         let result = outcome.result.as_ref().map(|(_, stats)| (stats.by_state.total(), stats));
-        Summary { partition: &outcome.topic_partition, result }
+        OutcomeSummary { partition: &outcome.topic_partition, result }
     }
 }
 
 /// The reader of the loaded records.
-fn log_records(job: &Job<'_, Resumed>, snapshot: &Arc<LogListing>, limits: Limits) -> LogRecords {
+fn log_records(job: &PartitionJob<'_, Resumed>, listing: &Arc<LogListing>, limits: Limits) -> RecordReader {
     let (storage, pinned) = match job.origin {
-        Origin::Directory { .. } => (Arc::clone(&job.storage), OnceLock::new()),
-        Origin::Open(log) => (job.origin.storage(), OnceLock::from(log.files.segments.clone())),
+        LogOrigin::Directory { .. } => (Arc::clone(&job.storage), OnceLock::new()),
+        LogOrigin::Open(log) => (job.origin.storage(), OnceLock::from(log.files.segments.clone())),
     };
-    let snapshot = Arc::clone(snapshot);
+    let listing = Arc::clone(listing);
     let addresses = job.addresses.clone();
-    LogRecords { storage, snapshot, addresses, limits, pinned }
+    RecordReader { storage, listing, addresses, limits, pinned }
 }
 
 /// Computes [`ReplayedPartition::live_bytes`] now. `mapped` is the log as it was loaded.

@@ -13,11 +13,11 @@ use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::{ArcSwap, Mutex};
 use crate::replay::transactions::query::{
-    Cursor, EntryRef, LogAccess, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
-    map_on_callers_pool,
+    EntryRef, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry, callers_threads,
+    canonical, map_on_callers_pool,
 };
-use crate::replay::transactions::resume::checkpoint::{Location, is_final};
-use crate::replay::transactions::resume::{Stack, Unfinished};
+use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
+use crate::replay::transactions::resume::{Stack, UnfinishedEntries};
 use crate::scan::stats::StateCounts;
 use crate::transaction_log::TransactionState;
 
@@ -164,7 +164,7 @@ impl PartitionMap {
         keep: &(dyn Fn(EntryRef<'_>) -> bool + Sync),
     ) -> Result<SortedEntries, Error> {
         let stack = self.stack();
-        let directory = &stack.top.records.snapshot.directory;
+        let directory = &stack.top.records.listing.directory;
         let failed = |source| Error::io("sort the ids of", directory)(source);
 
         if let Some(entries) = self.unfinished(&|state| states.contains(&state)) {
@@ -181,7 +181,7 @@ impl PartitionMap {
         let parts = map_on_callers_pool(parts, threads, |wanted| {
             let mut part = SortedEntries::default();
             let mut copied = Ok(());
-            layer.records.read(layer.cpu(), &mut Cursor::default(), wanted, &mut |entry| {
+            layer.records.read(layer.cpu(), &mut ReadCursor::default(), wanted, &mut |entry| {
                 if keep(entry) {
                     copied = part.push(entry);
                 }
@@ -204,23 +204,23 @@ impl PartitionMap {
     }
 
     /// The entries in the states that `keep` accepts, in log order.
-    pub(crate) fn entries(&self, keep: impl Fn(TransactionState) -> bool) -> Entries {
+    pub(crate) fn entries(&self, keep: impl Fn(TransactionState) -> bool) -> OwnedEntries {
         self.entries_dyn(&keep)
     }
 
-    fn entries_dyn(&self, keep: &dyn Fn(TransactionState) -> bool) -> Entries {
+    fn entries_dyn(&self, keep: &dyn Fn(TransactionState) -> bool) -> OwnedEntries {
         if let Some(entries) = self.unfinished(keep) {
             return Box::new(entries.map(Ok));
         }
         match self.stack().whole() {
-            Ok(layer) => Box::new(Reader {
+            Ok(layer) => Box::new(EntryIterator {
                 records: Arc::clone(&layer.records),
                 cpu: layer.cpu(),
                 wanted: layer.locate(keep),
                 next: 0,
                 ready: VecDeque::new(),
                 error: None,
-                cursor: Cursor::default(),
+                cursor: ReadCursor::default(),
             }),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
@@ -228,31 +228,31 @@ impl PartitionMap {
 
     /// The entries in the accepted states, from a map with several layers. Returns `None` if the query needs a layer for the
     /// whole log instead, as it does for any final state.
-    fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<Unfinished> {
+    fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<UnfinishedEntries> {
         let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
         if states.iter().copied().any(is_final) { None } else { self.stack().unfinished(&states) }
     }
 }
 
 /// Owned entries in log order.
-pub(crate) type Entries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
+pub(crate) type OwnedEntries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
 
 /// The bytes of log whose entries an iterator reads at once.
 const RUN_BYTES: u64 = 128 << 10;
 
 /// An iterator that reads the wanted entries from the log, [`RUN_BYTES`] at a time.
-struct Reader {
-    records: Arc<LogRecords>,
+struct EntryIterator {
+    records: Arc<RecordReader>,
     cpu: CpuKind,
-    wanted: Vec<Location>,
+    wanted: Vec<IdLocation>,
     next: usize,
     ready: VecDeque<TransactionEntry>,
     /// The error that follows the ready entries.
     error: Option<Error>,
-    cursor: Cursor,
+    cursor: ReadCursor,
 }
 
-impl Iterator for Reader {
+impl Iterator for EntryIterator {
     type Item = Result<TransactionEntry, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -4,7 +4,7 @@
 //! Each partition costs a scan of its table and reads of its log, which wait for the disk after a load by direct I/O. On one
 //! thread, that part of a failover would not shrink with more cores.
 
-use super::partition_map::{Entries, PartitionMap};
+use super::partition_map::{OwnedEntries, PartitionMap};
 use crate::error::Error;
 use crate::pool::map_on_threads;
 use crate::replay::transactions::query::TransactionEntry;
@@ -22,7 +22,7 @@ const ENTRY_BYTES: usize = 512;
 pub(super) fn read(
     partitions: Vec<&(PartitionMap, PartitionStats)>,
     threads: usize,
-) -> impl Iterator<Item = Entries> {
+) -> impl Iterator<Item = OwnedEntries> {
     // The counts are 0 if a load from checkpoints has deferred them. Such a load has no large table to scan.
     let count = |stats: &PartitionStats| stats.by_state.pending_completion() as usize;
     let total: usize = partitions.iter().map(|(_, stats)| count(stats)).sum();
@@ -39,7 +39,7 @@ pub(super) fn read(
 
     // The partitions that were not read ahead are read when the caller gets to them.
     let mut ahead = ahead.into_iter();
-    partitions.into_iter().map(move |(map, _)| -> Entries {
+    partitions.into_iter().map(move |(map, _)| -> OwnedEntries {
         match ahead.next().flatten() {
             Some(entries) => Box::new(entries.into_iter()),
             None => map.entries(TransactionState::is_pending_completion),

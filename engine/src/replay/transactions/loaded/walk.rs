@@ -11,12 +11,12 @@ use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
-use crate::replay::transactions::batches::fast_path::Scratch;
+use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
-use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, View, bytes};
+use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, RunView, bytes};
 use crate::replay::transactions::batches::recent::hash_text;
-use crate::replay::transactions::query::{EntryRef, Layer, LiveRecords, REPLACED, canonical};
-use crate::scan::{Cancel, IoUsed, ReadBuffer, Window};
+use crate::replay::transactions::query::{EntryRef, IdLayer, LiveRecords, REPLACED, canonical};
+use crate::scan::{Cancel, IoUsed, ReadBuffer, ScanWindow};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::value::status_code;
 use crate::transaction_log::{Key, TransactionState};
@@ -28,7 +28,7 @@ const WINDOW_BYTES: usize = 112 << 10;
 /// them, which the CPU overlaps better than one long loop.
 const RECORDS_PER_VISIT: usize = 48;
 
-type Visitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
+type WalkVisitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
 
 /// A record that is not in a control batch.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +79,7 @@ impl<'a> LogWalk<'a> {
     /// Whether a later listing shows the same log, except for appends.
     pub fn is_start_of(&self, later: &LogListing) -> bool {
         let stack = self.map.stack();
-        let loaded = &stack.newest().records.snapshot;
+        let loaded = &stack.newest().records.listing;
         let is_unchanged = |number: usize| {
             let segment = &loaded.segments[number];
             let may_grow = number + 1 == loaded.segments.len();
@@ -105,10 +105,10 @@ impl<'a> LogWalk<'a> {
     ///
     /// # Errors
     /// As for `for_each`.
-    pub fn for_each_hashed(&self, visit: Visitor<'_>) -> Result<(), Error> {
+    pub fn for_each_hashed(&self, visit: WalkVisitor<'_>) -> Result<(), Error> {
         let stack = self.map.stack();
         let layer = stack.whole()?;
-        let log = &layer.records.snapshot;
+        let log = &layer.records.listing;
         let mut walker = Walker {
             layer,
             live: layer.live_records(),
@@ -121,7 +121,7 @@ impl<'a> LogWalk<'a> {
 
         let access =
             if walker.is_mapped { Access::Mapped } else { Access::Positioned { buffer_bytes: HEADER_LEN } };
-        let mut scratch = Scratch::boxed();
+        let mut scratch = RunScratch::boxed();
         let mut buffer = ReadBuffer::default();
 
         let files = layer.records.files();
@@ -144,7 +144,7 @@ impl<'a> LogWalk<'a> {
 
 /// The state of a walk.
 struct Walker<'a> {
-    layer: &'a Layer,
+    layer: &'a IdLayer,
     live: LiveRecords<'a>,
     /// The live records so far.
     entries: usize,
@@ -161,9 +161,9 @@ impl Walker<'_> {
         &mut self,
         mut reader: SegmentReader,
         buffer: &mut ReadBuffer,
-        scratch: &mut Scratch,
+        scratch: &mut RunScratch,
         cancel: &Cancel,
-        visit: Visitor<'_>,
+        visit: WalkVisitor<'_>,
     ) -> Result<(), Error> {
         let mapping = reader.mapped();
         while reader.position() < reader.len() {
@@ -174,7 +174,7 @@ impl Walker<'_> {
             let position = reader.position();
             let end = reader.len().min(position + WINDOW_BYTES as u64);
             let window = match &mapping {
-                Some(mapping) => Window { bytes: mapping, len: mapping.len().min(end as usize), at: 0 },
+                Some(mapping) => ScanWindow { bytes: mapping, len: mapping.len().min(end as usize), at: 0 },
                 None => {
                     // The kernel copies faster from the start of a cache line.
                     let start = position.saturating_sub(LEAD as u64) & !(BLOCK as u64 - 1);
@@ -205,10 +205,10 @@ impl Walker<'_> {
     /// Visits the batches that are completely in the window, from position `from` on. Returns their total size.
     fn window(
         &mut self,
-        window: Window<'_>,
+        window: ScanWindow<'_>,
         from: usize,
-        scratch: &mut Scratch,
-        visit: Visitor<'_>,
+        scratch: &mut RunScratch,
+        visit: WalkVisitor<'_>,
     ) -> Result<usize, Error> {
         scratch.forget_window();
         let mut at = from;
@@ -227,7 +227,7 @@ impl Walker<'_> {
     #[inline(always)]
     fn single<'v>(
         &mut self,
-        view: &'v View,
+        view: &'v RunView,
         single: &Single,
         start: u16,
         position: u64,
@@ -259,7 +259,7 @@ impl Walker<'_> {
     }
 
     /// Visits the records of any batch.
-    fn batch(&mut self, frame: &BatchFrame<'_>, position: u64, visit: Visitor<'_>) -> Result<(), Error> {
+    fn batch(&mut self, frame: &BatchFrame<'_>, position: u64, visit: WalkVisitor<'_>) -> Result<(), Error> {
         let records = &self.layer.records;
         let address = self.segment_start + position;
         let batch = frame.verify().map_err(|fault| records.changed(address, fault))?;
@@ -299,10 +299,10 @@ impl Walker<'_> {
 /// The fast path: visits one run of single-record batches, and returns its size.
 struct WalkRun<'a, 'w> {
     walker: &'a mut Walker<'w>,
-    window: Window<'a>,
+    window: ScanWindow<'a>,
     at: usize,
-    scratch: &'a mut Scratch,
-    visit: Visitor<'a>,
+    scratch: &'a mut RunScratch,
+    visit: WalkVisitor<'a>,
 }
 
 impl Work for WalkRun<'_, '_> {

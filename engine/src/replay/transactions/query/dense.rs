@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use super::entry::EntryRef;
 use crate::batch::LOG_OVERHEAD;
 use crate::machine::cpu::Cpu;
-use crate::replay::transactions::batches::fast_path::Scratch;
+use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
-use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, View, bytes};
-use crate::replay::transactions::resume::checkpoint::Location;
-use crate::scan::Window;
+use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, RunView, bytes};
+use crate::replay::transactions::resume::checkpoint::IdLocation;
+use crate::scan::ScanWindow;
 use crate::threshold::Threshold;
 use crate::transaction_log::TransactionState;
 use crate::transaction_log::value::status_code;
@@ -27,9 +27,9 @@ const DENSE_BYTES: u64 = 6 << 10;
 #[inline(always)]
 pub(super) fn visit_dense(
     cpu: impl Cpu,
-    scratch: &mut Scratch,
-    window: Window<'_>,
-    wanted: &mut &[Location],
+    scratch: &mut RunScratch,
+    window: ScanWindow<'_>,
+    wanted: &mut &[IdLocation],
     visit: &mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     while let Some([first, .., last]) = wanted.get(..=DENSE_RECORDS.get())
@@ -40,7 +40,7 @@ pub(super) fn visit_dense(
         let mut start = LEAD;
         for single in singles {
             let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
-            if let [Location { batch, ordinal: 0, state }, rest @ ..] = left
+            if let [IdLocation { batch, ordinal: 0, state }, rest @ ..] = left
                 && *batch == first.batch + (start - LEAD) as u64
             {
                 let Some(entry) = entry(view, single, start, size, *state) else { break };
@@ -61,7 +61,7 @@ pub(super) fn visit_dense(
 /// The record of the batch at `start`, if it has a value in the expected state and no headers.
 #[inline(always)]
 fn entry<'v>(
-    view: &'v View,
+    view: &'v RunView,
     single: &Single,
     start: usize,
     size: usize,

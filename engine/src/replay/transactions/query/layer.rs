@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::entry::{TransactionEntry, canonical};
 use super::live::LiveRecords;
-use super::records::{Cursor, LogRecords, REPLACED, Visitor};
+use super::records::{EntryVisitor, REPLACED, ReadCursor, RecordReader};
 use crate::batch::{FramePrefix, Record};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
@@ -16,10 +16,12 @@ use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::transactions::fill::builder::BuiltIndex;
-use crate::replay::transactions::index::{Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
-use crate::replay::transactions::resume::checkpoint::{Location, is_final};
+use crate::replay::transactions::index::{
+    IdIndex, LogKeys, Mark, NewestRecord, Side, SideRecord, sort_by_address,
+};
+use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
 use crate::scan::stats::{PartitionStats, StateCounts};
-use crate::scan::{Finished, Start};
+use crate::scan::{Finished, ScanStart};
 use crate::threshold::Threshold;
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
@@ -30,18 +32,18 @@ const LOCATED_AT_ONCE: Threshold<usize> = Threshold::new(4096, &[3]);
 /// The newest record of every id from `start` to the end of the log as it was loaded. It never changes:
 /// a later load adds a layer, and a compaction pass replaces it.
 #[derive(Debug)]
-pub(crate) struct Layer {
-    pub(crate) index: Index,
+pub(crate) struct IdLayer {
+    pub(crate) index: IdIndex,
     pub(crate) side: Side,
     pub(crate) hasher: Arc<IdHasher>,
     /// Resolves the addresses in `index` and `side`.
-    pub(crate) records: Arc<LogRecords>,
+    pub(crate) records: Arc<RecordReader>,
     /// The records in non-final states, so that an election needs no table scan.
-    unfinished: OnceLock<Vec<Location>>,
+    unfinished: OnceLock<Vec<IdLocation>>,
     /// Known if the scan kept the sizes of all live batches.
     live_bytes: Option<u64>,
     pub(crate) counts: StateCounts,
-    pub(crate) start: Start,
+    pub(crate) start: ScanStart,
     /// The statistics of the whole log, including the part before `start`.
     pub(crate) stats: PartitionStats,
     last_batch_end: Option<Offset>,
@@ -55,12 +57,12 @@ pub(crate) enum InLayer {
     Absent,
 }
 
-impl Layer {
+impl IdLayer {
     pub(crate) fn new(
         finished: Finished<BuiltIndex>,
-        start: Start,
+        start: ScanStart,
         hasher: Arc<IdHasher>,
-        records: LogRecords,
+        records: RecordReader,
     ) -> Self {
         let Finished { built: BuiltIndex { index, side, sizes }, stats, last_batch_end, .. } = finished;
 
@@ -76,7 +78,7 @@ impl Layer {
             StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
 
         // Add up the sizes now, while the index is in the CPU's cache. The next partition can then reuse their memory.
-        let live_bytes = sizes.live_bytes(&index, counts.total(), records.snapshot.bytes());
+        let live_bytes = sizes.live_bytes(&index, counts.total(), records.listing.bytes());
         Self {
             index,
             side,
@@ -100,10 +102,10 @@ impl Layer {
     }
 
     /// Where a later load continues.
-    pub(crate) fn end(&self) -> Start {
-        let segments = &self.records.snapshot.segments;
+    pub(crate) fn end(&self) -> ScanStart {
+        let segments = &self.records.listing.segments;
         let len = segments.last().map_or(0, |last| last.len);
-        Start {
+        ScanStart {
             segment: segments.len().saturating_sub(1),
             position: self.stats.tail.as_ref().map_or(len, |torn| torn.position),
             last_batch_end: self.last_batch_end,
@@ -117,7 +119,7 @@ impl Layer {
     }
 
     /// Looks up a canonical id.
-    pub(crate) fn get(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Error> {
+    pub(crate) fn get(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<Option<TransactionEntry>, Error> {
         let mut found = Ok(None);
         self.find(id, &mut |newest| {
             found = self.read_if_id(newest, id, cursor);
@@ -127,16 +129,16 @@ impl Layer {
     }
 
     /// Calls `is_key` for each slot whose tag matches `id`, until it returns true. Returns whether it did.
-    fn find(&self, id: &[u8], is_key: &mut dyn FnMut(Newest) -> bool) -> bool {
+    fn find(&self, id: &[u8], is_key: &mut dyn FnMut(NewestRecord) -> bool) -> bool {
         self.index.find(self.hasher.cpu(), self.hasher.hash(id), is_key).is_some()
     }
 
     /// Reads the record of a slot whose tag matches `id`. Returns `None` for a tombstone, or if the record is of another id.
     fn read_if_id(
         &self,
-        newest: Newest,
+        newest: NewestRecord,
         id: &[u8],
-        cursor: &mut Cursor,
+        cursor: &mut ReadCursor,
     ) -> Result<Option<TransactionEntry>, Error> {
         let Some(wanted) = self.wanted(newest) else { return Ok(None) };
         let found = self.records.entry(self.cpu(), cursor, wanted)?;
@@ -149,7 +151,7 @@ impl Layer {
     }
 
     /// Looks up a canonical id in an upper layer, where a tombstone hides the id's entries in the lower layers.
-    pub(crate) fn newest(&self, id: &[u8], cursor: &mut Cursor) -> Result<InLayer, Error> {
+    pub(crate) fn newest(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<InLayer, Error> {
         let mut batches = Vec::new();
         self.find(id, &mut |slot| {
             batches.extend(self.side.batch(slot));
@@ -174,7 +176,7 @@ impl Layer {
 
     /// Visits the canonical ids that an upper layer deletes. It may visit an id twice, or one that the layer has since written again.
     pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
-        let cursor = &mut Cursor::default();
+        let cursor = &mut ReadCursor::default();
         let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
         let mut batches: Vec<_> = slots.into_iter().filter_map(|slot| self.side.batch(slot)).collect();
         batches.sort_unstable();
@@ -190,9 +192,9 @@ impl Layer {
     }
 
     /// Visits the entries in `states` in log order.
-    pub(crate) fn for_each(&self, states: &[TransactionState], visit: Visitor<'_>) -> Result<(), Error> {
+    pub(crate) fn for_each(&self, states: &[TransactionState], visit: EntryVisitor<'_>) -> Result<(), Error> {
         let keep = |state| states.contains(&state);
-        let cursor = &mut Cursor::default();
+        let cursor = &mut ReadCursor::default();
         if !states.iter().copied().any(is_final) {
             return self.records.read(self.cpu(), cursor, &self.locate(&keep), visit);
         }
@@ -211,7 +213,7 @@ impl Layer {
     }
 
     /// The records in the states that `keep` accepts, in log order, found from the index alone.
-    pub(crate) fn locate(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+    pub(crate) fn locate(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<IdLocation> {
         let needs_final = TransactionState::ALL.into_iter().any(|state| keep(state) && is_final(state));
         match self.unfinished.get() {
             Some(known) if !needs_final => known.iter().filter(|at| keep(at.state)).copied().collect(),
@@ -225,12 +227,12 @@ impl Layer {
     }
 
     /// Locates the records in the accepted states by scanning the whole table.
-    fn scan(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+    fn scan(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<IdLocation> {
         self.locations_of(&self.sorted_entries(keep), keep)
     }
 
     /// The entries that may be in the accepted states, in log order.
-    fn sorted_entries(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<Newest> {
+    fn sorted_entries(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<NewestRecord> {
         let kept = self.counts.iter().filter(|(state, count)| *count > 0 && keep(*state));
         let marks: Vec<_> = kept.map(|(state, _)| Mark::State(state)).collect();
         if marks.is_empty() {
@@ -241,7 +243,11 @@ impl Layer {
         entries
     }
 
-    fn locations_of(&self, entries: &[Newest], keep: &dyn Fn(TransactionState) -> bool) -> Vec<Location> {
+    fn locations_of(
+        &self,
+        entries: &[NewestRecord],
+        keep: &dyn Fn(TransactionState) -> bool,
+    ) -> Vec<IdLocation> {
         let mut wanted = Vec::with_capacity(entries.len());
         for &entry in entries {
             wanted.extend(self.wanted(entry).filter(|record| !entry.is_side() || keep(record.state)));
@@ -250,11 +256,11 @@ impl Layer {
     }
 
     pub(crate) fn live_records(&self) -> LiveRecords<'_> {
-        LiveRecords::new(&self.index, self.locate_sides(), self.records.snapshot.bytes())
+        LiveRecords::new(&self.index, self.locate_sides(), self.records.listing.bytes())
     }
 
     /// The records with a value that are in compressed or multi-record batches, in log order.
-    fn locate_sides(&self) -> Vec<Location> {
+    fn locate_sides(&self) -> Vec<IdLocation> {
         if self.index.counts()[Mark::Side.code()] == 0 {
             return Vec::new();
         }
@@ -265,13 +271,13 @@ impl Layer {
 
     /// Where the record of an entry is, or `None` for a tombstone.
     #[inline]
-    fn wanted(&self, newest: Newest) -> Option<Location> {
+    fn wanted(&self, newest: NewestRecord) -> Option<IdLocation> {
         let (batch, SideRecord { ordinal, mark }) = match newest.mark() {
             Mark::Side => self.side.get(newest.address())?,
             mark => (newest.address(), SideRecord { ordinal: 0, mark }),
         };
         let Mark::State(state) = mark else { return None };
-        Some(Location { batch, ordinal, state })
+        Some(IdLocation { batch, ordinal, state })
     }
 
     /// The position of each id's newest record, including tombstones, in log order.
@@ -281,7 +287,7 @@ impl Layer {
         sort_by_address(&mut entries);
 
         let mut live = Vec::with_capacity(entries.len());
-        let mut cursor = Cursor::default();
+        let mut cursor = ReadCursor::default();
         while let Some(&newest) = entries.get(live.len()) {
             let address = newest.address();
             let missing = || self.records.changed(address, REPLACED);
@@ -319,7 +325,7 @@ impl Layer {
     /// [`Error::Cancelled`] once `is_stopped` is true, [`Error::Io`], [`Error::Changed`].
     pub(crate) fn live_bytes(
         &self,
-        mapped: Option<&impl Keys>,
+        mapped: Option<&impl LogKeys>,
         is_stopped: &dyn Fn() -> bool,
     ) -> Result<u64, Error> {
         if let Some(bytes) = self.live_bytes {

@@ -4,8 +4,8 @@
 //! *granule* of 64 bytes of the log, which is set if a live batch starts there.
 
 use crate::batch::HEADER_LEN;
-use crate::replay::transactions::index::{Index, Mark};
-use crate::replay::transactions::resume::checkpoint::Location;
+use crate::replay::transactions::index::{IdIndex, Mark};
+use crate::replay::transactions::resume::checkpoint::IdLocation;
 use crate::transaction_log::TransactionState;
 
 /// The bytes of log for each bit.
@@ -21,17 +21,17 @@ const _: () = assert!((HEADER_LEN + RECORD_BYTES_MIN) as u64 >= GRANULE);
 
 /// The live records of a layer. They must be asked for in log order.
 pub(crate) struct LiveRecords<'a> {
-    index: &'a Index,
+    index: &'a IdIndex,
     /// A bit for each granule from `first_granule` on: whether a live single-record batch starts in it.
     bits: Vec<u64>,
     first_granule: u64,
     /// The live records of compressed and multi-record batches that have not been asked for yet.
-    sides: std::iter::Peekable<std::vec::IntoIter<Location>>,
+    sides: std::iter::Peekable<std::vec::IntoIter<IdLocation>>,
 }
 
 impl<'a> LiveRecords<'a> {
     /// `sides` are the live records of compressed and multi-record batches, in log order.
-    pub(crate) fn new(index: &'a Index, sides: Vec<Location>, log_bytes: u64) -> Self {
+    pub(crate) fn new(index: &'a IdIndex, sides: Vec<IdLocation>, log_bytes: u64) -> Self {
         let whole_log = log_bytes / GRANULE / u64::from(u64::BITS) + 1;
         let words = (index.lines().max(1) * WORDS_PER_LINE).min(whole_log as usize);
         let sides = sides.into_iter().peekable();

@@ -12,8 +12,8 @@ mod sorted;
 
 pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
-pub(in crate::replay) use layer::{InLayer, Layer, id_of};
+pub(in crate::replay) use layer::{IdLayer, InLayer, id_of};
 pub(in crate::replay) use live::LiveRecords;
-pub(in crate::replay) use records::{Cursor, LogAccess, LogRecords, REPLACED};
+pub(in crate::replay) use records::{LogAccess, REPLACED, ReadCursor, RecordReader};
 pub use sorted::SortedEntries;
 pub(in crate::replay) use sorted::{callers_threads, map_on_callers_pool};

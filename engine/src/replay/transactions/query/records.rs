@@ -16,10 +16,10 @@ use crate::io::{Cache, Region, Storage, StorageFile};
 use crate::log::{Addresses, LogListing};
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
-use crate::replay::transactions::batches::fast_path::Scratch;
-use crate::replay::transactions::resume::checkpoint::Location;
+use crate::replay::transactions::batches::fast_path::RunScratch;
+use crate::replay::transactions::resume::checkpoint::IdLocation;
 use crate::scan::open_log::PinnedFiles;
-use crate::scan::{ReadBuffer, Window};
+use crate::scan::{ReadBuffer, ScanWindow};
 use crate::segment::segment::Segment;
 use crate::threshold::Threshold;
 use crate::transaction_log::value::status_code;
@@ -47,9 +47,9 @@ const RUNS_FROM_RECORDS: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// The segments that a layer's addresses refer to.
 #[derive(Clone, Debug)]
-pub(crate) struct LogRecords {
+pub(crate) struct RecordReader {
     pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) snapshot: Arc<LogListing>,
+    pub(crate) listing: Arc<LogListing>,
     pub(crate) addresses: Addresses,
     pub(crate) limits: Limits,
     /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
@@ -59,17 +59,17 @@ pub(crate) struct LogRecords {
 
 /// A reader's open file and buffers.
 #[derive(Debug, Default)]
-pub(crate) struct Cursor {
+pub(crate) struct ReadCursor {
     /// The open segment: its log, its number in that log, and its file.
     file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
     /// The memory of the replay's loops, once a read was long enough to use them.
-    scratch: Option<Box<Scratch>>,
+    scratch: Option<Box<RunScratch>>,
     /// Set if the records are scattered over parts of the log that the load has not read.
     scattered: Option<LogAccess>,
     /// How `file` is read.
-    method: Method,
+    method: ReadMethod,
 }
 
 /// The ways in which a query may read the log.
@@ -83,7 +83,7 @@ pub(crate) enum LogAccess {
 
 /// How the records of one segment are read.
 #[derive(Debug, Default)]
-enum Method {
+enum ReadMethod {
     /// One read for records that are at most [`GAP_MAX`] apart.
     #[default]
     ShortReads,
@@ -92,15 +92,15 @@ enum Method {
     Mapped(Region),
 }
 
-impl Cursor {
-    /// A cursor for one [`LogRecords::read`] of many records that may be far apart, and not cached.
+impl ReadCursor {
+    /// A cursor for one [`RecordReader::read`] of many records that may be far apart, and not cached.
     pub(crate) fn scattered(access: LogAccess) -> Self {
         Self { scattered: Some(access), ..Self::default() }
     }
 }
 
-impl LogRecords {
-    /// A storage in which the paths of `snapshot` lead to the loaded segments.
+impl RecordReader {
+    /// A storage in which the paths of `listing` lead to the loaded segments.
     pub(crate) fn files(&self) -> Arc<dyn Storage> {
         let storage = Arc::clone(&self.storage);
         match self.pinned.get() {
@@ -124,7 +124,7 @@ impl LogRecords {
         segments: &[Arc<Segment>],
         is_same: &dyn Fn(usize, &Arc<Segment>) -> bool,
     ) -> Result<(), Error> {
-        let loaded = &self.snapshot.segments;
+        let loaded = &self.listing.segments;
         for (number, info) in loaded.iter().enumerate() {
             let found = segments.get(number).filter(|segment| segment.base_offset() == info.base_offset);
             if !found.is_some_and(|segment| is_same(number, segment)) {
@@ -141,36 +141,47 @@ impl LogRecords {
         if let Some(file) = pinned() {
             return Ok(file);
         }
-        let path = &self.snapshot.segments[number].path;
+        let path = &self.listing.segments[number].path;
         let opened = self.storage.open(path);
         // Check again after opening. If the segments are still not pinned, no compaction pass can have replaced the file.
         pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
     /// Chooses how to read a segment. `next` has the wanted records from the first one in this segment on.
-    fn method(&self, file: &dyn StorageFile, number: usize, next: &[Location], access: LogAccess) -> Method {
-        let len = self.snapshot.segments[number].len;
+    fn method(
+        &self,
+        file: &dyn StorageFile,
+        number: usize,
+        next: &[IdLocation],
+        access: LogAccess,
+    ) -> ReadMethod {
+        let len = self.listing.segments[number].len;
         let end = self.addresses.start(number) + len;
         let wanted = &next[..next.partition_point(|record| record.batch < end)];
-        let [first, .., last] = wanted else { return Method::ShortReads };
+        let [first, .., last] = wanted else { return ReadMethod::ShortReads };
         if wanted.len() < DENSE_RECORDS_MIN || last.batch - first.batch > wanted.len() as u64 * DENSE_GAP {
-            return Method::ShortReads;
+            return ReadMethod::ShortReads;
         }
 
         match (file.cached(len, CACHE_SAMPLES), access) {
             (Cache::Warm, LogAccess::MayMap) => {
-                file.map_prefix(len).map_or(Method::ShortReads, Method::Mapped)
+                file.map_prefix(len).map_or(ReadMethod::ShortReads, ReadMethod::Mapped)
             }
-            (Cache::Warm, LogAccess::Positioned) => Method::ShortReads,
-            _ => Method::LongReads,
+            (Cache::Warm, LogAccess::Positioned) => ReadMethod::ShortReads,
+            _ => ReadMethod::LongReads,
         }
     }
 
     /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The result may continue with the bytes
     /// that were read ahead. The batch's length is checked again, because a broker may have changed the log.
-    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
+    fn batch<'c>(
+        &self,
+        cursor: &'c mut ReadCursor,
+        address: u64,
+        next: &[IdLocation],
+    ) -> Result<&'c [u8], Error> {
         let (number, position) = self.addresses.locate(address);
-        let segment = &self.snapshot.segments[number];
+        let segment = &self.listing.segments[number];
         // The address may come from a checkpoint file.
         let left = segment
             .len
@@ -180,20 +191,20 @@ impl LogRecords {
         let is_open = cursor
             .file
             .as_ref()
-            .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.snapshot));
-        let Cursor { file, buffer, scattered, method, .. } = cursor;
+            .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.listing));
+        let ReadCursor { file, buffer, scattered, method, .. } = cursor;
         if !is_open {
             let opened = self.file(number)?;
-            *method =
-                scattered.map_or(Method::ShortReads, |access| self.method(&*opened, number, next, access));
-            *file = Some((Arc::clone(&self.snapshot), number, opened));
+            *method = scattered
+                .map_or(ReadMethod::ShortReads, |access| self.method(&*opened, number, next, access));
+            *file = Some((Arc::clone(&self.listing), number, opened));
             buffer.begin(0);
         }
 
         let gap_max = match method {
-            Method::ShortReads => GAP_MAX,
-            Method::LongReads => DENSE_GAP,
-            Method::Mapped(mapping) => {
+            ReadMethod::ShortReads => GAP_MAX,
+            ReadMethod::LongReads => DENSE_GAP,
+            ReadMethod::Mapped(mapping) => {
                 let rest = mapping.get(position as usize..).unwrap_or_default();
                 if let Some(later) = next.get(PREFETCHED_RECORDS) {
                     let ahead = (later.batch - address) as usize;
@@ -216,7 +227,7 @@ impl LogRecords {
                 // The buffer lacks those bytes. Read them, and the wanted batches that follow closely.
                 buffer.begin(position);
                 let mut last = address;
-                for Location { batch, .. } in next {
+                for IdLocation { batch, .. } in next {
                     if batch.wrapping_sub(last) > gap_max || batch - address > READ_BYTES_MAX {
                         break;
                     }
@@ -244,7 +255,7 @@ impl LogRecords {
         let (number, position) = self.addresses.locate(batch);
         // No segment has 2^31 bytes.
         LivePosition {
-            base_offset: self.snapshot.segments[number].base_offset,
+            base_offset: self.listing.segments[number].base_offset,
             position: position as u32,
             index,
         }
@@ -254,17 +265,18 @@ impl LogRecords {
     pub(crate) fn read(
         &self,
         cpu: CpuKind,
-        cursor: &mut Cursor,
-        wanted: &[Location],
-        visit: Visitor<'_>,
+        cursor: &mut ReadCursor,
+        wanted: &[IdLocation],
+        visit: EntryVisitor<'_>,
     ) -> Result<(), Error> {
         let mut scratch = cursor.scratch.take();
         if let Some(scratch) = &mut scratch {
             scratch.forget_window();
         } else if wanted.len() >= RUNS_FROM_RECORDS.get() {
-            scratch = Some(Scratch::boxed());
+            scratch = Some(RunScratch::boxed());
         }
-        let read = cpu.run(Read { records: self, cursor, scratch: scratch.as_deref_mut(), wanted, visit });
+        let read =
+            cpu.run(ReadEntries { records: self, cursor, scratch: scratch.as_deref_mut(), wanted, visit });
         cursor.scratch = scratch;
         read
     }
@@ -273,8 +285,8 @@ impl LogRecords {
     pub(crate) fn entry(
         &self,
         cpu: CpuKind,
-        cursor: &mut Cursor,
-        at: Location,
+        cursor: &mut ReadCursor,
+        at: IdLocation,
     ) -> Result<TransactionEntry, Error> {
         let mut found = None;
         self.read(cpu, cursor, &[at], &mut |entry| {
@@ -287,7 +299,7 @@ impl LogRecords {
     /// Calls `visit` with each record of a batch, its index, and its share of the batch header.
     pub(crate) fn read_batch(
         &self,
-        cursor: &mut Cursor,
+        cursor: &mut ReadCursor,
         address: u64,
         mut visit: impl FnMut(Record<'_>, u32, usize),
     ) -> Result<(), Error> {
@@ -308,28 +320,28 @@ impl LogRecords {
     pub(crate) fn changed(&self, address: u64, reason: impl Display) -> Error {
         let (number, position) = self.addresses.locate(address);
         Error::Changed {
-            path: self.snapshot.segments[number].path.clone(),
+            path: self.listing.segments[number].path.clone(),
             position,
             reason: reason.to_string(),
         }
     }
 }
 
-pub(crate) type Visitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>;
+pub(crate) type EntryVisitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>;
 
 /// The reason of an [`Error::Changed`].
 pub(crate) const REPLACED: &str = "a different record is at this position";
 
-/// [`LogRecords::read`], in the form that is compiled for each CPU path.
-struct Read<'a> {
-    records: &'a LogRecords,
-    cursor: &'a mut Cursor,
-    scratch: Option<&'a mut Scratch>,
-    wanted: &'a [Location],
-    visit: Visitor<'a>,
+/// [`RecordReader::read`], in the form that is compiled for each CPU path.
+struct ReadEntries<'a> {
+    records: &'a RecordReader,
+    cursor: &'a mut ReadCursor,
+    scratch: Option<&'a mut RunScratch>,
+    wanted: &'a [IdLocation],
+    visit: EntryVisitor<'a>,
 }
 
-impl Work for Read<'_> {
+impl Work for ReadEntries<'_> {
     type Output = Result<(), Error>;
     type Loop = loops::ReadEntries;
 
@@ -337,17 +349,18 @@ impl Work for Read<'_> {
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         let Self { records, cursor, mut scratch, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
-        while let Some(&Location { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
+        while let Some(&IdLocation { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
             // Take the single-record batches that are in the buffer: in whole runs where they are dense, and then one by one.
             let buffered = records.batch(cursor, address, wanted)?;
             let left_before = wanted.len();
             if let Some(scratch) = &mut scratch
-                && visit_dense(cpu, scratch, Window::exact(buffered, address), &mut wanted, visit).is_break()
+                && visit_dense(cpu, scratch, ScanWindow::exact(buffered, address), &mut wanted, visit)
+                    .is_break()
             {
                 return Ok(());
             }
 
-            while let [Location { batch: next, ordinal: 0, state }, rest @ ..] = wanted
+            while let [IdLocation { batch: next, ordinal: 0, state }, rest @ ..] = wanted
                 && let Some(batch) = buffered.get(next.wrapping_sub(address) as usize..)
                 && let Some(record) = single_record(batch, cpu)
                 && let part = (|(at, len): (usize, usize)| &batch[at..at + len])

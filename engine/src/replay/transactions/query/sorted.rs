@@ -32,7 +32,7 @@ const STORED_BYTES_FIELD: usize = 3;
 /// The positions of its other fields.
 const OFFSET_AT: usize = 16;
 const STATE_AT: usize = 24;
-/// The number of id bytes in [`Item::prefix`]. The eighth byte says how many of them the id has.
+/// The number of id bytes in [`SortItem::prefix`]. The eighth byte says how many of them the id has.
 const PREFIX: usize = 7;
 /// Prefetch distance, in entries.
 const AHEAD: usize = 16;
@@ -41,7 +41,7 @@ const BUFFER_BYTES: usize = 4 << 20;
 
 /// What is sorted in place of an entry: its current prefix, and its position in the buffers.
 #[derive(Clone, Copy)]
-struct Item {
+struct SortItem {
     prefix: u64,
     buffer: u32,
     at: u32,
@@ -55,7 +55,7 @@ pub struct SortedEntries {
     buffers: Vec<MmapMut>,
     /// Bytes used in the last buffer.
     used: usize,
-    items: Vec<Item>,
+    items: Vec<SortItem>,
 }
 
 impl SortedEntries {
@@ -102,7 +102,7 @@ impl SortedEntries {
         }
 
         let buffer = self.buffers.len() - 1;
-        self.items.push(Item { prefix: 0, buffer: buffer as u32, at: self.used as u32 });
+        self.items.push(SortItem { prefix: 0, buffer: buffer as u32, at: self.used as u32 });
         let (header, body) = self.buffers[buffer][self.used..][..size].split_at_mut(HEADER);
         let fields = [key.len() as u32, id.len() as u32, entry.value.len() as u32, entry.stored_bytes];
         header[..OFFSET_AT].copy_from_slice(fields.map(u32::to_be_bytes).as_flattened());
@@ -121,7 +121,8 @@ impl SortedEntries {
         let mut all = parts.next().unwrap_or_default();
         for part in parts {
             let before = all.buffers.len() as u32;
-            all.items.extend(part.items.iter().map(|item| Item { buffer: before + item.buffer, ..*item }));
+            all.items
+                .extend(part.items.iter().map(|item| SortItem { buffer: before + item.buffer, ..*item }));
             all.buffers.extend(part.buffers);
         }
 
@@ -163,11 +164,11 @@ pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
 /// Sorts ids whose first `depth` bytes are equal, and returns the runs that are still tied.
 fn sort_run<'a>(
     buffers: &[MmapMut],
-    run: &'a mut [Item],
+    run: &'a mut [SortItem],
     mut depth: usize,
     threads: usize,
-) -> Vec<(&'a mut [Item], usize)> {
-    let key = |items: &[Item], number: usize, depth: usize| {
+) -> Vec<(&'a mut [SortItem], usize)> {
+    let key = |items: &[SortItem], number: usize, depth: usize| {
         let packed = packed(buffers, items, number);
         &packed[HEADER + depth..HEADER + field(packed, KEY_LEN_FIELD)]
     };
@@ -211,7 +212,7 @@ fn sort_run<'a>(
 }
 
 /// Splits at medians until each thread has a part for the standard library's branchless sort.
-fn sort_by_prefix(items: &mut [Item], threads: usize) {
+fn sort_by_prefix(items: &mut [SortItem], threads: usize) {
     if threads == 1 || items.len() < 1 << 12 {
         return items.sort_unstable_by_key(|item| item.prefix);
     }
@@ -221,7 +222,7 @@ fn sort_by_prefix(items: &mut [Item], threads: usize) {
 
 /// The bytes from the start of entry `number` on. Also prefetches a later entry.
 #[inline(always)]
-fn packed<'a>(buffers: &'a [MmapMut], items: &[Item], number: usize) -> &'a [u8] {
+fn packed<'a>(buffers: &'a [MmapMut], items: &[SortItem], number: usize) -> &'a [u8] {
     if let Some(next) = items.get(number + AHEAD) {
         (0..3).for_each(|line| prefetch_at(&buffers[next.buffer as usize], next.at as usize + 60 * line));
     }

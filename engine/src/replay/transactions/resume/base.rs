@@ -13,12 +13,12 @@ use super::checkpoint::Image;
 use super::id_offsets::IdOffsets;
 use super::stack::Base;
 use crate::checkpoint::Mismatch;
-use crate::replay::job::{Covered, Job, Origin};
-use crate::replay::settings::Settings;
+use crate::replay::job::{Covered, LogOrigin, PartitionJob};
+use crate::replay::settings::LoadSettings;
 use crate::replay::transactions::loaded::partition_map::PartitionMap;
 use crate::replay::transactions::query::LogAccess;
 use crate::scan::checkpoint::Checkpoints;
-use crate::scan::{Cancel, IoChoice, Start};
+use crate::scan::{Cancel, IoChoice, ScanStart};
 use crate::throttle::Pacer;
 
 /// The state from which a load of the transaction log continues.
@@ -35,7 +35,7 @@ impl Default for Resumed {
 }
 
 impl Covered for Resumed {
-    fn end(&self) -> &Start {
+    fn end(&self) -> &ScanStart {
         &self.base.end
     }
 
@@ -49,7 +49,11 @@ impl Covered for Resumed {
 }
 
 /// Lets a job skip what an earlier load or else a checkpoint covers.
-pub(in crate::replay) fn resume(settings: &Settings, job: &mut Job<'_, Resumed>, cancel: &Cancel) {
+pub(in crate::replay) fn resume(
+    settings: &LoadSettings,
+    job: &mut PartitionJob<'_, Resumed>,
+    cancel: &Cancel,
+) {
     let earlier = settings.earlier.as_ref().and_then(|earlier| earlier.map());
     if let Some(base) = earlier.and_then(|map| base_after(job, map)) {
         job.covered.base = base;
@@ -65,20 +69,20 @@ pub(in crate::replay) fn resume(settings: &Settings, job: &mut Job<'_, Resumed>,
 }
 
 /// The base that an earlier map of the same open log provides. The log must have had only appends since.
-fn base_after(job: &Job<'_, Resumed>, earlier: &PartitionMap) -> Option<Base> {
-    let (Origin::Open(_), Some(log)) = (job.origin, &job.snapshot) else { return None };
+fn base_after(job: &PartitionJob<'_, Resumed>, earlier: &PartitionMap) -> Option<Base> {
+    let (LogOrigin::Open(_), Some(log)) = (job.origin, &job.listing) else { return None };
     earlier.stack().base_for(log)
 }
 
 /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
 fn resume_checkpoint(
-    job: &mut Job<'_, Resumed>,
+    job: &mut PartitionJob<'_, Resumed>,
     checkpoints: &Checkpoints,
     may_map: bool,
     lenient: bool,
     pace: Pacer<'_>,
 ) {
-    let Some((log, path)) = job.snapshot.as_ref().and_then(|log| Some((log, checkpoints.path(log)?))) else {
+    let Some((log, path)) = job.listing.as_ref().and_then(|log| Some((log, checkpoints.path(log)?))) else {
         return;
     };
 
@@ -92,7 +96,7 @@ fn resume_checkpoint(
             job.covered.base.end = checkpoint.end();
             job.covered.base.checkpoint = Some(Arc::new(checkpoint));
             // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
-            if may_map && matches!(job.origin, Origin::Directory { log_dir, .. } if !log_dir.is_held()) {
+            if may_map && matches!(job.origin, LogOrigin::Directory { log_dir, .. } if !log_dir.is_held()) {
                 job.covered.access = LogAccess::MayMap;
             }
         }
@@ -100,7 +104,7 @@ fn resume_checkpoint(
             match reason {
                 Mismatch::Absent => {}
                 // Every compaction pass of an open log causes this, so it is no reason for a warning.
-                Mismatch::Segment(..) if matches!(job.origin, Origin::Open(_)) => {
+                Mismatch::Segment(..) if matches!(job.origin, LogOrigin::Open(_)) => {
                     tracing::info!(?path, %reason, "the checkpoint is outdated; replaying the log");
                 }
                 _ => tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log"),
@@ -112,8 +116,8 @@ fn resume_checkpoint(
 }
 
 /// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
-fn resume_id_offsets(job: &mut Job<'_, Resumed>, saved_bytes_min: u64) {
-    let (Origin::Open(_), Some(log)) = (job.origin, &job.snapshot) else { return };
+fn resume_id_offsets(job: &mut PartitionJob<'_, Resumed>, saved_bytes_min: u64) {
+    let (LogOrigin::Open(_), Some(log)) = (job.origin, &job.listing) else { return };
     let Some(tail_bytes_max) = job.bytes().checked_sub(saved_bytes_min) else { return };
     let begun = Instant::now();
     match IdOffsets::open(&*job.storage, log) {

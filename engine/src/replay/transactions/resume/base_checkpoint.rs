@@ -11,8 +11,8 @@ use crate::checkpoint::{Checkpoint, Damage, Mismatch};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::{LogListing, SegmentInfo};
-use crate::replay::transactions::query::{Cursor, EntryRef, Layer, canonical};
-use crate::scan::Start;
+use crate::replay::transactions::query::{EntryRef, IdLayer, ReadCursor, canonical};
+use crate::scan::ScanStart;
 use crate::scan::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
 use crate::scan::stats::PartitionStats;
 use crate::throttle::Pacer;
@@ -42,11 +42,11 @@ impl OpenCheckpoint {
     }
 
     /// The end of the part of the log that it covers.
-    pub(crate) fn end(&self) -> Start {
+    pub(crate) fn end(&self) -> ScanStart {
         let header = &self.image.header;
         let mut stats = PartitionStats::default();
         stats.counters().into_iter().zip(header.counters).for_each(|(counter, count)| *counter = count);
-        Start {
+        ScanStart {
             segment: header.segments.len().saturating_sub(1),
             position: header.segments.last().map_or(0, |last| last.len),
             last_batch_end: header.last_batch_end,
@@ -74,14 +74,14 @@ impl OpenCheckpoint {
 
 /// Writes the checkpoint of a layer that starts with the log, and returns its size.
 pub(crate) fn write(
-    layer: &Layer,
+    layer: &IdLayer,
     storage: &dyn Storage,
     checkpoints: &Checkpoints,
     pace: Pacer<'_>,
 ) -> Result<u64, Error> {
     let records = &layer.records;
     let locations = layer.locate(&|_| true);
-    let log = &records.snapshot;
+    let log = &records.listing;
     let mut end = layer.end();
 
     let refuse =
@@ -100,7 +100,7 @@ pub(crate) fn write(
     let mut writer =
         ImageWriter::new(&locations).ok_or_else(|| refuse("it is too large; compact it first"))?;
     let mut unwritten = locations.iter().copied();
-    let mut cursor = Cursor::default();
+    let mut cursor = ReadCursor::default();
     for step in locations.chunks(RECORDS_PER_STEP) {
         let before = writer.header.live_bytes;
         records.read(

@@ -7,10 +7,10 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-use super::checkpoint::{Image, Location};
+use super::checkpoint::{IdLocation, Image};
 use crate::checkpoint::Mismatch;
 use crate::error::Error;
-use crate::replay::transactions::query::{Cursor, EntryRef, Layer, LogAccess, REPLACED, canonical};
+use crate::replay::transactions::query::{EntryRef, IdLayer, LogAccess, REPLACED, ReadCursor, canonical};
 
 /// A list of canonical ids, which may repeat.
 #[derive(Debug, Default)]
@@ -46,10 +46,10 @@ impl ChangedIds {
     /// Visits each entry of a layer that has one of the ids, once.
     pub(super) fn find_in_layer(
         &self,
-        layer: &Layer,
+        layer: &IdLayer,
         visit: &mut dyn FnMut(EntryRef<'_>),
     ) -> Result<(), Error> {
-        let cursor = &mut Cursor::default();
+        let cursor = &mut ReadCursor::default();
         for id in self.iter().collect::<HashSet<_>>() {
             if let Some(entry) = layer.get(id, cursor)? {
                 visit(entry.as_ref());
@@ -62,7 +62,7 @@ impl ChangedIds {
     pub(super) fn find_in_checkpoint(
         &self,
         image: &Image,
-        top: &Layer,
+        top: &IdLayer,
         access: LogAccess,
         visit: &mut dyn FnMut(EntryRef<'_>),
     ) -> Result<(), Mismatch> {
@@ -75,7 +75,7 @@ impl ChangedIds {
 
         let mut unread = by_record();
         let mut checked = Ok(());
-        top.records.read(top.cpu(), &mut Cursor::scattered(access), &wanted, &mut |entry| {
+        top.records.read(top.cpu(), &mut ReadCursor::scattered(access), &wanted, &mut |entry| {
             let Some(same) = unread.next() else { return ControlFlow::Break(()) };
             let found = canonical(entry.stored_id());
             if same.iter().any(|(_, number)| *ids[*number] == *found) {
@@ -90,7 +90,7 @@ impl ChangedIds {
 }
 
 /// Sorts candidates into log order.
-fn sort_by_location(candidates: &mut Vec<(Location, usize)>) {
+fn sort_by_location(candidates: &mut Vec<(IdLocation, usize)>) {
     const DIGIT_BITS: u32 = 10;
     /// Two batches with records differ in the address bits above these.
     const LOW_BITS: u32 = 6;
@@ -100,7 +100,7 @@ fn sort_by_location(candidates: &mut Vec<(Location, usize)>) {
         let different = candidates.iter().fold(0, |bits, (location, _)| bits | (location.batch ^ first));
         let mut sorted = candidates.clone();
         for shift in (LOW_BITS..u64::BITS - different.leading_zeros()).step_by(DIGIT_BITS as usize) {
-            let digit = |location: &Location| (location.batch >> shift) as usize % (1 << DIGIT_BITS);
+            let digit = |location: &IdLocation| (location.batch >> shift) as usize % (1 << DIGIT_BITS);
             let mut next = [0; 1 << DIGIT_BITS];
             let mut total = 0;
             candidates.iter().for_each(|(location, _)| next[digit(location)] += 1);
@@ -121,9 +121,9 @@ fn sort_by_location(candidates: &mut Vec<(Location, usize)>) {
 /// same slot. Otherwise the log has changed.
 pub(super) fn check_collision(
     image: &Image,
-    top: &Layer,
+    top: &IdLayer,
     found: &[u8],
-    location: Location,
+    location: IdLocation,
 ) -> Result<(), Mismatch> {
     if image.candidates(top.cpu(), found)?.contains(&location) {
         Ok(())

@@ -12,4 +12,4 @@ pub(in crate::replay) mod id_offsets;
 mod stack;
 
 pub(in crate::replay) use base::{Resumed, resume};
-pub(in crate::replay) use stack::{Stack, Unfinished};
+pub(in crate::replay) use stack::{Stack, UnfinishedEntries};

@@ -25,11 +25,13 @@ use crate::log::LogListing;
 use crate::machine::sync::Mutex;
 use crate::replay::transactions::fill::IndexBuilder;
 use crate::replay::transactions::query::{
-    Cursor, EntryRef, InLayer, Layer, LogAccess, LogRecords, TransactionEntry, canonical,
+    EntryRef, IdLayer, InLayer, LogAccess, ReadCursor, RecordReader, TransactionEntry, canonical,
 };
 use crate::scan::checkpoint::CheckpointStatus;
 use crate::scan::stats::StateCounts;
-use crate::scan::{Budget, Cancel, Context, IoUsed, LogRange, ScanConfig, Start, Totals, scan_partition};
+use crate::scan::{
+    Cancel, IoUsed, LoadContext, LogRange, MapBudget, ScanConfig, ScanStart, Totals, scan_partition,
+};
 use crate::threshold::Threshold;
 use crate::throttle::Pacer;
 use crate::transaction_log::TransactionState;
@@ -50,14 +52,14 @@ pub(crate) struct Base {
     /// Why there is no checkpoint.
     pub(crate) rejected: Option<String>,
     /// The layers of earlier loads, oldest first. They follow the checkpoint, unless the first one starts with the log.
-    pub(crate) layers: Vec<Arc<Layer>>,
+    pub(crate) layers: Vec<Arc<IdLayer>>,
     /// Where the load continues.
-    pub(crate) end: Start,
+    pub(crate) end: ScanStart,
 }
 
 /// Totals over all ids.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Summary {
+pub(crate) struct MapTotals {
     pub(crate) counts: StateCounts,
     /// Known only if the bottom is a checkpoint, which stores it.
     pub(crate) live_bytes: Option<u64>,
@@ -68,17 +70,17 @@ pub(crate) struct Summary {
 pub(crate) struct Stack {
     base: Base,
     /// The layer that this load scanned.
-    pub(crate) top: Arc<Layer>,
+    pub(crate) top: Arc<IdLayer>,
     /// One layer for the whole log. Once it exists, it answers everything.
-    whole: OnceLock<Arc<Layer>>,
+    whole: OnceLock<Arc<IdLayer>>,
     /// Held during the replay for `whole`; keeps the corruption that it found.
     replaying: Mutex<Option<Box<Corruption>>>,
-    summary: OnceLock<Summary>,
+    summary: OnceLock<MapTotals>,
     memory_budget: Option<u64>,
 }
 
 impl Stack {
-    pub(crate) fn new(base: Base, top: Layer, memory_budget: Option<u64>) -> Self {
+    pub(crate) fn new(base: Base, top: IdLayer, memory_budget: Option<u64>) -> Self {
         let top = Arc::new(top);
         let whole = if top.start.is_resumed() { OnceLock::new() } else { OnceLock::from(Arc::clone(&top)) };
         Self { base, top, whole, replaying: Mutex::default(), summary: OnceLock::new(), memory_budget }
@@ -104,12 +106,12 @@ impl Stack {
     }
 
     /// The layer that reads the current segments.
-    pub(crate) fn newest(&self) -> &Layer {
+    pub(crate) fn newest(&self) -> &IdLayer {
         self.whole.get().unwrap_or(&self.top)
     }
 
     /// All layers, oldest first.
-    fn layers(&self) -> impl DoubleEndedIterator<Item = &Arc<Layer>> {
+    fn layers(&self) -> impl DoubleEndedIterator<Item = &Arc<IdLayer>> {
         self.base.layers.iter().chain([&self.top])
     }
 
@@ -154,7 +156,7 @@ impl Stack {
     }
 
     /// One layer for the whole log. Replays it on this thread if necessary.
-    pub(crate) fn whole(&self) -> Result<&Layer, Error> {
+    pub(crate) fn whole(&self) -> Result<&IdLayer, Error> {
         if let Some(whole) = self.whole.get() {
             return Ok(whole);
         }
@@ -165,7 +167,7 @@ impl Stack {
             (None, None) => {}
         }
 
-        let replayed = self.replay(LogRecords::clone(&self.top.records), self.memory_budget);
+        let replayed = self.replay(RecordReader::clone(&self.top.records), self.memory_budget);
         if let Err(error @ Error::Corrupt(found)) = &replayed {
             *corruption = Some(found.clone());
             self.reject(error);
@@ -178,41 +180,41 @@ impl Stack {
     }
 
     /// The stack that replaces this one after a compaction pass has left `records`.
-    pub(crate) fn reloaded(&self, records: LogRecords) -> Result<Self, Error> {
+    pub(crate) fn reloaded(&self, records: RecordReader) -> Result<Self, Error> {
         // Use no memory budget. It has admitted these ids already, and must not refuse them now that the files have changed.
         let layer = self.replay(records, None)?;
         layer.remember_unfinished();
         // The checkpoint is kept only for its status: the new layer starts with the log.
-        let base = Base { layers: Vec::new(), end: Start::default(), ..self.base.clone() };
+        let base = Base { layers: Vec::new(), end: ScanStart::default(), ..self.base.clone() };
         Ok(Self::new(base, layer, self.memory_budget))
     }
 
     /// Replays all of `records` on this thread.
-    fn replay(&self, records: LogRecords, memory_budget: Option<u64>) -> Result<Layer, Error> {
-        let start = Start::default();
-        let context = Context {
+    fn replay(&self, records: RecordReader, memory_budget: Option<u64>) -> Result<IdLayer, Error> {
+        let start = ScanStart::default();
+        let context = LoadContext {
             storage: &*records.files(),
             io: IoUsed::Pread,
-            rules: ScanConfig::strict(records.limits.clone(), self.top.cpu()),
+            config: ScanConfig::strict(records.limits.clone(), self.top.cpu()),
             hasher: &self.top.hasher,
             threads: 1,
-            segments: records.snapshot.segments.len(),
-            bytes: records.snapshot.bytes(),
+            segments: records.listing.segments.len(),
+            bytes: records.listing.bytes(),
             chunk_bytes: 256 << 10,
-            budget: &Budget::new(memory_budget),
+            budget: &MapBudget::new(memory_budget),
             cancel: &Cancel::new(),
             is_abandoned: &AtomicBool::new(false),
             totals: &Totals::default(),
         };
-        let range = LogRange { snapshot: &records.snapshot, addresses: &records.addresses, start: &start };
+        let range = LogRange { listing: &records.listing, addresses: &records.addresses, start: &start };
         let finished = scan_partition::<IndexBuilder, _>(range, &(), &context, Ok)?;
-        Ok(Layer::new(finished, start.clone(), Arc::clone(&self.top.hasher), records.clone()))
+        Ok(IdLayer::new(finished, start.clone(), Arc::clone(&self.top.hasher), records.clone()))
     }
 
     /// Stops using the checkpoint or the id offsets, after a mismatch.
     fn reject(&self, reason: &dyn std::fmt::Display) {
         let records = &self.top.records;
-        let partition = &records.snapshot.topic_partition;
+        let partition = &records.listing.topic_partition;
         if let Some(checkpoint) = self.checkpoint() {
             checkpoint.damage.record(Checkpoint::Index, partition, reason);
         } else if let Some(id_offsets) = self.id_offsets()
@@ -243,7 +245,7 @@ impl Stack {
     fn get_layered(
         &self,
         id: &[u8],
-        [tail, bottom]: &mut [Cursor; 2],
+        [tail, bottom]: &mut [ReadCursor; 2],
     ) -> Result<Option<TransactionEntry>, Mismatch> {
         for layer in self.upper_layers() {
             match layer.newest(id, tail)? {
@@ -256,12 +258,12 @@ impl Stack {
     }
 
     /// The oldest layer. It is the bottom unless there is a checkpoint.
-    fn first(&self) -> &Layer {
+    fn first(&self) -> &IdLayer {
         self.base.layers.first().unwrap_or(&self.top)
     }
 
     /// Looks up an id in the layer or checkpoint that starts with the log.
-    fn get_bottom(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Mismatch> {
+    fn get_bottom(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<Option<TransactionEntry>, Mismatch> {
         if let Some(id_offsets) = self.id_offsets() {
             return id_offsets.get(id, &self.top.records, cursor);
         }
@@ -280,11 +282,12 @@ impl Stack {
     }
 
     /// The entries in some non-final states, in log order; `None` if [`whole`](Self::whole) must find them.
-    pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<Unfinished> {
+    pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<UnfinishedEntries> {
         self.layered(|| {
             let stored = self.checkpoint().map(|checkpoint| checkpoint.image.stored(states)).transpose()?;
-            let mut found = Unfinished { stored: stored.unwrap_or_default(), ..Unfinished::default() };
-            let cursor = &mut Cursor::default();
+            let mut found =
+                UnfinishedEntries { stored: stored.unwrap_or_default(), ..UnfinishedEntries::default() };
+            let cursor = &mut ReadCursor::default();
             if let Some(id_offsets) = self.id_offsets() {
                 found.entries = id_offsets.unfinished(states, &self.top.records, cursor)?.into_iter();
             }
@@ -308,16 +311,18 @@ impl Stack {
     }
 
     /// The totals of the layer or checkpoint that starts with the log.
-    pub(crate) fn bottom_summary(&self) -> Summary {
+    pub(crate) fn bottom_summary(&self) -> MapTotals {
         match self.checkpoint().map(|checkpoint| &checkpoint.image.header) {
-            Some(header) => Summary { counts: StateCounts(header.ids), live_bytes: Some(header.live_bytes) },
-            None => Summary { counts: self.first().counts, live_bytes: None },
+            Some(header) => {
+                MapTotals { counts: StateCounts(header.ids), live_bytes: Some(header.live_bytes) }
+            }
+            None => MapTotals { counts: self.first().counts, live_bytes: None },
         }
     }
 
     /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster or the
     /// lookups would exceed the memory budget.
-    pub(crate) fn summary(&self, access: LogAccess) -> Result<Summary, Error> {
+    pub(crate) fn summary(&self, access: LogAccess) -> Result<MapTotals, Error> {
         if let Some(summary) =
             self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
         {
@@ -331,17 +336,17 @@ impl Stack {
         let looks_up = has_totals && lookups <= FREE_LOOKUPS.get().max(faster_up_to.min(fitting));
         match looks_up.then(|| self.layered(|| self.layered_summary(access))).flatten() {
             Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
-            None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
+            None => Ok(MapTotals { counts: self.whole()?.counts, live_bytes: None }),
         }
     }
 
     /// The layers that do not start with the log, newest first.
-    fn upper_layers(&self) -> impl Iterator<Item = &Arc<Layer>> {
+    fn upper_layers(&self) -> impl Iterator<Item = &Arc<IdLayer>> {
         self.layers().rev().take_while(|layer| layer.start.is_resumed())
     }
 
     /// The totals of the bottom, plus the entries of the upper layers, minus the entries that those replace or delete.
-    fn layered_summary(&self, access: LogAccess) -> Result<Summary, Mismatch> {
+    fn layered_summary(&self, access: LogAccess) -> Result<MapTotals, Mismatch> {
         let mut summary = self.bottom_summary();
         let mut changed = ChangedIds::default();
         for layer in self.upper_layers() {
@@ -377,7 +382,7 @@ impl Stack {
         let records = &self.top.records;
         let image = &checkpoint.image;
         let files = records.files();
-        let mut segments = image.header.segments.iter().zip(&records.snapshot.segments);
+        let mut segments = image.header.segments.iter().zip(&records.listing.segments);
         let checked =
             image.verify(pace).and_then(|()| match checkpoint.is_verified.load(Ordering::Relaxed) {
                 true => Ok(()),
@@ -396,13 +401,13 @@ impl Stack {
 /// Unfinished transactions in log order. They come either straight from a checkpoint's records, which are copied one at a time,
 /// or from a list that combines all layers.
 #[derive(Debug, Default)]
-pub(crate) struct Unfinished {
+pub(crate) struct UnfinishedEntries {
     stored: StoredRecords,
     next: usize,
     entries: std::vec::IntoIter<TransactionEntry>,
 }
 
-impl Iterator for Unfinished {
+impl Iterator for UnfinishedEntries {
     type Item = TransactionEntry;
 
     fn next(&mut self) -> Option<TransactionEntry> {
@@ -415,7 +420,7 @@ impl Iterator for Unfinished {
     }
 }
 
-impl Summary {
+impl MapTotals {
     /// Adds an entry to the totals, or subtracts it if `sign` is −1.
     fn add(&mut self, entry: EntryRef<'_>, sign: i64) {
         let count = &mut self.counts.0[entry.state() as usize];

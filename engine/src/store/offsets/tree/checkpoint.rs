@@ -22,7 +22,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 
 use super::packed::{put_sized, take_sized};
-use super::tree::{Block, GroupTree, TreeSource};
+use super::tree::{GroupBlock, GroupTree, TreeSource};
 use crate::checkpoint::{
     BlockSource, Checkpoint, Damage, HeaderBytes, LINK_BYTES, Mismatch, PlacedTree, Placement,
     SMALL_TREE_BYTES, TRUNCATED, Updatable, count, linked_header,
@@ -76,7 +76,7 @@ impl OffsetsCheckpoint {
         }
         let anchor = Anchor::check(log, end_offset, covered)?;
 
-        let root = take_sized(body).and_then(Block::parse_root).ok_or(TRUNCATED)?;
+        let root = take_sized(body).and_then(GroupBlock::parse_root).ok_or(TRUNCATED)?;
         let pending = parse_pending(body)?;
         let file = Some(Updatable { start: end, len: blocks.len() });
         let source =
@@ -152,7 +152,7 @@ impl OffsetsCheckpoint {
         body.put_u64(self.live_bytes);
         body.put_u64(groups.bytes() as u64);
         self.anchor.covered.encode(&mut body);
-        put_sized(&mut body, &Block::encode(&groups.root));
+        put_sized(&mut body, &GroupBlock::encode(&groups.root));
         self.pending.iter().for_each(|offset| put_pending(&mut body, offset));
         body
     }

@@ -12,7 +12,7 @@ use crate::checkpoint::Summary;
 
 /// A place within a group, in the order of the leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Place<'a> {
+pub(super) enum PlaceInGroup<'a> {
     Metadata,
     /// A topic and partition.
     Offset(&'a [u8], i32),
@@ -21,7 +21,7 @@ pub(super) enum Place<'a> {
 }
 
 /// A group id, and a place within that group.
-pub(super) type Key<'a> = (&'a [u8], Place<'a>);
+pub(super) type TreeKey<'a> = (&'a [u8], PlaceInGroup<'a>);
 
 /// An owned copy of a block's first key.
 #[derive(Clone, Debug)]
@@ -32,18 +32,18 @@ pub(crate) struct FirstKey {
 }
 
 impl FirstKey {
-    pub(super) fn new((group, place): Key<'_>) -> Self {
+    pub(super) fn new((group, place): TreeKey<'_>) -> Self {
         let name = match place {
-            Place::Offset(topic, partition) => Some((topic.into(), partition)),
-            Place::Metadata | Place::End => None,
+            PlaceInGroup::Offset(topic, partition) => Some((topic.into(), partition)),
+            PlaceInGroup::Metadata | PlaceInGroup::End => None,
         };
         Self { group: group.into(), name }
     }
 
-    pub(super) fn key(&self) -> Key<'_> {
+    pub(super) fn key(&self) -> TreeKey<'_> {
         match &self.name {
-            Some((topic, partition)) => (&self.group, Place::Offset(topic, *partition)),
-            None => (&self.group, Place::Metadata),
+            Some((topic, partition)) => (&self.group, PlaceInGroup::Offset(topic, *partition)),
+            None => (&self.group, PlaceInGroup::Metadata),
         }
     }
 }

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use super::key::{FirstKey, Key, Place};
+use super::key::{FirstKey, PlaceInGroup, TreeKey};
 use super::packed::{ENTRY_BYTES, PackedGroups, PackedWriter};
-use super::tree::{Block, GroupTree, content};
+use super::tree::{GroupBlock, GroupTree, content};
 use crate::checkpoint::{BLOCK_BYTES, Blocks, Content, Mismatch};
 use crate::replay::GroupedMap;
 use crate::replay::{CommittedGroups, OffsetRef, StoredOffset};
@@ -28,16 +28,18 @@ pub(crate) trait Mergeable: CommittedGroups {
 
 /// A new value for a group's metadata or for one of its offsets, after the group's id. `None` deletes the old value.
 #[derive(Clone, Copy)]
-pub(crate) enum Change<'a> {
+pub(crate) enum GroupChange<'a> {
     Metadata(&'a [u8], Option<&'a [u8]>),
     Offset(&'a [u8], &'a TopicPartition, Option<&'a StoredOffset>),
 }
 
-impl<'a> Change<'a> {
-    fn key(self) -> Key<'a> {
+impl<'a> GroupChange<'a> {
+    fn key(self) -> TreeKey<'a> {
         match self {
-            Self::Metadata(group, _) => (group, Place::Metadata),
-            Self::Offset(group, name, _) => (group, Place::Offset(name.topic.as_bytes(), name.partition)),
+            Self::Metadata(group, _) => (group, PlaceInGroup::Metadata),
+            Self::Offset(group, name, _) => {
+                (group, PlaceInGroup::Offset(name.topic.as_bytes(), name.partition))
+            }
         }
     }
 }
@@ -69,7 +71,11 @@ impl Mergeable for GroupTree {
 
 impl GroupTree {
     /// The tree after some changes. They must be sorted by group, and within a group have the metadata first and then the offsets by name.
-    pub(crate) fn with_changes(&self, changes: &[Change<'_>], pace: Pacer<'_>) -> Result<Self, Mismatch> {
+    pub(crate) fn with_changes(
+        &self,
+        changes: &[GroupChange<'_>],
+        pace: Pacer<'_>,
+    ) -> Result<Self, Mismatch> {
         debug_assert!(changes.is_sorted_by(|one, next| one.key() < next.key()));
         let mut replaced_bytes = 0;
         let blocks = self.change_blocks(&self.root, changes, &mut replaced_bytes, pace)?;
@@ -77,11 +83,11 @@ impl GroupTree {
     }
 
     fn with_blocks(&self, blocks: Blocks<PackedGroups>, replaced_bytes: usize) -> Self {
-        let root = Block::new_root(blocks);
+        let root = GroupBlock::new_root(blocks);
         Self {
             source: self.source.clone(),
             written_bytes: self.written_bytes.saturating_sub(replaced_bytes),
-            unwritten_bytes: Block::unwritten_bytes(&root),
+            unwritten_bytes: GroupBlock::unwritten_bytes(&root),
             root,
         }
     }
@@ -91,7 +97,7 @@ impl GroupTree {
     fn change_blocks(
         &self,
         blocks: &Blocks<PackedGroups>,
-        mut changes: &[Change<'_>],
+        mut changes: &[GroupChange<'_>],
         replaced_bytes: &mut usize,
         pace: Pacer<'_>,
     ) -> Result<Blocks<PackedGroups>, Mismatch> {
@@ -126,7 +132,7 @@ impl GroupTree {
                 Content::Leaf(leaf) => writer.push_leaf(leaf, own)?,
                 Content::Inner(children) => {
                     let children = self.change_blocks(children, own, replaced_bytes, pace)?;
-                    changed.extend(Block::new_parents(&children));
+                    changed.extend(GroupBlock::new_parents(&children));
                 }
             }
         }
@@ -139,7 +145,7 @@ impl GroupTree {
 }
 
 /// Whether all changes are of groups after those of a leaf, and are enough for a leaf of their own. The old leaf can then stay.
-fn can_start_next_leaf(changes: &[Change<'_>], leaf: &PackedGroups) -> bool {
+fn can_start_next_leaf(changes: &[GroupChange<'_>], leaf: &PackedGroups) -> bool {
     let (first_group, _) = changes[0].key();
     changes.len() * ENTRY_BYTES >= BLOCK_BYTES.get() / 2 && leaf.groups().all(|(id, ..)| id < first_group)
 }
@@ -171,15 +177,16 @@ impl<'a> LeafWriter<'a> {
     }
 
     /// Writes the contents of an old leaf, with its changes merged in.
-    fn push_leaf(&mut self, leaf: &PackedGroups, mut changes: &[Change<'_>]) -> Result<(), Mismatch> {
+    fn push_leaf(&mut self, leaf: &PackedGroups, mut changes: &[GroupChange<'_>]) -> Result<(), Mismatch> {
         for (id, metadata, offsets) in leaf.groups() {
-            if !self.push_changes_up_to((id, Place::Metadata), &mut changes)? {
+            if !self.push_changes_up_to((id, PlaceInGroup::Metadata), &mut changes)? {
                 self.push_metadata(id, metadata)?;
             }
             for offset in offsets {
-                if !self
-                    .push_changes_up_to((id, Place::Offset(offset.topic, offset.partition)), &mut changes)?
-                {
+                if !self.push_changes_up_to(
+                    (id, PlaceInGroup::Offset(offset.topic, offset.partition)),
+                    &mut changes,
+                )? {
                     self.push_offset(id, offset)?;
                 }
             }
@@ -188,7 +195,11 @@ impl<'a> LeafWriter<'a> {
     }
 
     /// Writes and removes the leading changes up to a key. Returns whether the last of them has that key, and so replaces its old value.
-    fn push_changes_up_to(&mut self, key: Key<'_>, changes: &mut &[Change<'_>]) -> Result<bool, Mismatch> {
+    fn push_changes_up_to(
+        &mut self,
+        key: TreeKey<'_>,
+        changes: &mut &[GroupChange<'_>],
+    ) -> Result<bool, Mismatch> {
         while let Some((change, later)) = changes.split_first() {
             let order = change.key().cmp(&key);
             if order.is_gt() {
@@ -203,29 +214,29 @@ impl<'a> LeafWriter<'a> {
         Ok(false)
     }
 
-    fn push_change(&mut self, change: Change<'_>) -> Result<(), Mismatch> {
+    fn push_change(&mut self, change: GroupChange<'_>) -> Result<(), Mismatch> {
         match change {
-            Change::Metadata(group, Some(value)) => self.push_metadata(group, value),
-            Change::Offset(group, name, Some(offset)) => self.push_offset(group, offset.with_name(name)),
-            Change::Metadata(_, None) | Change::Offset(_, _, None) => Ok(()),
+            GroupChange::Metadata(group, Some(value)) => self.push_metadata(group, value),
+            GroupChange::Offset(group, name, Some(offset)) => self.push_offset(group, offset.with_name(name)),
+            GroupChange::Metadata(_, None) | GroupChange::Offset(_, _, None) => Ok(()),
         }
     }
 
     fn push_metadata(&mut self, group: &[u8], metadata: &[u8]) -> Result<(), Mismatch> {
-        if metadata.is_empty() { Ok(()) } else { self.begin_group((group, Place::Metadata), metadata) }
+        if metadata.is_empty() { Ok(()) } else { self.begin_group((group, PlaceInGroup::Metadata), metadata) }
     }
 
     fn push_offset(&mut self, group: &[u8], offset: OffsetRef<'_>) -> Result<(), Mismatch> {
         // Each leaf repeats the group id. Do not count it, or a very long id would give each offset a leaf of its own.
         let is_full = self.leaf.len() >= self.leaf_bytes.saturating_add(self.leaf_bytes / 2 + group.len());
         if self.first.is_none() || self.group != group || is_full {
-            self.begin_group((group, Place::Offset(offset.topic, offset.partition)), &[])?;
+            self.begin_group((group, PlaceInGroup::Offset(offset.topic, offset.partition)), &[])?;
         }
         self.leaf.push(offset);
         Ok(())
     }
 
-    fn begin_group(&mut self, key @ (group, _): Key<'_>, metadata: &[u8]) -> Result<(), Mismatch> {
+    fn begin_group(&mut self, key @ (group, _): TreeKey<'_>, metadata: &[u8]) -> Result<(), Mismatch> {
         // Count the metadata, so that large metadata starts a new leaf. Otherwise lookups of the earlier groups would read it too.
         if self.leaf.len() + metadata.len() >= self.leaf_bytes {
             self.end_leaf()?;
@@ -239,7 +250,7 @@ impl<'a> LeafWriter<'a> {
     fn end_leaf(&mut self) -> Result<(), Mismatch> {
         if let Some(first) = self.first.take() {
             pace_or_cancel(self.pace, self.leaf.len())?;
-            self.leaves.push(Block::new_leaf(first, self.leaf.finish()));
+            self.leaves.push(GroupBlock::new_leaf(first, self.leaf.finish()));
         }
         Ok(())
     }
@@ -281,7 +292,8 @@ mod tests {
             let offset = offset.map(|offset| StoredOffset { log_offset: Offset(offset), value: vec![0; 24] });
             (group, TopicPartition::new("t", *partition), offset)
         }));
-        let changes = stored.iter().map(|(group, name, offset)| Change::Offset(group, name, offset.as_ref()));
+        let changes =
+            stored.iter().map(|(group, name, offset)| GroupChange::Offset(group, name, offset.as_ref()));
         tree.with_changes(&Vec::from_iter(changes), UNPACED).expect("no source")
     }
 

@@ -10,6 +10,6 @@ mod packed;
 mod tree;
 
 pub(super) use checkpoint::OffsetsCheckpoint;
-pub(super) use merge::{Change as GroupChange, Mergeable};
+pub(super) use merge::{GroupChange, Mergeable};
 pub(super) use packed::ENTRY_BYTES as PACKED_OFFSET_BYTES;
 pub(super) use tree::GroupTree;

@@ -25,8 +25,8 @@ const SHARED_POSITION_BYTES: usize = 5;
 pub(crate) const ENTRY_BYTES: usize =
     SHARED_POSITION_BYTES + size_of::<i32>() + size_of::<i64>() + HEAD_BYTES;
 
-type Entry = [u8; ENTRY_BYTES];
-type Position = [u8; size_of::<u64>()];
+type PackedOffset = [u8; ENTRY_BYTES];
+type GroupPosition = [u8; size_of::<u64>()];
 
 /// The bytes of one leaf.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ impl AsRef<Region> for PackedGroups {
 struct PackedGroup<'a> {
     id: &'a [u8],
     metadata: &'a [u8],
-    entries: &'a [Entry],
+    entries: &'a [PackedOffset],
     /// From the first shared part to the end of all groups.
     shared: &'a [u8],
 }
@@ -53,13 +53,13 @@ impl PackedGroups {
         Some(Self(bytes)).filter(|groups| groups.positions().is_some())
     }
 
-    fn positions(&self) -> Option<&[Position]> {
+    fn positions(&self) -> Option<&[GroupPosition]> {
         let (count, words) = self.0.as_rchunks().1.split_last()?;
         let count = usize::try_from(u64::from_be_bytes(*count)).ok()?;
         words.get(words.len().checked_sub(count)?..)
     }
 
-    fn group_at(&self, position: &Position) -> Option<PackedGroup<'_>> {
+    fn group_at(&self, position: &GroupPosition) -> Option<PackedGroup<'_>> {
         let mut bytes = self.0.get(usize::try_from(u64::from_be_bytes(*position)).ok()?..)?;
         let id = take_sized(&mut bytes)?;
         let metadata = take_sized(&mut bytes)?;
@@ -94,7 +94,8 @@ impl CommittedGroups for PackedGroups {
     fn get(&self, group: &[u8], name: &TopicPartition) -> Option<OffsetRef<'_>> {
         let group = self.group(group)?;
         let wanted = Some((name.topic.as_bytes(), name.partition));
-        let name_of = |entry: &Entry| group.offset(entry).map(|offset| (offset.topic, offset.partition));
+        let name_of =
+            |entry: &PackedOffset| group.offset(entry).map(|offset| (offset.topic, offset.partition));
         let number = group.entries.binary_search_by(|entry| name_of(entry).cmp(&wanted)).ok()?;
         group.offset(&group.entries[number])
     }
@@ -113,7 +114,7 @@ impl<'a> PackedGroup<'a> {
         self.entries.iter().filter_map(move |entry| self.offset(entry))
     }
 
-    fn offset(&self, entry: &Entry) -> Option<OffsetRef<'a>> {
+    fn offset(&self, entry: &PackedOffset) -> Option<OffsetRef<'a>> {
         let mut entry = &entry[..];
         let mut shared = self.shared.get(usize::try_from(entry.get_uint(SHARED_POSITION_BYTES)).ok()?..)?;
         let (topic, head_len, rest) = take_shared(&mut shared)?;

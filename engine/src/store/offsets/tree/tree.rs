@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::key::{FirstKey, Key, Place};
+use super::key::{FirstKey, PlaceInGroup, TreeKey};
 use super::packed::{ENTRY_BYTES, PackedGroups};
 use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Leaf, Mismatch, TreeBlock};
 use crate::cold::ColdSort;
@@ -15,7 +15,7 @@ use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
 use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
 use crate::types::TopicPartition;
 
-pub(super) type Block = TreeBlock<PackedGroups>;
+pub(super) type GroupBlock = TreeBlock<PackedGroups>;
 
 impl Leaf for PackedGroups {
     type Summary = FirstKey;
@@ -71,7 +71,7 @@ impl GroupTree {
     }
 
     /// Reads the blocks that can have any of the keys.
-    fn read_keys(&self, blocks: &Blocks<PackedGroups>, keys: &Keys<'_>) -> Result<(), Mismatch> {
+    fn read_keys(&self, blocks: &Blocks<PackedGroups>, keys: &TreeKeyRange<'_>) -> Result<(), Mismatch> {
         for block in covering(blocks, Some(keys)) {
             if let Content::Inner(children) = self.read_block(block)? {
                 self.read_keys(children, keys)?;
@@ -81,7 +81,10 @@ impl GroupTree {
     }
 
     /// Reads a block, unless it is in memory. A failure marks every tree with this source as damaged.
-    pub(super) fn read_block<'b>(&self, block: &'b Block) -> Result<&'b Content<PackedGroups>, Mismatch> {
+    pub(super) fn read_block<'b>(
+        &self,
+        block: &'b GroupBlock,
+    ) -> Result<&'b Content<PackedGroups>, Mismatch> {
         let Some(source) = &self.source else { return Ok(content(block)) };
         block.read(&source.blocks).map_err(|error| {
             source.damage.record(Checkpoint::Offsets, &source.partition, &error);
@@ -90,7 +93,7 @@ impl GroupTree {
     }
 
     /// The only leaf that can have a key.
-    fn leaf(&self, key: Key<'_>) -> Option<&PackedGroups> {
+    fn leaf(&self, key: TreeKey<'_>) -> Option<&PackedGroups> {
         let mut blocks = &self.root;
         loop {
             match content(covering(blocks, Some(&(key..=key))).first()?) {
@@ -146,7 +149,7 @@ impl CommittedGroups for GroupTree {
     }
 
     fn metadata(&self, group: &[u8]) -> Option<Vec<u8>> {
-        self.leaf((group, Place::Metadata))?.metadata(group)
+        self.leaf((group, PlaceInGroup::Metadata))?.metadata(group)
     }
 
     fn get(&self, group: &[u8], name: &TopicPartition) -> Option<OffsetRef<'_>> {
@@ -163,35 +166,35 @@ impl CommittedGroups for GroupTree {
     }
 }
 
-type Keys<'a> = RangeInclusive<Key<'a>>;
+type TreeKeyRange<'a> = RangeInclusive<TreeKey<'a>>;
 
-fn key_of<'a>(group: &'a [u8], name: &'a TopicPartition) -> Key<'a> {
-    (group, Place::Offset(name.topic.as_bytes(), name.partition))
+fn key_of<'a>(group: &'a [u8], name: &'a TopicPartition) -> TreeKey<'a> {
+    (group, PlaceInGroup::Offset(name.topic.as_bytes(), name.partition))
 }
 
 /// The range of the wanted keys, or `None` for all keys.
-fn keys_of(wanted: Wanted<'_>) -> Option<Keys<'_>> {
+fn keys_of(wanted: Wanted<'_>) -> Option<TreeKeyRange<'_>> {
     match wanted {
         Wanted::Offset(group, name) => Some(key_of(group, name)..=key_of(group, name)),
-        Wanted::Group(group) => Some((group, Place::Metadata)..=(group, Place::End)),
+        Wanted::Group(group) => Some((group, PlaceInGroup::Metadata)..=(group, PlaceInGroup::End)),
         Wanted::All => None,
     }
 }
 
 /// The blocks that can have any of the keys.
-fn covering<'b>(blocks: &'b Blocks<PackedGroups>, keys: Option<&Keys<'_>>) -> &'b [Arc<Block>] {
+fn covering<'b>(blocks: &'b Blocks<PackedGroups>, keys: Option<&TreeKeyRange<'_>>) -> &'b [Arc<GroupBlock>] {
     let Some(keys) = keys else { return blocks };
-    let starting_up_to = |key: Key<'_>| blocks.partition_point(|block| block.summary().key() <= key);
+    let starting_up_to = |key: TreeKey<'_>| blocks.partition_point(|block| block.summary().key() <= key);
     &blocks[starting_up_to(*keys.start()).saturating_sub(1)..starting_up_to(*keys.end())]
 }
 
-pub(super) fn content(block: &Block) -> &Content<PackedGroups> {
+pub(super) fn content(block: &GroupBlock) -> &Content<PackedGroups> {
     block.content().expect("groups must be read before they are used")
 }
 
 fn collect_leaves<'b>(
     blocks: &'b Blocks<PackedGroups>,
-    keys: Option<&Keys<'_>>,
+    keys: Option<&TreeKeyRange<'_>>,
     leaves: &mut Vec<&'b PackedGroups>,
 ) {
     for block in covering(blocks, keys) {

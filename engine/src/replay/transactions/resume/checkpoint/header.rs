@@ -26,7 +26,7 @@ pub(crate) fn is_final(state: TransactionState) -> bool {
 
 /// The range that a checkpoint covers, and the positions of its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct IndexHeader {
     pub(super) layout: Layout,
     pub(crate) log_start_offset: Offset,
     pub(crate) end_offset: Offset,
@@ -42,7 +42,7 @@ pub(crate) struct Header {
     pub(crate) segments: Vec<CoveredSegment>,
 }
 
-impl Header {
+impl IndexHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         let Layout { key, blocks, address_bits, ordinal_bits } = self.layout;

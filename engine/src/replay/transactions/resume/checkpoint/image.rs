@@ -12,8 +12,8 @@ use std::sync::OnceLock;
 
 use bytes::{Buf, BufMut};
 
-use super::header::Header;
-use super::table::{BLOCK_LEN, Block, Location, Probe};
+use super::header::IndexHeader;
+use super::table::{BLOCK_LEN, BlockProbe, IdLocation, SlotBlock};
 use crate::checkpoint::{BYTES_PER_SEEK, Checkpoint, HeaderBytes, Mismatch, TRUNCATED, checked, read};
 use crate::error::Error;
 use crate::io::{Region, Storage, StorageFile};
@@ -74,7 +74,7 @@ impl StoredRecords {
 /// A checkpoint whose header is valid. The other parts are checked when they are read.
 #[derive(Debug)]
 pub(crate) struct Image {
-    pub(crate) header: Header,
+    pub(crate) header: IndexHeader,
     file: Box<dyn StorageFile>,
     /// Mapped without read-ahead by the first lookup; `None` to use positioned reads.
     lookup_mapping: OnceLock<Option<Region>>,
@@ -87,7 +87,7 @@ pub(crate) struct Image {
 impl Image {
     pub(crate) fn open(storage: &dyn Storage, path: &Path, may_map: bool) -> Result<Self, Mismatch> {
         let HeaderBytes { file, body, end: sections_at } = Checkpoint::Index.open(storage, path)?;
-        let header = Header::parse(&body)?;
+        let header = IndexHeader::parse(&body)?;
         let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
         let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
         let mapping = || if may_map { OnceLock::new() } else { OnceLock::from(None) };
@@ -108,7 +108,7 @@ impl Image {
         log: &LogListing,
         pace: Pacer<'_>,
     ) -> Result<bool, Mismatch> {
-        let Header { log_start_offset, ref segments, .. } = self.header;
+        let IndexHeader { log_start_offset, ref segments, .. } = self.header;
         if log_start_offset != log.log_start_offset() {
             return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
         }
@@ -116,7 +116,7 @@ impl Image {
     }
 
     /// The records that may be the newest of a canonical id.
-    pub(crate) fn candidates(&self, cpu: CpuKind, id: &[u8]) -> Result<Vec<Location>, Mismatch> {
+    pub(crate) fn candidates(&self, cpu: CpuKind, id: &[u8]) -> Result<Vec<IdLocation>, Mismatch> {
         let found = self.candidates_of_all(cpu, &[id])?;
         Ok(found.into_iter().map(|(location, _)| location).collect())
     }
@@ -126,8 +126,8 @@ impl Image {
         &self,
         cpu: CpuKind,
         ids: &[&[u8]],
-    ) -> Result<Vec<(Location, usize)>, Mismatch> {
-        cpu.run(Search { image: self, ids })
+    ) -> Result<Vec<(IdLocation, usize)>, Mismatch> {
+        cpu.run(SearchBlocks { image: self, ids })
     }
 
     /// The records of some non-final states.
@@ -184,24 +184,24 @@ impl Image {
         self.table_at + u64::from(block) * BLOCK_LEN as u64
     }
 
-    fn block_in<'m>(&self, mapping: &'m [u8], number: u32) -> Result<&'m Block, Mismatch> {
+    fn block_in<'m>(&self, mapping: &'m [u8], number: u32) -> Result<&'m SlotBlock, Mismatch> {
         mapping.get(self.position_of(number) as usize..).and_then(<[u8]>::first_chunk).ok_or(TRUNCATED)
     }
 
-    fn read_block(&self, number: u32) -> Result<Block, Mismatch> {
+    fn read_block(&self, number: u32) -> Result<SlotBlock, Mismatch> {
         let bytes = read(&*self.file, self.position_of(number), BLOCK_LEN as u64)?;
         bytes.first_chunk().copied().ok_or(TRUNCATED)
     }
 }
 
 /// [`Image::candidates_of_all`], in the form that is compiled for each CPU path.
-struct Search<'a> {
+struct SearchBlocks<'a> {
     image: &'a Image,
     ids: &'a [&'a [u8]],
 }
 
-impl Work for Search<'_> {
-    type Output = Result<Vec<(Location, usize)>, Mismatch>;
+impl Work for SearchBlocks<'_> {
+    type Output = Result<Vec<(IdLocation, usize)>, Mismatch>;
     type Loop = loops::SearchCheckpoint;
 
     #[inline(always)]
@@ -211,7 +211,7 @@ impl Work for Search<'_> {
         let mapping = image.mapping_for(ids.len());
         let mut found = Vec::with_capacity(ids.len());
         // Each step hashes one id and prefetches its block, and searches for the id of an earlier step.
-        let mut waiting = [Probe::default(); PREFETCHED_BLOCKS];
+        let mut waiting = [BlockProbe::default(); PREFETCHED_BLOCKS];
         for step in 0..ids.len() + PREFETCHED_BLOCKS {
             let probe = waiting[step % PREFETCHED_BLOCKS];
             if let Some(id) = ids.get(step) {

@@ -16,5 +16,5 @@ mod writer;
 
 pub(crate) use header::is_final;
 pub(crate) use image::{Image, StoredRecord, StoredRecords};
-pub(crate) use table::Location;
+pub(crate) use table::IdLocation;
 pub(crate) use writer::ImageWriter;

@@ -30,11 +30,11 @@ const STATE_BITS: u32 = 3;
 /// The fewest bits of a tag. With fewer, most lookups would read another id's record first.
 const TAG_BITS_MIN: u32 = 6;
 
-pub(super) type Block = [u8; BLOCK_LEN];
+pub(super) type SlotBlock = [u8; BLOCK_LEN];
 
 /// A record in the log: the address of its batch, its index there, and its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Location {
+pub(crate) struct IdLocation {
     pub(crate) batch: u64,
     pub(crate) ordinal: u32,
     pub(crate) state: TransactionState,
@@ -42,7 +42,7 @@ pub(crate) struct Location {
 
 /// Where the search for an id starts, and what it looks for.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Probe {
+pub(super) struct BlockProbe {
     tag: u64,
     /// The number of the first block to search.
     pub(super) home: u32,
@@ -60,8 +60,8 @@ pub(super) struct Layout {
 
 impl Layout {
     /// A layout for these records, unless their locations leave too few bits for a tag.
-    pub(super) fn new(locations: &[Location]) -> Option<Self> {
-        let bits = |field: fn(&Location) -> u64| {
+    pub(super) fn new(locations: &[IdLocation]) -> Option<Self> {
+        let bits = |field: fn(&IdLocation) -> u64| {
             (u64::BITS - locations.iter().map(field).max().unwrap_or(0).leading_zeros()) as u8
         };
         let layout = Self {
@@ -85,13 +85,13 @@ impl Layout {
         STATE_BITS + u32::from(self.address_bits) + u32::from(self.ordinal_bits)
     }
 
-    pub(super) fn probe(&self, id: &[u8]) -> Probe {
+    pub(super) fn probe(&self, id: &[u8]) -> BlockProbe {
         #[expect(deprecated, reason = "unlike DefaultHasher, it has a fixed algorithm and takes a key")]
         let mut hasher = std::hash::SipHasher::new_with_keys(self.key[0], self.key[1]);
         hasher.write(id);
         let hash = hasher.finish();
         let home = ((u64::from(hash as u32) * u64::from(self.blocks)) >> 32) as u32;
-        Probe { tag: hash >> self.tag_shift(), home }
+        BlockProbe { tag: hash >> self.tag_shift(), home }
     }
 
     /// The blocks to search, in order.
@@ -100,13 +100,13 @@ impl Layout {
     }
 
     /// A block's checksum. It includes the key and the block number, to detect a block from another file or position.
-    fn checksum(&self, number: u32, block: &Block) -> [u8; 4] {
+    fn checksum(&self, number: u32, block: &SlotBlock) -> [u8; 4] {
         (crc32c(&block[..CHECKSUM_AT]) ^ number ^ self.key[0] as u32).to_be_bytes()
     }
 
     /// Adds one of the records that the layout was made for.
-    pub(super) fn insert(&self, table: &mut [Block], id: &[u8], location: Location) {
-        let Probe { tag, home } = self.probe(id);
+    pub(super) fn insert(&self, table: &mut [SlotBlock], id: &[u8], location: IdLocation) {
+        let BlockProbe { tag, home } = self.probe(id);
         let slot =
             (tag << self.ordinal_bits | u64::from(location.ordinal)) << self.address_bits | location.batch;
         let slot = slot << STATE_BITS | location.state as u64;
@@ -121,7 +121,7 @@ impl Layout {
     }
 
     /// Writes the checksums.
-    pub(super) fn seal(&self, table: &mut [Block]) {
+    pub(super) fn seal(&self, table: &mut [SlotBlock]) {
         for (block, number) in table.iter_mut().zip(0..) {
             let checksum = self.checksum(number, block);
             block[CHECKSUM_AT..].copy_from_slice(&checksum);
@@ -129,7 +129,7 @@ impl Layout {
     }
 
     /// Checks a block and returns its used slots.
-    pub(super) fn slots<'b>(&self, number: u32, block: &'b Block) -> Result<&'b [[u8; 8]], Mismatch> {
+    pub(super) fn slots<'b>(&self, number: u32, block: &'b SlotBlock) -> Result<&'b [[u8; 8]], Mismatch> {
         let used = block.as_chunks().0[..SLOTS].get(..usize::from(block[USED_AT]));
         used.filter(|_| block[CHECKSUM_AT..] == self.checksum(number, block))
             .ok_or(Mismatch::Corrupt("a table block has a wrong checksum"))
@@ -137,12 +137,12 @@ impl Layout {
 
     /// Visits the records whose tag matches: usually none or one.
     #[inline(always)]
-    pub(super) fn search<B: Borrow<Block>>(
+    pub(super) fn search<B: Borrow<SlotBlock>>(
         &self,
         cpu: impl Cpu,
-        probe: Probe,
+        probe: BlockProbe,
         read: impl Fn(u32) -> Result<B, Mismatch>,
-        mut visit: impl FnMut(Location),
+        mut visit: impl FnMut(IdLocation),
     ) -> Result<(), Mismatch> {
         let low = |word: u64, bits: u8| word & ((1 << bits) - 1);
         for number in self.blocks_from(probe.home) {
@@ -154,7 +154,7 @@ impl Layout {
                 alike &= alike - 1;
                 let slot = u64::from_be_bytes(*slot);
                 if slot >> self.tag_shift() == probe.tag {
-                    visit(Location {
+                    visit(IdLocation {
                         batch: low(slot >> STATE_BITS, self.address_bits),
                         ordinal: low(slot >> STATE_BITS >> self.address_bits, self.ordinal_bits) as u32,
                         state: TransactionState::ALL[slot as usize % (1 << STATE_BITS)],
@@ -174,7 +174,7 @@ impl Layout {
     /// than a loop that ends at an unpredictable slot.
     #[inline(always)]
     #[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
-    fn alike(&self, cpu: impl Cpu, block: &Block, tag: u64) -> u64 {
+    fn alike(&self, cpu: impl Cpu, block: &SlotBlock, tag: u64) -> u64 {
         let first_bytes = |slot: u64| slot.swap_bytes() as u32;
         let mask = first_bytes(u64::MAX << self.tag_shift());
         let value = first_bytes(tag << self.tag_shift());
@@ -193,14 +193,14 @@ mod tests {
     use super::*;
     use crate::machine::cpu::{CpuKind, Work, loops};
 
-    struct Search<'a>(Layout, &'a [Block], &'a [u8]);
+    struct SearchOne<'a>(Layout, &'a [SlotBlock], &'a [u8]);
 
-    impl Work for Search<'_> {
-        type Output = Vec<Location>;
+    impl Work for SearchOne<'_> {
+        type Output = Vec<IdLocation>;
         type Loop = loops::Test;
 
         #[inline(always)]
-        fn run<C: Cpu>(self, cpu: C) -> Vec<Location> {
+        fn run<C: Cpu>(self, cpu: C) -> Vec<IdLocation> {
             let Self(layout, table, id) = self;
             let mut found = Vec::new();
             let read = |number: u32| Ok(&table[number as usize]);
@@ -214,14 +214,14 @@ mod tests {
     fn the_hash_is_siphash_2_4() {
         let layout =
             Layout { key: [0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908], blocks: 256, ..Layout::default() };
-        let Probe { tag, home } = layout.probe(&Vec::from_iter(0..15));
+        let BlockProbe { tag, home } = layout.probe(&Vec::from_iter(0..15));
         assert_eq!((tag, home), (0xa129_ca61_49be_45e5 >> STATE_BITS, 0x49));
     }
 
     #[test]
     fn a_full_table_finds_every_id_despite_short_tags() {
         let layout = Layout { key: [1, 2], blocks: 4, address_bits: 40, ordinal_bits: 15 };
-        let location = |id: u8| Location {
+        let location = |id: u8| IdLocation {
             batch: (1 << 40) - 1 - u64::from(id),
             ordinal: u32::from(id) << 7,
             state: TransactionState::ALL[usize::from(id) % 8],
@@ -234,13 +234,13 @@ mod tests {
             let has_tag = |other: &u8| layout.probe(&[*other]).tag == layout.probe(&[id]).tag;
             let expected: Vec<_> = (0..252).filter(has_tag).map(location).collect();
             for cpu in CpuKind::all() {
-                let mut found = cpu.run(Search(layout, &table, &[id]));
+                let mut found = cpu.run(SearchOne(layout, &table, &[id]));
                 found.sort_by_key(|location| location.ordinal);
                 assert_eq!(found, expected, "{id}");
             }
         }
         assert!(layout.slots(0, &table[1]).is_err(), "a misplaced block");
         assert!(Layout { key: [3, 2], ..layout }.slots(1, &table[1]).is_err(), "a block of another file");
-        assert!(Layout::new(&[Location { ordinal: 1 << 15, ..location(0) }]).is_none());
+        assert!(Layout::new(&[IdLocation { ordinal: 1 << 15, ..location(0) }]).is_none());
     }
 }

@@ -1,29 +1,33 @@
 //! Builds an index checkpoint in memory: its header, the copies of unfinished transactions' records, and its hash table.
 
-use super::header::{Header, is_final};
+use super::header::{IndexHeader, is_final};
 use super::image::StoredRecord;
-use super::table::{BLOCK_LEN, Block, Layout, Location};
+use super::table::{BLOCK_LEN, IdLocation, Layout, SlotBlock};
 use crate::machine::crc::crc32c;
 
 /// Collects the newest record of each id.
 pub(crate) struct ImageWriter {
     /// The caller fills in the offsets, counters and segments.
-    pub(crate) header: Header,
+    pub(crate) header: IndexHeader,
     /// The copied records, by state code.
     sections: [Vec<u8>; 8],
-    table: Vec<Block>,
+    table: Vec<SlotBlock>,
 }
 
 impl ImageWriter {
     /// Prepares for these records; `None` if the format cannot address them.
-    pub(crate) fn new(locations: &[Location]) -> Option<Self> {
+    pub(crate) fn new(locations: &[IdLocation]) -> Option<Self> {
         let layout = Layout::new(locations)?;
         let table = vec![[0; BLOCK_LEN]; layout.blocks as usize];
-        Some(Self { header: Header { layout, ..Header::default() }, sections: Default::default(), table })
+        Some(Self {
+            header: IndexHeader { layout, ..IndexHeader::default() },
+            sections: Default::default(),
+            table,
+        })
     }
 
     /// Adds the next record in log order, under its canonical id.
-    pub(crate) fn push(&mut self, id: &[u8], location: Location, record: StoredRecord<'_>) {
+    pub(crate) fn push(&mut self, id: &[u8], location: IdLocation, record: StoredRecord<'_>) {
         self.header.layout.insert(&mut self.table, id, location);
         self.header.ids[location.state as usize] += 1;
         self.header.live_bytes += u64::from(record.stored_bytes);

@@ -56,12 +56,12 @@ impl HashKey {
 
 /// An id's hash and the offset of its record. Entries sort by hash, and then in log order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Entry {
+pub(super) struct IdOffset {
     pub(super) hash: u64,
     pub(super) offset: Offset,
 }
 
-impl Entry {
+impl IdOffset {
     fn parse(bytes: &[u8; ENTRY_BYTES]) -> Self {
         let mut bytes = &bytes[..];
         Self { hash: bytes.get_uint(FIELD_BYTES), offset: Offset(bytes.get_uint(FIELD_BYTES).cast_signed()) }
@@ -69,21 +69,21 @@ impl Entry {
 }
 
 /// A leaf of a run's tree: encoded entries, sorted by hash.
-pub(super) struct Entries(Region);
+pub(super) struct IdOffsetLeaf(Region);
 
-impl Entries {
-    pub(super) fn iter(&self) -> impl Iterator<Item = Entry> {
-        self.0.as_chunks().0.iter().map(Entry::parse)
+impl IdOffsetLeaf {
+    pub(super) fn iter(&self) -> impl Iterator<Item = IdOffset> {
+        self.0.as_chunks().0.iter().map(IdOffset::parse)
     }
 
     pub(super) fn find(&self, hash: u64) -> Option<Offset> {
         let entries = self.0.as_chunks().0;
-        let number = entries.binary_search_by_key(&hash, |entry| Entry::parse(entry).hash).ok()?;
-        Some(Entry::parse(&entries[number]).offset)
+        let number = entries.binary_search_by_key(&hash, |entry| IdOffset::parse(entry).hash).ok()?;
+        Some(IdOffset::parse(&entries[number]).offset)
     }
 }
 
-impl Leaf for Entries {
+impl Leaf for IdOffsetLeaf {
     type Summary = FirstHash;
 
     fn parse(bytes: Region) -> Option<Self> {
@@ -109,19 +109,19 @@ impl Summary for FirstHash {
 
 /// The entries for a range of the log.
 #[derive(Clone, Debug)]
-pub(super) struct Run {
+pub(super) struct IdOffsetRun {
     pub(super) entries: u64,
     root: Vec<u8>,
 }
 
-impl Run {
+impl IdOffsetRun {
     /// Encodes sorted entries, and returns the blocks, which must be stored at `position`.
-    pub(super) fn encode(entries: &[Entry], position: u64) -> (Self, Vec<u8>) {
+    pub(super) fn encode(entries: &[IdOffset], position: u64) -> (Self, Vec<u8>) {
         let mut tree = TreeWriter::at(position);
         let mut leaf = Vec::new();
         for entries in entries.chunks(BLOCK_BYTES.get().div_ceil(ENTRY_BYTES)) {
             leaf.clear();
-            for Entry { hash, offset } in entries {
+            for IdOffset { hash, offset } in entries {
                 leaf.put_uint(*hash, FIELD_BYTES);
                 leaf.put_uint(offset.0.cast_unsigned(), FIELD_BYTES);
             }
@@ -132,32 +132,32 @@ impl Run {
     }
 
     /// The blocks below the root of the run's tree.
-    pub(super) fn blocks(&self) -> Result<Blocks<Entries>, Mismatch> {
+    pub(super) fn blocks(&self) -> Result<Blocks<IdOffsetLeaf>, Mismatch> {
         TreeBlock::parse_root(&self.root).ok_or(TRUNCATED)
     }
 }
 
 /// A linked header, which describes the file as of one update.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Header {
+pub(super) struct IdOffsetsHeader {
     pub(super) log_start_offset: Offset,
     /// The offset after the last covered batch.
     pub(super) end_offset: Offset,
     /// The identity of the segment with the last covered batch, which ties the file to its log.
     pub(super) anchor: CoveredSegment,
-    pub(super) runs: Vec<Run>,
+    pub(super) runs: Vec<IdOffsetRun>,
     /// The canonical ids in non-final states, with the offsets of their records.
     pub(super) unfinished: BTreeMap<Vec<u8>, Offset>,
 }
 
-impl Header {
+impl IdOffsetsHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         body.put_i64(self.log_start_offset.0);
         body.put_i64(self.end_offset.0);
         self.anchor.encode(&mut body);
         body.put_u32(self.runs.len() as u32);
-        for Run { entries, root } in &self.runs {
+        for IdOffsetRun { entries, root } in &self.runs {
             body.put_u64(*entries);
             body.put_u32(root.len() as u32);
             body.put_slice(root);
@@ -179,7 +179,7 @@ impl Header {
             ..Self::default()
         };
         for _ in 0..body.try_get_u32()? {
-            header.runs.push(Run { entries: count(body)?, root: take_sized(body)? });
+            header.runs.push(IdOffsetRun { entries: count(body)?, root: take_sized(body)? });
         }
         while !body.is_empty() {
             let offset = Offset(body.try_get_i64()?);
@@ -198,7 +198,7 @@ fn take_sized(body: &mut &[u8]) -> Result<Vec<u8>, Mismatch> {
 /// A file whose headers are intact. The caller must compare its anchor with the log.
 pub(super) struct Opened {
     pub(super) key: HashKey,
-    pub(super) header: Header,
+    pub(super) header: IdOffsetsHeader,
     pub(super) file: Updatable,
     pub(super) source: BlockSource,
 }
@@ -211,7 +211,7 @@ impl Opened {
         let key = HashKey([body.try_get_u64()?, body.try_get_u64()?]);
         let source = BlockSource::of_file(file, end)?;
         let header = linked_header(&source)?.ok_or(Mismatch::Corrupt("the newest header is damaged"))?;
-        let header = Header::parse(&header)?;
+        let header = IdOffsetsHeader::parse(&header)?;
         if header.log_start_offset != log_start {
             return Err(Mismatch::LogStart(header.log_start_offset, log_start));
         }

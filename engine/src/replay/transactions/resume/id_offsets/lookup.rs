@@ -5,13 +5,15 @@
 
 use std::fmt::{self, Debug};
 
-use super::format::{Entries, HashKey, Header, Opened, Run};
+use super::format::{HashKey, IdOffsetLeaf, IdOffsetRun, IdOffsetsHeader, Opened};
 use crate::batch::Record;
 use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Mismatch};
 use crate::io::Storage;
 use crate::log::LogListing;
-use crate::replay::transactions::query::{Cursor, EntryRef, LogRecords, TransactionEntry, canonical, id_of};
-use crate::scan::Start;
+use crate::replay::transactions::query::{
+    EntryRef, ReadCursor, RecordReader, TransactionEntry, canonical, id_of,
+};
+use crate::scan::ScanStart;
 use crate::scan::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::segment::segment::Segment;
 use crate::throttle::UNPACED;
@@ -24,9 +26,9 @@ const NO_RECORD: Mismatch = Mismatch::Unsuitable("the log has no record of an id
 /// A file that matched an open log when it was opened. Its blocks are checked when they are read.
 pub(crate) struct IdOffsets {
     key: HashKey,
-    header: Header,
+    header: IdOffsetsHeader,
     /// The root of each run.
-    runs: Vec<Blocks<Entries>>,
+    runs: Vec<Blocks<IdOffsetLeaf>>,
     source: BlockSource,
     covered_bytes: u64,
     pub(crate) damage: Damage,
@@ -40,27 +42,27 @@ impl Debug for IdOffsets {
 
 impl IdOffsets {
     /// Opens the file and checks it against the log. Also returns the point at which the load continues.
-    pub(crate) fn open(storage: &dyn Storage, log: &LogListing) -> Result<(Self, Start), Mismatch> {
+    pub(crate) fn open(storage: &dyn Storage, log: &LogListing) -> Result<(Self, ScanStart), Mismatch> {
         let Opened { key, header, source, .. } =
             Opened::new(storage, &log.directory, log.log_start_offset())?;
         let anchor = header.anchor;
         let segment = log.segments.partition_point(|segment| segment.base_offset < anchor.base_offset);
         CoveredSegment::check_all(&[anchor], storage, &log.segments[segment..], UNPACED)?;
 
-        let end = Start {
+        let end = ScanStart {
             segment,
             position: anchor.len,
             last_batch_end: Some(header.end_offset),
-            ..Start::default()
+            ..ScanStart::default()
         };
-        let runs = header.runs.iter().map(Run::blocks).collect::<Result<_, _>>()?;
+        let runs = header.runs.iter().map(IdOffsetRun::blocks).collect::<Result<_, _>>()?;
         let covered_bytes = log.bytes() - end.remaining(log);
         Ok((Self { key, header, runs, source, covered_bytes, damage: Damage::default() }, end))
     }
 
     /// Removes the file after a mismatch. Its writer would not notice the mismatch, and every later load would meet it again.
-    pub(in crate::replay) fn discard(records: &LogRecords) {
-        let _ = Checkpoint::IdOffsets.discard(&*records.storage, &records.snapshot.directory);
+    pub(in crate::replay) fn discard(records: &RecordReader) {
+        let _ = Checkpoint::IdOffsets.discard(&*records.storage, &records.listing.directory);
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {
@@ -77,8 +79,8 @@ impl IdOffsets {
     pub(in crate::replay) fn get(
         &self,
         id: &[u8],
-        records: &LogRecords,
-        cursor: &mut Cursor,
+        records: &RecordReader,
+        cursor: &mut ReadCursor,
     ) -> Result<Option<TransactionEntry>, Mismatch> {
         let hash = self.key.hash(id);
         for run in self.runs.iter().rev() {
@@ -93,8 +95,8 @@ impl IdOffsets {
     pub(in crate::replay) fn unfinished(
         &self,
         states: &[TransactionState],
-        records: &LogRecords,
-        cursor: &mut Cursor,
+        records: &RecordReader,
+        cursor: &mut ReadCursor,
     ) -> Result<Vec<TransactionEntry>, Mismatch> {
         let mut wanted = Vec::from_iter(&self.header.unfinished);
         wanted.sort_unstable_by_key(|(_, offset)| **offset);
@@ -109,7 +111,7 @@ impl IdOffsets {
     }
 
     /// Searches one run's tree for a hash.
-    fn find(&self, mut blocks: &Blocks<Entries>, hash: u64) -> Result<Option<Offset>, Mismatch> {
+    fn find(&self, mut blocks: &Blocks<IdOffsetLeaf>, hash: u64) -> Result<Option<Offset>, Mismatch> {
         loop {
             let starting_up_to = blocks.partition_point(|block| block.summary().0 <= hash);
             let Some(block) = blocks[..starting_up_to].last() else { return Ok(None) };
@@ -130,8 +132,8 @@ pub(super) fn state_of(value: &[u8]) -> Option<TransactionState> {
 fn entry_at(
     offset: Offset,
     id: &[u8],
-    records: &LogRecords,
-    cursor: &mut Cursor,
+    records: &RecordReader,
+    cursor: &mut ReadCursor,
 ) -> Result<Option<TransactionEntry>, Mismatch> {
     let segments = records.pinned();
     let number = segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1);

@@ -6,7 +6,9 @@
 
 use std::ops::ControlFlow;
 
-use super::format::{ENTRY_BYTES, Entries, Entry, HashKey, Header, OFFSET_LIMIT, Opened, Run};
+use super::format::{
+    ENTRY_BYTES, HashKey, IdOffset, IdOffsetLeaf, IdOffsetRun, IdOffsetsHeader, OFFSET_LIMIT, Opened,
+};
 use super::lookup::state_of;
 use crate::batch::{Decompressor, Limits};
 use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, LINK_BYTES, Mismatch, Updatable};
@@ -33,7 +35,7 @@ const DEAD_BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[0, 2000]);
 #[derive(Debug)]
 pub(crate) struct IdOffsetsWriter {
     key: HashKey,
-    header: Header,
+    header: IdOffsetsHeader,
     /// A version of the log that has all covered records.
     version: LogVersion,
     /// The file on disk, and the anchor that ties it to the log. It is `None` until a file is opened or written.
@@ -56,7 +58,11 @@ impl IdOffsetsWriter {
             }
             Err(reason) => {
                 tracing::debug!(partition = %log.topic_partition(), %reason, "starting new id offsets");
-                let header = Header { log_start_offset, end_offset: log_start_offset, ..Header::default() };
+                let header = IdOffsetsHeader {
+                    log_start_offset,
+                    end_offset: log_start_offset,
+                    ..IdOffsetsHeader::default()
+                };
                 Self { key: HashKey::random(), header, version, stored: None }
             }
         })
@@ -118,7 +124,7 @@ impl IdOffsetsWriter {
         view: &LogView,
         until: Offset,
         pace: Pacer<'_>,
-    ) -> Result<Option<Vec<Entry>>, Error> {
+    ) -> Result<Option<Vec<IdOffset>>, Error> {
         let from = self.header.end_offset;
         let mut decompressor = Decompressor::default();
         let mut entries = Vec::new();
@@ -155,9 +161,9 @@ impl IdOffsetsWriter {
         frame: &Frame<'_>,
         decompressor: &mut Decompressor,
         limits: &Limits,
-        entries: &mut Vec<Entry>,
+        entries: &mut Vec<IdOffset>,
     ) -> Option<()> {
-        let Header { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
+        let IdOffsetsHeader { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
         let Frame::Batch(batch) = frame else { return None };
         // Only the batch that contains the log start offset may begin before the end. A replay applies that whole batch too.
         if batch.base_offset() < *end_offset && *end_offset > *log_start_offset {
@@ -168,7 +174,7 @@ impl IdOffsetsWriter {
         for record in batch.verify().ok()?.records(decompressor, limits).ok()? {
             let record = record.ok()?;
             let id = canonical(id_of(&record)?);
-            entries.push(Entry { hash: self.key.hash(&id), offset: record.offset });
+            entries.push(IdOffset { hash: self.key.hash(&id), offset: record.offset });
             if record.value.and_then(state_of).is_none_or(is_final) {
                 unfinished.remove(&*id);
             } else if let Some(offset) = unfinished.get_mut(&*id) {
@@ -185,7 +191,7 @@ impl IdOffsetsWriter {
     fn write(
         &mut self,
         log: &Log,
-        mut entries: Vec<Entry>,
+        mut entries: Vec<IdOffset>,
         pace: Pacer<'_>,
     ) -> Result<Option<Updatable>, Error> {
         keep_newest(&mut entries);
@@ -219,7 +225,7 @@ impl IdOffsetsWriter {
         if kept == 0 {
             return self.replace(log, &entries, pace).map(Some);
         }
-        let (run, blocks) = Run::encode(&entries, file.len);
+        let (run, blocks) = IdOffsetRun::encode(&entries, file.len);
         self.header.runs.push(run);
         pace_or_cancel(pace, blocks.len())?;
         file.append(&*open, &blocks, &self.header.encode()).map_err(failed)?;
@@ -227,8 +233,8 @@ impl IdOffsetsWriter {
     }
 
     /// Writes a new file with one run.
-    fn replace(&mut self, log: &Log, entries: &[Entry], pace: Pacer<'_>) -> Result<Updatable, Error> {
-        let (run, blocks) = Run::encode(entries, LINK_BYTES);
+    fn replace(&mut self, log: &Log, entries: &[IdOffset], pace: Pacer<'_>) -> Result<Updatable, Error> {
+        let (run, blocks) = IdOffsetRun::encode(entries, LINK_BYTES);
         self.header.runs = vec![run];
         let first_header = self.key.encode_first_header();
         let header = self.header.encode();
@@ -251,9 +257,9 @@ pub(crate) fn remove_id_offsets(log: &Log) -> Result<(), Error> {
 }
 
 /// The number of runs that stay as they are when one with `new_entries` is added.
-fn unmerged_runs(runs: &[Run], new_entries: u64) -> usize {
+fn unmerged_runs(runs: &[IdOffsetRun], new_entries: u64) -> usize {
     let mut later_entries = new_entries + runs.iter().map(|run| run.entries).sum::<u64>();
-    let is_large_enough = |run: &&Run| {
+    let is_large_enough = |run: &&IdOffsetRun| {
         later_entries -= run.entries;
         run.entries.saturating_mul(MERGE_FACTOR.get()) > later_entries
     };
@@ -261,7 +267,7 @@ fn unmerged_runs(runs: &[Run], new_entries: u64) -> usize {
 }
 
 /// Sorts entries, and keeps the last one of each hash.
-fn keep_newest(entries: &mut Vec<Entry>) {
+fn keep_newest(entries: &mut Vec<IdOffset>) {
     // The stable sort merges sorted runs in linear time.
     entries.sort();
     entries.dedup_by(|later, kept| {
@@ -275,9 +281,9 @@ fn keep_newest(entries: &mut Vec<Entry>) {
 
 /// Appends the entries below some blocks, and frees each block once it is read.
 fn collect(
-    blocks: Blocks<Entries>,
+    blocks: Blocks<IdOffsetLeaf>,
     source: &BlockSource,
-    entries: &mut Vec<Entry>,
+    entries: &mut Vec<IdOffset>,
     pace: Pacer<'_>,
 ) -> Result<(), Mismatch> {
     for block in blocks {
