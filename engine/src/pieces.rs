@@ -1,7 +1,7 @@
 //! Spreads the work on a large hash table, such as growing it, over the threads that would otherwise wait for it.
 //!
-//! The thread that holds the table's write lock splits the work into *pieces* with [`Threads::all`]. The others run those
-//! pieces from [`read_while_helping`] until they get the read lock.
+//! The thread that holds the table's write lock splits the work into *pieces* with [`Threads::all`]. The others run
+//! those pieces from [`read_while_helping`] until they get the read lock.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -21,8 +21,8 @@ pub(crate) enum Threads {
 }
 
 impl Threads {
-    /// Splits `0..len` into ranges of length `piece`, calls `work` with each, and returns whether all calls returned true.
-    /// `work` must take no lock, since any waiting thread may run it.
+    /// Splits `0..len` into ranges of length `piece`, calls `work` with each, and returns whether all calls returned
+    /// true. `work` must take no lock, since any waiting thread may run it.
     pub(crate) fn all(self, len: usize, piece: usize, work: &(dyn Fn(Range<usize>) -> bool + Sync)) -> bool {
         if self == Self::One || len <= piece {
             return work(0..len);

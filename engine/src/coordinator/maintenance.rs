@@ -57,8 +57,8 @@ impl TransactionCoordinator {
         deadlines.into_iter().min()
     }
 
-    /// Expires and evicts the idle ids of all served partitions. Returns the Unix time in ms at which there is more to do
-    /// even without a request. `interrupt` is called regularly.
+    /// Expires and evicts the idle ids of all served partitions. Returns the Unix time in ms at which there is more to
+    /// do even without a request. `interrupt` is called regularly.
     ///
     /// # Errors
     /// The reason for the first failure, after all partitions were tried.

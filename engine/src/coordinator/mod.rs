@@ -19,14 +19,14 @@
 
 //! # Run a coordinator
 //!
-//! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election.
-//! Its [`Services`] need a marker transport, such as [`LocalMarkers`] for logs in this process, and a source of producer ids:
-//! [`ProducerIdFile`], or [`ProducerIdManager`] for blocks from a controller.
+//! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election. Its
+//! [`Services`] need a marker transport, such as [`LocalMarkers`] for logs in this process, and a source of producer
+//! ids: [`ProducerIdFile`], or [`ProducerIdManager`] for blocks from a controller.
 //!
 //! 1. Run `serve` on one thread and `work` on at least two, because one of them may be waiting for followers.
 //! 2. Call `become_leader` and `resign` when leadership of a partition changes, and `wake` when followers advance.
-//! 3. For each request, get the id's [`Shard`] from `hold` or `shard`. Then call its `init_producer_id`, `add_partitions` or
-//!    `end_transaction`.
+//! 3. For each request, get the id's [`Shard`] from `hold` or `shard`. Then call its `init_producer_id`,
+//!    `add_partitions` or `end_transaction`.
 //! 4. Call `shut_down` to end `serve` and `work`.
 //!
 //! ```

@@ -89,10 +89,11 @@ impl Default for TransactionCoordinatorConfig {
     }
 }
 
-/// A `Store`'s hooks. As the owner of the logs, it raises their high watermarks and runs the coordinator's work as jobs.
+/// A `Store`'s hooks. As the owner of the logs, it raises their high watermarks and runs the coordinator's work as
+/// jobs.
 pub(crate) struct Owner {
-    /// Called whenever the coordinator may have appended. The owner must [wake](TransactionCoordinator::wake) it when the
-    /// high watermark rises.
+    /// Called whenever the coordinator may have appended. The owner must [wake](TransactionCoordinator::wake) it when
+    /// the high watermark rises.
     pub(crate) appended: Box<dyn Fn(&Log) + Send + Sync>,
     /// Called when [`serve_once`](TransactionCoordinator::serve_once) has work.
     pub(crate) serve: Arc<dyn Fn() + Send + Sync>,
@@ -255,8 +256,8 @@ impl TransactionCoordinator {
     /// The transaction of an id (DescribeTransactions), without the topics that the client may not see.
     ///
     /// # Errors
-    /// TransactionalIdAuthorizationFailed, TransactionalIdNotFound, CoordinatorNotAvailable after [`shut_down`](Self::shut_down), and
-    /// the errors of [`TransactionStateManager::shard`].
+    /// TransactionalIdAuthorizationFailed, TransactionalIdNotFound, CoordinatorNotAvailable after
+    /// [`shut_down`](Self::shut_down), and the errors of [`TransactionStateManager::shard`].
     pub fn describe(&self, principal: &str, id: &[u8]) -> Result<TransactionStateMachine, CoordinatorError> {
         let authorizer = &self.services.authorizer;
         self.check(Some(id), |id| authorizer.may_describe(principal, id))?;
@@ -476,7 +477,8 @@ mod tests {
     use crate::log_dir::MarkerError;
     use crate::types::ProducerId;
 
-    /// A coordinator that leads its only partition, and sets `is_woken` when it has work. The caller raises the high watermark.
+    /// A coordinator that leads its only partition, and sets `is_woken` when it has work. The caller raises the high
+    /// watermark.
     fn owned(is_woken: &Arc<AtomicBool>) -> Result<TransactionCoordinator, Error> {
         let memory = MemoryStorage::new();
         memory.create_directory("/logs");

@@ -1,8 +1,8 @@
 //! An arena with copies of ids, so that the index can compare ids without reading the log.
 //!
-//! An entry is an id, padded to 8-byte words, and immutable once it is published. The index refers to it by a *note*: one
-//! word with the position of the entry's first word and the length of the id. Each thread reserves an *extent* of the arena
-//! and fills it alone.
+//! An entry is an id, padded to 8-byte words, and immutable once it is published. The index refers to it by a *note*:
+//! one word with the position of the entry's first word and the length of the id. Each thread reserves an *extent* of
+//! the arena and fills it alone.
 //!
 //! Ids are copied and compared in whole *blocks* of 64 bytes, so callers pass slices that are padded to that size.
 
@@ -78,7 +78,8 @@ impl Arena {
         self.lines.flat()
     }
 
-    /// Allocates words that the caller fills with [`copy_id`], and returns the index of the first. `None` if the arena must grow.
+    /// Allocates words that the caller fills with [`copy_id`], and returns the index of the first. `None` if the arena
+    /// must grow.
     pub(crate) fn allocate(&self, count: usize) -> Option<usize> {
         self.take(count + WORDS).map(|extent| extent.next)
     }
@@ -101,8 +102,8 @@ pub(crate) struct ArenaWriter<'a> {
 }
 
 impl<'a> ArenaWriter<'a> {
-    /// Adds an entry for the first `len` bytes of `id`, and returns its note. `id` must be padded to whole blocks. Returns
-    /// `None` if the arena must grow.
+    /// Adds an entry for the first `len` bytes of `id`, and returns its note. `id` must be padded to whole blocks.
+    /// Returns `None` if the arena must grow.
     #[inline(always)]
     pub(crate) fn add(&mut self, id: &[u8], len: usize) -> Option<u64> {
         // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.

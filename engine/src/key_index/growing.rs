@@ -1,7 +1,8 @@
 //! Grows an index while several threads fill it.
 //!
-//! The threads insert under a read lock, with atomics. A thread that finds the index full takes the write lock to grow it, and
-//! the others help with that instead of queueing for the lock. A thread that is alone inserts under the write lock, without atomics.
+//! The threads insert under a read lock, with atomics. A thread that finds the index full takes the write lock to grow
+//! it, and the others help with that instead of queueing for the lock. A thread that is alone inserts under the write
+//! lock, without atomics.
 
 use parking_lot::RwLockReadGuard;
 
@@ -39,8 +40,8 @@ impl<I: Growable> Growing<I> {
         read_while_helping(&self.index, self.threads)
     }
 
-    /// Applies all candidates. `apply` returns how many it has applied before the index was full; `grow` then makes space for
-    /// the rest. `is_alone` is a hint that no other thread is inserting.
+    /// Applies all candidates. `apply` returns how many it has applied before the index was full; `grow` then makes
+    /// space for the rest. `is_alone` is a hint that no other thread is inserting.
     pub(crate) fn apply_all<C>(
         &self,
         mut candidates: &[C],
@@ -66,7 +67,8 @@ impl<I: Growable> Growing<I> {
         Ok(())
     }
 
-    /// Changes the index under the write lock. Does nothing if another thread is about to change it, so callers must check again.
+    /// Changes the index under the write lock. Does nothing if another thread is about to change it, so callers must
+    /// check again.
     pub(crate) fn change(&self, change: impl FnOnce(&mut I) -> Result<(), Error>) -> Result<(), Error> {
         let Some(_changing) = self.changing.try_lock() else {
             std::thread::yield_now();

@@ -1,9 +1,9 @@
-//! The hash table from each key to the address of its newest record. Replay uses it for transactional ids, and tables for
-//! the keys of any topic.
+//! The hash table from each key to the address of its newest record. Replay uses it for transactional ids, and tables
+//! for the keys of any topic.
 //!
-//! Read `table` first, for the layout and the search. `upsert` is the loop that fills the table, and `growing` lets several
-//! threads do that while it grows. `arena` holds copies of keys for comparisons. `stored` searches a table in a checkpoint
-//! file, and `sort` puts entries into log order.
+//! Read `table` first, for the layout and the search. `upsert` is the loop that fills the table, and `growing` lets
+//! several threads do that while it grows. `arena` holds copies of keys for comparisons. `stored` searches a table in a
+//! checkpoint file, and `sort` puts entries into log order.
 
 pub(crate) mod arena;
 mod growing;

@@ -1,7 +1,7 @@
 //! A radix sort that puts the entries of an index into log order, so that their records can be read sequentially.
 //!
-//! One pass distributes the entries by their highest digit. Each of the resulting buckets fits in the CPU cache, and is sorted
-//! there from its lowest digit up. So a large index crosses the memory bus once, and not once for each digit.
+//! One pass distributes the entries by their highest digit. Each of the resulting buckets fits in the CPU cache, and is
+//! sorted there from its lowest digit up. So a large index crosses the memory bus once, and not once for each digit.
 
 use crate::threshold::Threshold;
 
@@ -49,8 +49,8 @@ pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) ->
     *entries = sorted;
 }
 
-/// A stable counting sort by the low bits of `digit`. The length of `ends` must be a power of two. It receives the end of
-/// each bucket.
+/// A stable counting sort by the low bits of `digit`. The length of `ends` must be a power of two. It receives the end
+/// of each bucket.
 #[inline(always)]
 fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl Fn(T) -> u64) {
     let mask = ends.len() - 1;

@@ -15,7 +15,8 @@ type StoredLine = [[u8; 8]; WORDS];
 const LINE_LEN: usize = size_of::<StoredLine>();
 const EMPTY_LINE: StoredLine = [[0; 8]; WORDS];
 
-/// A read-only table at the start of a checkpoint's contents. Whatever its bytes are, a search ends and stays inside them.
+/// A read-only table at the start of a checkpoint's contents. Whatever its bytes are, a search ends and stays inside
+/// them.
 #[derive(Debug)]
 pub(crate) struct StoredTable {
     contents: Arc<CheckedBlocks>,

@@ -5,19 +5,20 @@
 //! slot: │ content 44 bits │ displacement 5 │ tag 15 │   0 = empty; content is never 0
 //! ```
 //!
-//! A *line* is one cache line of eight slots. A slot's *content* is the caller's value, such as a record's address. Its *tag* is
-//! 15 bits of the key's hash. The table stores no keys, so the caller compares the key whenever a tag matches.
+//! A *line* is one cache line of eight slots. A slot's *content* is the caller's value, such as a record's address. Its
+//! *tag* is 15 bits of the key's hash. The table stores no keys, so the caller compares the key whenever a tag matches.
 //!
-//! An entry is in its *home* line, which the hash selects, or is *displaced* to one of the next 31. Lines fill from slot 0
-//! and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same key race for that
-//! slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low 12 bits
-//! of a content must not all be 0.
+//! An entry is in its *home* line, which the hash selects, or is *displaced* to one of the next 31. Lines fill from
+//! slot 0 and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same key race
+//! for that slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low
+//! 12 bits of a content must not all be 0.
 //!
-//! A table of 2^b lines takes the home from the low b bits of the hash. Growing needs more bits, but not the key: an entry's
-//! position and displacement give the bits that the initial table used, and its tag has the next 15. So growth is one
-//! sequential scan of the table.
+//! A table of 2^b lines takes the home from the low b bits of the hash. Growing needs more bits, but not the key: an
+//! entry's position and displacement give the bits that the initial table used, and its tag has the next 15. So growth
+//! is one sequential scan of the table.
 //!
-//! The same probe runs on plain words for a single thread ([`ExclusiveLines`]) and on atomics for several ([`SharedLines`]).
+//! The same probe runs on plain words for a single thread ([`ExclusiveLines`]) and on atomics for several
+//! ([`SharedLines`]).
 
 use std::io;
 use std::ops::Range;
@@ -53,7 +54,8 @@ const FULL_SIXTEENTHS: usize = 13;
 #[derive(Debug)]
 pub(crate) struct SlotTable {
     lines: Lines,
-    /// An optional extra word for each slot, which moves with its entry. The caller uses it to find a copy or digest of the key.
+    /// An optional extra word for each slot, which moves with its entry. The caller uses it to find a copy or digest of
+    /// the key.
     notes: Lines,
     shape: TableShape,
     entries: AtomicUsize,
@@ -300,7 +302,8 @@ impl TableShape {
         (hash & mask(self.bits)) as usize
     }
 
-    /// The hash bits above those that the initial table used for the home. Each doubling uses one of them for the home too.
+    /// The hash bits above those that the initial table used for the home. Each doubling uses one of them for the home
+    /// too.
     #[inline(always)]
     fn tag(self, hash: u64) -> u64 {
         hash >> self.first_bits & TAG_MASK
@@ -384,7 +387,8 @@ impl SlotTable {
         Self::with_shape(TableShape { bits, first_bits: bits }, 0, allocate)
     }
 
-    /// A table with empty lines. The caller copies into them the lines of another table, which has this shape and `entries` entries.
+    /// A table with empty lines. The caller copies into them the lines of another table, which has this shape and
+    /// `entries` entries.
     pub(crate) fn with_shape(
         shape: TableShape,
         entries: usize,

@@ -1,15 +1,16 @@
-//! The loop that applies *candidates*, the records that a scan has found, to a table: it inserts each new key, and keeps the
-//! newer record of each known key.
+//! The loop that applies *candidates*, the records that a scan has found, to a table: it inserts each new key, and
+//! keeps the newer record of each known key.
 //!
-//! A plain upsert waits for two cache misses in a row: the table line, and then the older key. But the order of the candidates
-//! does not matter. So a *run* of them passes through three loops, of which the first two prefetch far ahead:
+//! A plain upsert waits for two cache misses in a row: the table line, and then the older key. But the order of the
+//! candidates does not matter. So a *run* of them passes through three loops, of which the first two prefetch far
+//! ahead:
 //!
 //! 1. `probe_all` searches each candidate's line. It inserts the new keys, and lists the slots whose tag matches.
 //! 2. `update_all` compares the keys of those slots, and updates them.
 //! 3. `upsert_all` handles the few candidates that are left, with plain upserts.
 //!
-//! A slot never changes its key, so the comparison is valid even if the slot was updated in between. Each of the first two loops
-//! is compiled as a function of its own, so that it has all registers to itself.
+//! A slot never changes its key, so the comparison is valid even if the slot was updated in between. Each of the first
+//! two loops is compiled as a function of its own, so that it has all registers to itself.
 
 use super::table::{ProbeResult, ProbedSlot, TableShape, Words};
 use crate::machine::cpu::{Cpu, Work, cold_path, loops};
@@ -51,7 +52,8 @@ pub(crate) trait UpsertRules {
     /// Locates the key of a slot and prefetches it.
     fn locate(&self, slot: ProbedSlot, candidate: &Self::Candidate) -> Self::Located;
 
-    /// A fast comparison for usual keys. True means that the keys are equal. After false, [`is_key`](Self::is_key) decides.
+    /// A fast comparison for usual keys. True means that the keys are equal. After false, [`is_key`](Self::is_key)
+    /// decides.
     fn is_common_key(
         &self,
         cpu: impl Cpu,
@@ -83,8 +85,8 @@ pub(crate) trait UpsertRules {
     }
 }
 
-/// The work of applying candidates. Running it returns how many were applied before the index had to change. Some later ones
-/// may have been applied too, but applying a candidate twice changes nothing.
+/// The work of applying candidates. Running it returns how many were applied before the index had to change. Some later
+/// ones may have been applied too, but applying a candidate twice changes nothing.
 pub(crate) struct Upsert<'a, W, E: UpsertRules> {
     pub(crate) shape: TableShape,
     pub(crate) words: W,
@@ -142,8 +144,8 @@ impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
 }
 
 impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
-    /// Probes for the first `len` candidates, and inserts the new keys. A candidate whose tag matches goes to `matches`, and
-    /// one that could not be inserted goes to `left`.
+    /// Probes for the first `len` candidates, and inserts the new keys. A candidate whose tag matches goes to
+    /// `matches`, and one that could not be inserted goes to `left`.
     #[inline(always)]
     fn probe_all(
         mut self,
@@ -222,8 +224,8 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
         )
     }
 
-    /// Plain upserts, for keys that are long or not in memory, tag collisions and lost races. Returns `None` if the table or the
-    /// arena must grow.
+    /// Plain upserts, for keys that are long or not in memory, tag collisions and lost races. Returns `None` if the
+    /// table or the arena must grow.
     #[inline(always)]
     fn upsert_all(&mut self, cpu: impl Cpu, candidates: &mut Vec<&E::Candidate>) -> Option<()> {
         while let Some(&candidate) = candidates.last() {

@@ -167,9 +167,9 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         // The channel closes when the last worker is done.
         let (sender, receiver) = channel::unbounded();
         let load = move || {
-            // Each thread must run exactly one scheduler loop. A thread that helps to grow a table runs the pool's pending
-            // tasks, and must not find a loop among them. So the loops are broadcast, which rules out stealing, and the
-            // barrier holds them back until every thread has started its own.
+            // Each thread must run exactly one scheduler loop. A thread that helps to grow a table runs the pool's
+            // pending tasks, and must not find a loop among them. So the loops are broadcast, which rules out stealing,
+            // and the barrier holds them back until every thread has started its own.
             let all_running = Barrier::new(threads);
             rayon::broadcast(|_| {
                 all_running.wait();

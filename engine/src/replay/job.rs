@@ -32,12 +32,14 @@ pub(super) enum LogOrigin<'a> {
     Open(&'a OpenLog),
 }
 
-/// The part of a log that a load need not scan, because a checkpoint or an earlier load has its state. The default covers nothing.
+/// The part of a log that a load need not scan, because a checkpoint or an earlier load has its state. The default
+/// covers nothing.
 pub(super) trait Covered: Default + Send + Sync {
     /// Where the scan continues.
     fn end(&self) -> &ScanStart;
 
-    /// A value that covers nothing, for when the partition must be scanned again from its start. It may record `reason`.
+    /// A value that covers nothing, for when the partition must be scanned again from its start. It may record
+    /// `reason`.
     fn rejected(&self, _reason: &str) -> Self {
         Self::default()
     }
@@ -79,8 +81,8 @@ impl LogOrigin<'_> {
 }
 
 impl<'a, C: Covered> PartitionJob<'a, C> {
-    /// Lists the segments of the chosen replica. `notices` is an error if no replica could be chosen. Any error is kept as the
-    /// job's refusal, so that it affects only this partition.
+    /// Lists the segments of the chosen replica. `notices` is an error if no replica could be chosen. Any error is kept
+    /// as the job's refusal, so that it affects only this partition.
     pub(super) fn list(
         origin: LogOrigin<'a>,
         partition: &PartitionDir,

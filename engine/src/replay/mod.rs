@@ -10,15 +10,16 @@
 //! Unlike Kafka's `TransactionStateManager.loadTransactionMetadata`, replay checks CRCs, skips control batches, never
 //! serves a failed scan, and uses several threads.
 //!
-//! [`Replay`] *plans* a load by listing the partitions, *executes* the plan on its threads, and *reports* the result. The
-//! *scan* of each partition fills an *index* from ids to record addresses, and a *query* of its [`PartitionMap`] reads the
-//! values back from the log. An *incremental* load scans only what follows a *checkpoint* or an earlier load.
+//! [`Replay`] *plans* a load by listing the partitions, *executes* the plan on its threads, and *reports* the result.
+//! The *scan* of each partition fills an *index* from ids to record addresses, and a *query* of its [`PartitionMap`]
+//! reads the values back from the log. An *incremental* load scans only what follows a *checkpoint* or an earlier load.
 //!
 //! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`], and
 //! [`TableSnapshot::load`] a partition of any keyed topic.
 
-// Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both logs through
-// `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are lower modules of the crate.
+// Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both
+// logs through `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are
+// lower modules of the crate.
 mod compat;
 mod execute;
 mod job;

@@ -1,7 +1,7 @@
 //! The first step of a load: deciding which partitions to scan, in which order, and with which threads and I/O mode.
 //!
-//! Each partition becomes a [`PartitionJob`] with its listed segments. Planning reads no batch, except to check a checkpoint or to
-//! find the durable end of a log.
+//! Each partition becomes a [`PartitionJob`] with its listed segments. Planning reads no batch, except to check a
+//! checkpoint or to find the durable end of a log.
 
 use std::time::Instant;
 

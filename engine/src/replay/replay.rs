@@ -1,6 +1,7 @@
 //! [`Replay`], the builder that configures a load and runs it.
 //!
-//! Most of this file is setters. `Replay::load`, at its end, has the three steps of every load: plan, execute and report.
+//! Most of this file is setters. `Replay::load`, at its end, has the three steps of every load: plan, execute and
+//! report.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -48,9 +49,10 @@ use crate::types::Offset;
 ///
 /// # Concurrent changes
 ///
-/// A broker counts as running if it holds `.lock`. A load reads exactly the files that it listed, identified by device, inode and birth
-/// time. If compaction replaces a segment, the load follows it to its `.deleted` name. If the file is gone, the load restarts, and
-/// fails with [`Error::Changed`] after 13 attempts. A lookup in a loaded map also returns that error once its segment is gone.
+/// A broker counts as running if it holds `.lock`. A load reads exactly the files that it listed, identified by device,
+/// inode and birth time. If compaction replaces a segment, the load follows it to its `.deleted` name. If the file is
+/// gone, the load restarts, and fails with [`Error::Changed`] after 13 attempts. A lookup in a loaded map also returns
+/// that error once its segment is gone.
 #[derive(Clone, Debug)]
 pub struct Replay {
     settings: LoadSettings,
@@ -144,24 +146,25 @@ impl Replay {
         self
     }
 
-    /// Loads an open log as it is now, instead of listing directories; with `until`, only the batches below that offset.
-    /// Pins its segments, and defers all counts.
+    /// Loads an open log as it is now, instead of listing directories; with `until`, only the batches below that
+    /// offset. Pins its segments, and defers all counts.
     pub(crate) fn of_log(mut self, log: &Log, until: Option<Offset>) -> Self {
         self.settings.open_log = Some(Arc::new(OpenLog::new(log, until)));
         self.settings.paths = Vec::new();
         self.own().counts_live_bytes(false).counts_states(false)
     }
 
-    /// Lets the load of an [open log](Self::of_log) start from its id offsets, the file with the offset of each id's newest
-    /// record, if that saves scanning at least `saved_bytes`. The result is then [provisional](ReplayedPartition::is_provisional).
+    /// Lets the load of an [open log](Self::of_log) start from its id offsets, the file with the offset of each id's
+    /// newest record, if that saves scanning at least `saved_bytes`. The result is then
+    /// [provisional](ReplayedPartition::is_provisional).
     pub(crate) fn id_offsets_if_saving(mut self, saved_bytes: Option<u64>) -> Self {
         self.settings.id_offsets_saving_min = saved_bytes;
         self
     }
 
     /// With [`of_log`](Self::of_log): reuses the map of an earlier load, and replays only what was appended since
-    /// (amortized). `version` is the log's version when that load started. If the log has since had any change other than
-    /// appends, this has no effect.
+    /// (amortized). `version` is the log's version when that load started. If the log has since had any change other
+    /// than appends, this has no effect.
     pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {
         let open_log = self.settings.open_log.as_ref().expect("an open log");
         if open_log.version.change_since(version, Offset(0)) == LogChange::Appended {
@@ -204,8 +207,9 @@ impl Replay {
     /// Skips and counts corrupt data instead of refusing the partition. Ids may then be missing, stale or undeleted,
     /// since a skipped record may have been the newest of its id.
     ///
-    /// The search for the next batch may accept a valid-looking batch inside a corrupt batch's value. It checksums at most 16 times
-    /// the segment size plus 64 MiB, and then skips the rest of the segment. A log with missing segments is loaded too.
+    /// The search for the next batch may accept a valid-looking batch inside a corrupt batch's value. It checksums at
+    /// most 16 times the segment size plus 64 MiB, and then skips the rest of the segment. A log with missing segments
+    /// is loaded too.
     pub fn lenient(mut self, lenient: bool) -> Self {
         self.settings.lenient = lenient;
         self
@@ -242,9 +246,9 @@ impl Replay {
     /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads, or never. By
     /// default it is computed on first use, which is slower if it is needed.
     ///
-    /// With `true`, the load keeps the size of each batch in about two bytes, outside the [memory budget](Self::memory_budget).
-    /// It adds up the sizes of the live batches before it publishes a map. In these cases it instead reads the live records
-    /// again, after all maps are published:
+    /// With `true`, the load keeps the size of each batch in about two bytes, outside the
+    /// [memory budget](Self::memory_budget). It adds up the sizes of the live batches before it publishes a map. In
+    /// these cases it instead reads the live records again, after all maps are published:
     ///
     /// - the sizes could exceed an eighth of the budget;
     /// - there are more than eight batches for each id;
@@ -254,9 +258,9 @@ impl Replay {
         self
     }
 
-    /// Sets the bytes that a thread scans between table updates; at least 61. A positioned read has about that size, but at most
-    /// 226 KiB for the transaction log, and grows for a larger batch. An io_uring read is four times as large, from 4 KiB to
-    /// 1 MiB. Default 1 MiB.
+    /// Sets the bytes that a thread scans between table updates; at least 61. A positioned read has about that size,
+    /// but at most 226 KiB for the transaction log, and grows for a larger batch. An io_uring read is four times as
+    /// large, from 4 KiB to 1 MiB. Default 1 MiB.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
         self.settings.chunk_bytes = bytes.max(CHUNK_BYTES_MIN);
         self
@@ -278,11 +282,12 @@ impl Replay {
 
     /// Runs the load with an observer and a cancellation flag.
     ///
-    /// A published map takes 10 to 20 bytes per id, deleted ids included. A compressed or multi-record batch with a live
-    /// record adds about 56 bytes, and 8 per id. An uncompressed batch of tombstones adds only 8.
+    /// A published map takes 10 to 20 bytes per id, deleted ids included. A compressed or multi-record batch with a
+    /// live record adds about 56 bytes, and 8 per id. An uncompressed batch of tombstones adds only 8.
     ///
-    /// A partition needs more while it loads without mmap, or if it has more than 256 segments. Its table is then twice as
-    /// large. With [`Identity::Exact`], each id is also copied, and takes up to 18 more bytes if the budget is ample.
+    /// A partition needs more while it loads without mmap, or if it has more than 256 segments. Its table is then twice
+    /// as large. With [`Identity::Exact`], each id is also copied, and takes up to 18 more bytes if the budget is
+    /// ample.
     ///
     /// A mapped partition whose records are mostly updates also uses the larger table and the copies, because they are
     /// faster. It does so only up to 128 MiB and 2²⁰ ids, and within an eighth of each thread's share of the free
@@ -309,8 +314,9 @@ impl Replay {
 
     /// Loads the committed offsets and groups in `__consumer_offsets`, as Kafka 4.x does.
     ///
-    /// A key's offset comes from its latest record that is either not transactional or committed, unless a tombstone follows
-    /// that record. The position of the commit marker does not count. A tombstone also removes the key from open transactions.
+    /// A key's offset comes from its latest record that is either not transactional or committed, unless a tombstone
+    /// follows that record. The position of the commit marker does not count. A tombstone also removes the key from
+    /// open transactions.
     ///
     /// ```no_run
     /// let loaded = redrive::replay("/var/lib/kafka/data")?.run_offsets()?;
@@ -331,8 +337,9 @@ impl Replay {
 
     /// [`run_offsets`](Self::run_offsets) with a cancellation flag, and an observer that is told only the progress.
     ///
-    /// A map holds each key and its newest value, deleted keys included. A 40-byte key takes about 46 bytes in a topic of ten
-    /// partitions, and 145 to 210 if the group reads only one. The settings for checkpoints, identity and counting do not apply.
+    /// A map holds each key and its newest value, deleted keys included. A 40-byte key takes about 46 bytes in a topic
+    /// of ten partitions, and 145 to 210 if the group reads only one. The settings for checkpoints, identity and
+    /// counting do not apply.
     ///
     /// # Errors
     /// As [`run_with`](Self::run_with).

@@ -53,7 +53,8 @@ impl<O> Report<O> {
     }
 }
 
-/// Whether the logs may have changed during the load: another process held a directory's lock at its start, or holds it now.
+/// Whether the logs may have changed during the load: another process held a directory's lock at its start, or holds it
+/// now.
 fn is_moving(plan: &Plan<'_, impl LogKind>) -> Result<bool, Error> {
     if plan.is_locked || plan.settings.is_own {
         return Ok(plan.is_locked);

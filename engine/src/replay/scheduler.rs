@@ -1,8 +1,8 @@
 //! Distributes the partitions of a load over its threads.
 //!
-//! Each thread first claims whole partitions, one at a time, so that threads rarely share an index. When none is left, it
-//! helps to scan the partitions that are still loading. The thread that completes a partition's last chunk builds and
-//! publishes its map.
+//! Each thread first claims whole partitions, one at a time, so that threads rarely share an index. When none is left,
+//! it helps to scan the partitions that are still loading. The thread that completes a partition's last chunk builds
+//! and publishes its map.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -67,8 +67,8 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         Self { kind, jobs, scans, next: AtomicUsize::new(0), context, job_contexts, started }
     }
 
-    /// One thread's loop: loads unclaimed partitions, then helps with the others. All threads together send one outcome for
-    /// each job. Sending fails only if the load was abandoned, so that error is ignored.
+    /// One thread's loop: loads unclaimed partitions, then helps with the others. All threads together send one outcome
+    /// for each job. Sending fails only if the load was abandoned, so that error is ignored.
     pub(super) fn load(&self, outcomes: &Sender<Published<K::Outcome>>) {
         let mut worker = Worker::new(self.context);
         let mut next_job = None;
@@ -108,8 +108,8 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         }
     }
 
-    /// Starts a partition's scan, or waits for the thread that is starting it. If the start fails, that thread sends the
-    /// refusal, and all callers get `None`.
+    /// Starts a partition's scan, or waits for the thread that is starting it. If the start fails, that thread sends
+    /// the refusal, and all callers get `None`.
     fn start_once(
         &self,
         job: usize,
@@ -142,8 +142,8 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         let _span = tracing::trace_span!("finish", partition = job.topic_partition.partition).entered();
         let mut result = scan.finish(|finished| self.build_map(job, log, finished, *begun));
 
-        // Start again if the log changed under the scan, or if a resumed scan found corruption. That corruption may only
-        // mean that the checkpoint is stale, and the skipped part of the log may have an earlier one to report.
+        // Start again if the log changed under the scan, or if a resumed scan found corruption. That corruption may
+        // only mean that the checkpoint is stale, and the skipped part of the log may have an earlier one to report.
         let is_doubtful =
             |error: &Error| job.covered.end().is_resumed() && matches!(error, Error::Corrupt(_));
         let reason_to_reload = match &result {

@@ -109,8 +109,8 @@ fn the_newest_record_of_an_id_counts() {
     }
 }
 
-/// Loads on two threads. Each partition has the given number of prepared ids, named `PARTITION-OFFSET`, and an ongoing one.
-/// Also returns the paths of the segments.
+/// Loads on two threads. Each partition has the given number of prepared ids, named `PARTITION-OFFSET`, and an ongoing
+/// one. Also returns the paths of the segments.
 fn load_prepared(storage: &MemoryStorage, counts: &[i64]) -> (Loaded, Vec<String>) {
     let mut paths = Vec::new();
     for (partition, &count) in (0..).zip(counts) {
@@ -376,7 +376,8 @@ fn a_missing_requested_partition_fails_the_load() {
 
 #[test]
 fn a_lenient_load_searches_false_batch_headers_only_once() {
-    // Headers that each claim the rest of the file but a byte, every one with a wrong CRC, and a good batch at the very end.
+    // Headers that each claim the rest of the file but a byte, every one with a wrong CRC, and a good batch at the very
+    // end.
     let count = if cfg!(miri) { 12 } else { 300 };
     let good = batch(0, &[("a", Some(Empty))]);
     let mut bytes = Vec::new();
@@ -440,8 +441,8 @@ fn an_entry_whose_value_does_not_decode_is_corrupt() {
     assert_eq!(found.transactional_id.as_deref(), Some(&b"a"[..]));
 }
 
-/// Loads 40 segments, in which record `n` has the id `id_of(n)`, in every mode on one thread and on eight. Compares with the last
-/// offset of each id, and returns the peak memory of the default mode.
+/// Loads 40 segments, in which record `n` has the id `id_of(n)`, in every mode on one thread and on eight. Compares
+/// with the last offset of each id, and returns the peak memory of the default mode.
 fn check_many_records(records: i64, id_of: impl Fn(i64) -> i64) -> u64 {
     let storage = MemoryStorage::new();
     let mut expected = std::collections::BTreeMap::new();

@@ -1,7 +1,8 @@
 //! The memory budget for the maps of a load.
 //!
-//! All partitions share one [`MapBudget`], and each has a [`Charge`] for its part. A partition that would exceed the budget is
-//! refused. The budget also allocates the hash tables, in *lines* of 64 bytes, so that it can reuse outgrown ones.
+//! All partitions share one [`MapBudget`], and each has a [`Charge`] for its part. A partition that would exceed the
+//! budget is refused. The budget also allocates the hash tables, in *lines* of 64 bytes, so that it can reuse outgrown
+//! ones.
 
 use std::fmt::Display;
 use std::io;
@@ -19,8 +20,8 @@ const SPARE_MAX: usize = 64;
 const HEAP_LINES_MAX: usize = 256;
 /// The lines of a huge page.
 const HUGE_PAGE_LINES: usize = 1 << 15;
-/// An estimate of a partition's keys is used only if the budget has this much free for each. A key takes at most 40 bytes
-/// of a table, so a wrong estimate wastes at most 1 % of the free budget.
+/// An estimate of a partition's keys is used only if the budget has this much free for each. A key takes at most 40
+/// bytes of a table, so a wrong estimate wastes at most 1 % of the free budget.
 const FREE_BYTES_PER_GUESSED_KEY: u64 = 4000;
 
 /// The memory of all partitions' maps together.
@@ -79,9 +80,9 @@ impl MapBudget {
         *self.last_loaded.lock() = (keys, log_bytes);
     }
 
-    /// Estimates a partition's keys from the previous partition, so that its table need not grow. Ids are spread evenly over
-    /// the partitions, so a longer log is assumed to be less compacted, and not to have more keys. Returns 0 if a wrong
-    /// estimate could use up much of the budget.
+    /// Estimates a partition's keys from the previous partition, so that its table need not grow. Ids are spread evenly
+    /// over the partitions, so a longer log is assumed to be less compacted, and not to have more keys. Returns 0 if a
+    /// wrong estimate could use up much of the budget.
     pub(crate) fn likely_keys(&self, log_bytes: u64) -> usize {
         let (keys, bytes) = *self.last_loaded.lock();
         let keys = (keys as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
@@ -128,7 +129,8 @@ impl MapBudget {
         }
     }
 
-    /// Keeps a buffer for copies of keys, unless it uses too much memory. `resident` is the number of bytes that were written.
+    /// Keeps a buffer for copies of keys, unless it uses too much memory. `resident` is the number of bytes that were
+    /// written.
     pub(crate) fn keep_key_buffer(&self, lines: Lines, resident: u64) {
         if resident <= self.limit / 64 {
             self.key_buffers.lock().push(lines);

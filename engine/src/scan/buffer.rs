@@ -22,8 +22,8 @@ impl ReadBuffer {
         &self.bytes[self.skip..][..self.filled]
     }
 
-    /// Like [`fill`](Self::fill), and returns the bytes as a window. Spare bytes follow them, so that the fast path can load
-    /// past the last batch without making a copy.
+    /// Like [`fill`](Self::fill), and returns the bytes as a window. Spare bytes follow them, so that the fast path can
+    /// load past the last batch without making a copy.
     pub(crate) fn fill_window(
         &mut self,
         file: &dyn StorageFile,

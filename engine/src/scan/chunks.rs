@@ -1,8 +1,8 @@
 //! Divides a partition into chunks, and lets the threads that scan them take turns within each segment.
 //!
-//! A *chunk* is about 1 MiB of one segment. It starts at a position from the segment's offset index, which may be wrong.
-//! So threads scan their chunks at once, but confirm them in order: when it is a chunk's *turn*, its thread checks that the
-//! previous chunk ended exactly where this one started.
+//! A *chunk* is about 1 MiB of one segment. It starts at a position from the segment's offset index, which may be
+//! wrong. So threads scan their chunks at once, but confirm them in order: when it is a chunk's *turn*, its thread
+//! checks that the previous chunk ended exactly where this one started.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -40,8 +40,8 @@ const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 })
 #[derive(Debug)]
 pub(super) struct Chunks {
     queue: Mutex<ChunkQueue>,
-    /// For each segment, the number of the chunk whose turn it is. It changes only while `queue` is locked, and is polled
-    /// without that lock.
+    /// For each segment, the number of the chunk whose turn it is. It changes only while `queue` is locked, and is
+    /// polled without that lock.
     turns: Vec<AtomicUsize>,
     /// Notified when a segment advances.
     turn: Condvar,
@@ -213,8 +213,8 @@ impl Chunks {
 
 /// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
 ///
-/// A worker that returns normally must `forget` this guard. Testing `thread::panicking` in `drop` would not do: it is also
-/// true for a load that runs in a destructor during another panic.
+/// A worker that returns normally must `forget` this guard. Testing `thread::panicking` in `drop` would not do: it is
+/// also true for a load that runs in a destructor during another panic.
 pub(super) struct CloseOnPanic<'a> {
     pub(super) chunks: &'a Chunks,
     pub(super) segment: usize,
@@ -227,7 +227,8 @@ impl Drop for CloseOnPanic<'_> {
     }
 }
 
-/// The positions at which the chunks of a segment begin. The first is `from`, and the others come from its offset index.
+/// The positions at which the chunks of a segment begin. The first is `from`, and the others come from its offset
+/// index.
 fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Vec<u64> {
     let mut boundaries = vec![from];
     let chunk_bytes = context.chunk_bytes as u64;
@@ -243,7 +244,8 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Ve
         StoredIndex::read_prefix::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
     let Ok(index) = index else { return boundaries };
 
-    // Looking at about 16 entries for each chunk is enough. An entry is a relative offset and a position, of four bytes each.
+    // Looking at about 16 entries for each chunk is enough. An entry is a relative offset and a position, of four bytes
+    // each.
     let entries = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
     let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
     for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {

@@ -92,8 +92,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         let later = &self.listing.segments[index + 1..];
         let point = recovery.recovery_point.as_broker();
 
-        // A broker recovers the log from the segment that holds the recovery point on. It also recovers any segment that
-        // has no index, but then keeps the later segments.
+        // A broker recovers the log from the segment that holds the recovery point on. It also recovers any segment
+        // that has no index, but then keeps the later segments.
         let is_log_recovered =
             !recovery.clean_shutdown && later.first().is_none_or(|next| next.base_offset > point);
         if !is_log_recovered && segment.has_index {
@@ -139,8 +139,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         problem: &Problem,
     ) -> Result<(), Error> {
         let len = reader.len();
-        // Charge the failed CRC check to the search budget too. Otherwise batches that each claim the rest of the file would
-        // take quadratic time.
+        // Charge the failed CRC check to the search budget too. Otherwise batches that each claim the rest of the file
+        // would take quadratic time.
         let has_budget = inspection.spend(problem.size.unwrap_or(0));
 
         let end = problem.size.map(|size| problem.position + size);

@@ -1,6 +1,7 @@
 //! Chooses how a load reads its segments: mapped, with positioned reads, or by direct I/O.
 //!
-//! Mappings are fastest for cached files and direct I/O for uncached ones, so the choice starts from a sample of the page cache.
+//! Mappings are fastest for cached files and direct I/O for uncached ones, so the choice starts from a sample of the
+//! page cache.
 
 use std::io;
 use std::path::Path;
@@ -26,9 +27,9 @@ pub enum IoChoice {
     Mmap,
     /// Positioned reads. Every I/O failure is returned as an error.
     Pread,
-    /// Direct I/O (`O_DIRECT`) through io_uring, with four reads in flight per thread: fastest for uncached files, and leaves
-    /// the page cache unchanged. Every I/O failure is returned as an error. Containers often forbid io_uring, and some
-    /// file systems lack direct I/O.
+    /// Direct I/O (`O_DIRECT`) through io_uring, with four reads in flight per thread: fastest for uncached files, and
+    /// leaves the page cache unchanged. Every I/O failure is returned as an error. Containers often forbid io_uring,
+    /// and some file systems lack direct I/O.
     Uring,
 }
 
@@ -66,8 +67,8 @@ const MAPPING_COST_BYTES: u64 = 64 << 10;
 /// With fewer segments, that cost is too small to matter.
 const MANY_SEGMENTS: usize = 64;
 
-/// Returns the indexes of the files to sample, and the number of pages to sample in each. The files are evenly spread, and
-/// include the first and the last. `bytes` is the total size of all files.
+/// Returns the indexes of the files to sample, and the number of pages to sample in each. The files are evenly spread,
+/// and include the first and the last. `bytes` is the total size of all files.
 pub(crate) fn samples(files: usize, bytes: u64) -> (impl Iterator<Item = usize>, usize) {
     let affordable = usize::try_from(bytes / BYTES_PER_SAMPLED_FILE).unwrap_or(usize::MAX);
     let looked = files.min(affordable.clamp(FILES_MIN, FILES_MAX));
@@ -80,7 +81,8 @@ pub(crate) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: u
     storage.open(path).map_or(Cache::Mixed, |file| file.cached(len, samples))
 }
 
-/// Whether the segments, of `bytes` in total, are so many and so small that positioned reads beat mappings and direct I/O.
+/// Whether the segments, of `bytes` in total, are so many and so small that positioned reads beat mappings and direct
+/// I/O.
 pub(crate) fn are_small(segments: usize, bytes: u64) -> bool {
     segments >= MANY_SEGMENTS && bytes < segments as u64 * MAPPING_COST_BYTES
 }

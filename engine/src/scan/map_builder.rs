@@ -1,8 +1,8 @@
 //! The interface through which a scan fills the map of one kind of log.
 //!
-//! Each thread reads a chunk into *candidates*: the records that may be the newest of their keys. It then hands them to the
-//! partition's [`MapBuilder`], which all threads share. A record's *address*, its byte position in the concatenated segments,
-//! tells which of two records is newer, so the order of the chunks does not matter.
+//! Each thread reads a chunk into *candidates*: the records that may be the newest of their keys. It then hands them to
+//! the partition's [`MapBuilder`], which all threads share. A record's *address*, its byte position in the concatenated
+//! segments, tells which of two records is newer, so the order of the chunks does not matter.
 
 use std::fmt::Debug;
 use std::ops::Range;

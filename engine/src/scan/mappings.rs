@@ -1,7 +1,7 @@
 //! The memory mappings of a partition's segments during its load.
 //!
-//! If the mappings are kept for the whole load, the index can compare a key with an older record in the log, and needs no copy
-//! of it. The index knows that record by its *address*: its byte position in the concatenated segments.
+//! If the mappings are kept for the whole load, the index can compare a key with an older record in the log, and needs
+//! no copy of it. The index knows that record by its *address*: its byte position in the concatenated segments.
 
 use std::sync::OnceLock;
 
@@ -24,8 +24,8 @@ pub(crate) struct Mappings<'a> {
     addresses: &'a Addresses,
     /// The mapping of each segment. The list is empty if the mappings are not kept.
     kept: Vec<OnceLock<Region>>,
-    /// For each multiple of [`STRIDE`], the bytes from that address to the end of its segment. This resolves most addresses
-    /// without a search for their segment.
+    /// For each multiple of [`STRIDE`], the bytes from that address to the end of its segment. This resolves most
+    /// addresses without a search for their segment.
     strides: Vec<OnceLock<Region>>,
 }
 

@@ -1,12 +1,12 @@
 //! Reads a partition's segments, checks every batch and fills its map. It serves any kind of log, and interprets no key
 //! or value.
 //!
-//! [`scan_partition`] is the entry. `chunks` splits the segments for any number of threads, `source` supplies their bytes,
-//! and `scan` checks the batches. From the first problem on, `slow_path` reads one batch at a time, and `corruption`
-//! tolerates a torn tail, refuses the partition or skips the range.
+//! [`scan_partition`] is the entry. `chunks` splits the segments for any number of threads, `source` supplies their
+//! bytes, and `scan` checks the batches. From the first problem on, `slow_path` reads one batch at a time, and
+//! `corruption` tolerates a torn tail, refuses the partition or skips the range.
 //!
-//! A kind of log implements two traits. Its [`Candidates`] read the records of one thread's chunk, on a fast path and a slow
-//! path. Its [`MapBuilder`] applies them to the map that all threads share, in any order of the chunks.
+//! A kind of log implements two traits. Its [`Candidates`] read the records of one thread's chunk, on a fast path and a
+//! slow path. Its [`MapBuilder`] applies them to the map that all threads share, in any order of the chunks.
 
 mod budget;
 mod buffer;

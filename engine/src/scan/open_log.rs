@@ -1,7 +1,7 @@
 //! Lets a load read a [`Log`] that this process has open, while appends and compaction continue.
 //!
-//! The load sees the segments and sizes of one moment. They are *pinned*: their files stay open, so they remain readable
-//! even after compaction has replaced them.
+//! The load sees the segments and sizes of one moment. They are *pinned*: their files stay open, so they remain
+//! readable even after compaction has replaced them.
 
 use std::io;
 use std::path::{Path, PathBuf};

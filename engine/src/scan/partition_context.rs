@@ -1,6 +1,7 @@
 //! The input and the counters of one partition's scan, which its map builder also sees.
 //!
-//! The counters let the builder estimate the final number of keys, so that it can grow its table once instead of many times.
+//! The counters let the builder estimate the final number of keys, so that it can grow its table once instead of many
+//! times.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -62,8 +63,8 @@ impl<'a> PartitionContext<'a> {
     /// Estimates the final number of keys from their growth so far, given the current number. Returns 0 if it cannot.
     pub(crate) fn expected_keys(&self, keys: usize) -> usize {
         let walked = self.walked.load(Ordering::Relaxed);
-        // If there are several records per key, doubling the table costs little next to the scan, and an estimate is usually
-        // too high.
+        // If there are several records per key, doubling the table costs little next to the scan, and an estimate is
+        // usually too high.
         if walked / BYTES_PER_UPDATED_KEY > keys as u64 {
             return 0;
         }

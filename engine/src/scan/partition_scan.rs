@@ -1,8 +1,8 @@
 //! Loading one partition on any number of threads.
 //!
 //! A segment is split into *chunks* at entries of its offset index, which are only hints. Each thread scans a chunk
-//! speculatively into a list of records. It *applies* them to the partition's map only once the previous chunk is known to
-//! end exactly at this one's start. Otherwise it scans again from the true boundary.
+//! speculatively into a list of records. It *applies* them to the partition's map only once the previous chunk is known
+//! to end exactly at this one's start. Otherwise it scans again from the true boundary.
 //!
 //! Segments can be applied in any order, because the map keeps the record with the highest *address*: its byte position
 //! in the concatenated segments.
@@ -52,7 +52,8 @@ pub(crate) fn scan_partition<B: MapBuilder, T>(
     scan.finish(publish)
 }
 
-/// Like [`scan_partition`], on the context's threads. They end before this returns. If they cannot start, this thread scans.
+/// Like [`scan_partition`], on the context's threads. They end before this returns. If they cannot start, this thread
+/// scans.
 pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     range: LogRange<'_>,
     input: &B::Input,
@@ -159,8 +160,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         self.work_before(worker, &mut |_| {})
     }
 
-    /// Like [`work`](Self::work). With io_uring, calls `queue_next` when this partition has no more reads for the worker, so that
-    /// those of its next partition can overlap the rest of the scan.
+    /// Like [`work`](Self::work). With io_uring, calls `queue_next` when this partition has no more reads for the
+    /// worker, so that those of its next partition can overlap the rest of the scan.
     pub(crate) fn work_before(
         &self,
         worker: &mut Worker<'_, B::Candidates>,
@@ -187,8 +188,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Scans and applies one chunk, in one or more steps.
     ///
-    /// `open` keeps the segment of the worker's last chunk open, with its number. With io_uring, the worker claims its next
-    /// chunk early to keep reads in flight, and stores it in `ahead`.
+    /// `open` keeps the segment of the worker's last chunk open, with its number. With io_uring, the worker claims its
+    /// next chunk early to keep reads in flight, and stores it in `ahead`.
     fn chunk(
         &self,
         chunk: SegmentChunk,
@@ -212,7 +213,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let source = &mut open.insert((chunk.segment, source)).1;
 
         let mut from = chunk.from;
-        // A segment's first chunk starts with a batch. Any other start is only a hint until the previous chunk proves it.
+        // A segment's first chunk starts with a batch. Any other start is only a hint until the previous chunk proves
+        // it.
         let mut is_proven = chunk.number == 0;
         worker.scan.tracker = OffsetTracker::from(start.entry(listing, chunk.segment).1);
         while from < chunk.until || !is_proven {
@@ -274,8 +276,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
     }
 
-    /// Claims the worker's next chunk and queues its reads. If this partition has none left, `queue_next` queues the reads of
-    /// the next partition.
+    /// Claims the worker's next chunk and queues its reads. If this partition has none left, `queue_next` queues the
+    /// reads of the next partition.
     fn claim_ahead(
         &self,
         direct: &mut Direct,
@@ -317,8 +319,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         Ok(())
     }
 
-    /// Completes the scan, and returns what `publish` makes of the result. Call it once, after all chunks are done. The map
-    /// stays charged to the memory budget only if both succeed.
+    /// Completes the scan, and returns what `publish` makes of the result. Call it once, after all chunks are done. The
+    /// map stays charged to the memory budget only if both succeed.
     ///
     /// # Errors
     /// The reason for refusing the partition, or the error of `publish`.

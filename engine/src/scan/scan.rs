@@ -1,8 +1,8 @@
 //! Scans the batches of a segment into *candidates*: the records that may be the newest of their keys.
 //!
-//! [`BatchScanner::run`] works through a *window*, a range of the segment that is in memory. It offers the batches to the fast path
-//! of the kind of log, and itself reads those that the fast path declines, one at a time. It checks their framing, CRC and
-//! offsets. Keys and values are left to the kind's [`Candidates`].
+//! [`BatchScanner::run`] works through a *window*, a range of the segment that is in memory. It offers the batches to
+//! the fast path of the kind of log, and itself reads those that the fast path declines, one at a time. It checks their
+//! framing, CRC and offsets. Keys and values are left to the kind's [`Candidates`].
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -65,14 +65,15 @@ impl<'a> SegmentContext<'a> {
 
 /// Bytes that a buffered [`ScanWindow`] has before the first batch to scan, unless the segment starts there.
 pub(crate) const WINDOW_LEAD: usize = 16;
-/// Arbitrary bytes that a buffered [`ScanWindow`] has after the segment's bytes. Like [`WINDOW_LEAD`], they only save the fast
-/// path a copy. A window of a mapping or of direct I/O may have neither.
+/// Arbitrary bytes that a buffered [`ScanWindow`] has after the segment's bytes. Like [`WINDOW_LEAD`], they only save
+/// the fast path a copy. A window of a mapping or of direct I/O may have neither.
 pub(crate) const WINDOW_SLACK: usize = 80 << 10;
 
 /// Bytes of a segment in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScanWindow<'a> {
-    /// The bytes after the first `len` are arbitrary. A fast path may load them, but its result must not depend on them.
+    /// The bytes after the first `len` are arbitrary. A fast path may load them, but its result must not depend on
+    /// them.
     pub(crate) bytes: &'a [u8],
     pub(crate) len: usize,
     /// The position of the first byte in the segment.
@@ -200,8 +201,8 @@ pub(crate) trait Candidates: Debug + Default {
         None
     }
 
-    /// The most bytes that a thread scans before it applies the candidates, if that is less than a chunk. Threads that share
-    /// a segment ignore this and take whole chunks, because each must wait until the previous chunk is scanned.
+    /// The most bytes that a thread scans before it applies the candidates, if that is less than a chunk. Threads that
+    /// share a segment ignore this and take whole chunks, because each must wait until the previous chunk is scanned.
     fn step_bytes(&self) -> usize {
         usize::MAX
     }
@@ -267,8 +268,8 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         let mut at = from;
         let mut slow_until = 0;
         while at < until {
-            // A fast path counts gaps from `expected`, and does not know the log start offset. So it cannot take the first
-            // batch, or batches below the log start offset.
+            // A fast path counts gaps from `expected`, and does not know the log start offset. So it cannot take the
+            // first batch, or batches below the log start offset.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
                 match C::read_fast(self, segment, window, at..until) {
@@ -326,7 +327,8 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFailure> {
         let plain = |reason: Reason| (ScanError::Corrupt(reason), None);
-        // Check the CRC before the offsets. It does not cover the base offset, but no field of a torn batch can be trusted.
+        // Check the CRC before the offsets. It does not cover the base offset, but no field of a torn batch can be
+        // trusted.
         let batch = match frame.verify() {
             Ok(batch) => batch,
             Err(mismatch) => return Err((mismatch.into(), self.first_record_name(frame))),
@@ -442,8 +444,9 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         }
     }
 
-    /// Handles a decreasing offset in a lenient load. The CRC does not cover a batch's base offset, so the previous batch's
-    /// offset may be the corrupt one. Assumes that, and returns `true`, if `found` fits after the batch before that one.
+    /// Handles a decreasing offset in a lenient load. The CRC does not cover a batch's base offset, so the previous
+    /// batch's offset may be the corrupt one. Assumes that, and returns `true`, if `found` fits after the batch before
+    /// that one.
     pub(crate) fn distrust_last_offset(&mut self, found: Offset) -> bool {
         let is_plausible = found >= self.tracker.expected_before;
         if is_plausible {

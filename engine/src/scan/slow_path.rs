@@ -1,7 +1,8 @@
 //! The slow path of a load: single-threaded, one batch at a time, with full diagnostics.
 //!
-//! The parallel scan only notices that a batch is bad. The partition then switches to this path, which reads the batch again
-//! and describes the [`Problem`]. `corruption.rs` decides whether to tolerate it, skip it or refuse the partition.
+//! The parallel scan only notices that a batch is bad. The partition then switches to this path, which reads the batch
+//! again and describes the [`Problem`]. `corruption.rs` decides whether to tolerate it, skip it or refuse the
+//! partition.
 
 use std::ops::Range;
 

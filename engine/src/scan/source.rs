@@ -111,8 +111,8 @@ impl<'a> SegmentSource<'a> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
 
-        // A chunk ends at an index entry, a little after its nominal size, so a step may be a quarter longer. Scanning that
-        // rest in a step of its own would make the next chunk wait until this one is applied.
+        // A chunk ends at an index entry, a little after its nominal size, so a step may be a quarter longer. Scanning
+        // that rest in a step of its own would make the next chunk wait until this one is applied.
         let step = if is_alone || self.is_direct {
             self.chunk_bytes.min(scan.found.step_bytes())
         } else {
@@ -139,7 +139,8 @@ impl<'a> SegmentSource<'a> {
         self.scan_positioned(segment, scan, buffer, from..until, step)
     }
 
-    /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step` is the nominal size of that range.
+    /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step` is the nominal size
+    /// of that range.
     fn scan_positioned<C: Candidates>(
         &self,
         segment: &SegmentContext<'_>,
@@ -185,8 +186,8 @@ impl<'a> SegmentSource<'a> {
                         return Ok((ScannedBytes::ReadBuffer, end, Stop::Problem));
                     }
                 }
-                // The last batch is only partly in the buffer, and the next read starts with it. Candidates that refer to the
-                // buffer must be applied first.
+                // The last batch is only partly in the buffer, and the next read starts with it. Candidates that refer
+                // to the buffer must be applied first.
                 Stop::NeedsBytes if C::NEEDS_WINDOW => {
                     return Ok((ScannedBytes::ReadBuffer, end, Stop::Full));
                 }

@@ -1,8 +1,9 @@
-//! Connects a table's index to the shared [upsert loop](crate::key_index::Upsert): how keys are compared, and which record is newer.
+//! Connects a table's index to the shared [upsert loop](crate::key_index::Upsert): how keys are compared, and which
+//! record is newer.
 //!
-//! The index stores no keys, so a new key must be compared with that of the slot's older record. A *plain* record is read in place in
-//! the log. A *packed* record, in a compressed batch, takes a decompression, unless its slot has a *note* that points to a copy of the
-//! key in an arena. A slot never changes its key, so a note stays valid.
+//! The index stores no keys, so a new key must be compared with that of the slot's older record. A *plain* record is
+//! read in place in the log. A *packed* record, in a compressed batch, takes a decompression, unless its slot has a
+//! *note* that points to a copy of the key in an arena. A slot never changes its key, so a note stays valid.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -42,7 +43,8 @@ pub(super) struct KeyRules<'a> {
     pub(super) cache: &'a BatchCache,
     /// How older keys are read.
     pub(super) pattern: Pattern,
-    /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start copying keys.
+    /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start
+    /// copying keys.
     pub(super) reads_max: usize,
     pub(super) applied: &'a mut UpsertOutcome,
 }
@@ -161,8 +163,8 @@ impl<'a> UpsertRules for KeyRules<'a> {
     }
 }
 
-/// Copies a key, which is the first `len` bytes of `key`, and returns its note. `key` must be padded to whole blocks. Returns `None` if
-/// the arena must grow.
+/// Copies a key, which is the first `len` bytes of `key`, and returns its note. `key` must be padded to whole blocks.
+/// Returns `None` if the arena must grow.
 #[inline(always)]
 pub(super) fn make_note(arena: &mut ArenaWriter<'_>, key: &[u8], len: usize) -> Option<u64> {
     if len <= ID_BYTES_MAX { arena.add(key, len) } else { Some(NOT_COPIED) }
@@ -176,7 +178,8 @@ impl KeyRules<'_> {
         make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
     }
 
-    /// Compares a candidate's key with a slot's, using only the slot's note or the bytes of its `record`. Returns `None` if those cannot tell.
+    /// Compares a candidate's key with a slot's, using only the slot's note or the bytes of its `record`. Returns
+    /// `None` if those cannot tell.
     #[inline(always)]
     fn compare(
         &self,
@@ -199,7 +202,8 @@ impl KeyRules<'_> {
     }
 }
 
-/// Whether the record at a location has a key, decompressing it if necessary. If it cannot be read, records the error and returns false.
+/// Whether the record at a location has a key, decompressing it if necessary. If it cannot be read, records the error
+/// and returns false.
 #[inline(never)]
 fn has_key(
     segments: &Segments,
@@ -219,8 +223,8 @@ fn has_key(
     }
 }
 
-/// The number with which a candidate of the other kind compares its [rank](KeyCandidate::rank): the offset of a packed record, or the
-/// address of a plain one.
+/// The number with which a candidate of the other kind compares its [rank](KeyCandidate::rank): the offset of a packed
+/// record, or the address of a plain one.
 #[inline(never)]
 fn rank(segments: &Segments, location: KeyLocation) -> u64 {
     let number = location.number();

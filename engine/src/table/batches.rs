@@ -1,7 +1,7 @@
 //! Reads the batches that a table's locations point into, and caches the decompressed ones.
 //!
-//! A *plain* record is located by its *address*, a byte position in the concatenated segments. A *packed* record, in a compressed or
-//! old-format batch, is located by its *ordinal*: its offset, without the large gaps between segments.
+//! A *plain* record is located by its *address*, a byte position in the concatenated segments. A *packed* record, in a
+//! compressed or old-format batch, is located by its *ordinal*: its offset, without the large gaps between segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -286,7 +286,8 @@ impl RecordCursor {
         Ok((self.batch.insert(batch), span))
     }
 
-    /// The positions of a record's fields, and the bytes that they refer to. For a plain record, this reads no batch header.
+    /// The positions of a record's fields, and the bytes that they refer to. For a plain record, this reads no batch
+    /// header.
     #[inline]
     pub(super) fn fields<'a>(
         &'a mut self,

@@ -1,7 +1,8 @@
-//! Builds a *layer*, the index of one range of a table's log, from the records that a scan finds. It drops those of aborted transactions.
+//! Builds a *layer*, the index of one range of a table's log, from the records that a scan finds. It drops those of
+//! aborted transactions.
 //!
-//! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable offset.
-//! So each batch's outcome is known when it is read, and chunks can be applied in any order.
+//! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable
+//! offset. So each batch's outcome is known when it is read, and chunks can be applied in any order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use crate::types::{Offset, ProducerId};
 const UNESTIMATED_KEYS_MAX: Threshold<u64> = Threshold::new(850_000, &[4]);
 /// The limit if a sample of the log shows more keys: 128 MiB, which bounds what a wrong estimate costs.
 const ESTIMATED_KEYS_MAX: u64 = 13_600_000;
-/// The first table gets capacity for one key per this many free bytes of the budget. A key takes at most 20 bytes, so that is at most
-/// an eighth of the free budget.
+/// The first table gets capacity for one key per this many free bytes of the budget. A key takes at most 20 bytes, so
+/// that is at most an eighth of the free budget.
 const FREE_BYTES_PER_FIRST_KEY: u64 = 160;
 
 /// Aborted transactions, by producer and then by offset.
@@ -151,8 +152,8 @@ impl LayerBuilder {
             let candidates = &mut list[kept..kept + from.len()];
             kept += from.len();
 
-            // The scan gave every record a plain location, counted from the start of the scan. A packed record, in a compressed batch,
-            // needs its ordinal instead. A plain one needs its address in the whole table.
+            // The scan gave every record a plain location, counted from the start of the scan. A packed record, in a
+            // compressed batch, needs its ordinal instead. A plain one needs its address in the whole table.
             if batch.is_packed {
                 let address = self.range.address + batch.address;
                 let part = self.filler.segments().part_at(address);

@@ -1,7 +1,7 @@
 //! *Candidates*: the records that one thread has read from a keyed topic, and not yet applied to the table's index.
 //!
-//! The key of a *plain* record stays in the *window*, the scanned bytes of the log. The key of a *packed* record, whose batch had to be
-//! decompressed or converted, is copied.
+//! The key of a *plain* record stays in the *window*, the scanned bytes of the log. The key of a *packed* record, whose
+//! batch had to be decompressed or converted, is copied.
 
 use super::counts::TableCounts;
 use super::location::KeyLocation;
@@ -20,10 +20,11 @@ const SHORT_KEY: usize = 32;
 pub(super) struct KeyCandidate {
     pub(super) hash: u64,
     pub(super) location: KeyLocation,
-    /// Orders the record against one of the other kind, whose location it cannot be compared with directly. For a plain record this is
-    /// its offset, and for a packed record the address of its batch.
+    /// Orders the record against one of the other kind, whose location it cannot be compared with directly. For a plain
+    /// record this is its offset, and for a packed record the address of its batch.
     ///
-    /// A scan cannot compute final locations. So it gives every candidate a plain location and its offset, and the builder corrects both.
+    /// A scan cannot compute final locations. So it gives every candidate a plain location and its offset, and the
+    /// builder corrects both.
     pub(super) rank: u64,
     /// The position of the key in the window or, with [`COPIED`], in the copies.
     pub(super) key_at: u32,
@@ -68,7 +69,8 @@ pub(crate) struct KeyCandidates {
 }
 
 impl KeyCandidates {
-    /// Copies the first `len` bytes as a key, and returns its [`KeyCandidate::key_at`]. The caller checks [`has_room`](Self::has_room) first.
+    /// Copies the first `len` bytes as a key, and returns its [`KeyCandidate::key_at`]. The caller checks
+    /// [`has_room`](Self::has_room) first.
     #[inline(always)]
     pub(super) fn copy_key(&mut self, bytes: &[u8], len: usize) -> u32 {
         let at = self.copied.len();

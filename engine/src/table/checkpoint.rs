@@ -12,9 +12,11 @@
 //!          n × segment
 //! ```
 //!
-//! Integers are big-endian, and the segments are stored as in an [index checkpoint](crate::replay::transactions::resume::checkpoint).
-//! A load does not read the contents: each part is [checked when it is used](CheckedBlocks). Besides the hash table, they have a
-//! [checksum for each block of the log](super::log_blocks), so that the records which the load skipped can be checked too.
+//! Integers are big-endian, and the segments are stored as in an
+//! [index checkpoint](crate::replay::transactions::resume::checkpoint). A load does not read the contents: each part is
+//! [checked when it is used](CheckedBlocks). Besides the hash table, they have a
+//! [checksum for each block of the log](super::log_blocks), so that the records which the load skipped can be checked
+//! too.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -137,8 +139,9 @@ impl TableHeader {
     }
 }
 
-/// The checksum of the aborted transactions that overlap some offsets. The segments' checksums do not cover which transactions were
-/// aborted: a marker may come after the covered bytes, and a transaction index can be lost or rebuilt.
+/// The checksum of the aborted transactions that overlap some offsets. The segments' checksums do not cover which
+/// transactions were aborted: a marker may come after the covered bytes, and a transaction index can be lost or
+/// rebuilt.
 fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> Result<u32, Error> {
     let mut crc = crc32fast::Hasher::new();
     if isolation == Isolation::ReadCommitted {
@@ -196,8 +199,8 @@ pub(super) fn write(
     Ok((start.len() + contents.len()) as u64)
 }
 
-/// Returns the identity of each of a state's segments, and the encoded checksums of their blocks. It reads only the bytes that the last
-/// checkpoint did not cover.
+/// Returns the identity of each of a state's segments, and the encoded checksums of their blocks. It reads only the
+/// bytes that the last checkpoint did not cover.
 fn cover(state: &SnapshotState) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let (files, infos) = state.segments.files(0, Arc::clone(&state.lineage.storage));
     let checks = &state.segments.checks;
@@ -237,7 +240,8 @@ fn read_blocks_again(
     let info = SegmentInfo { len: covered.len, ..info.clone() };
     let mut blocks = SegmentBlocks::new(block_bits);
     let found = CoveredSegment::read_visiting(None, files, &info, UNPACED, &mut |batch| blocks.push(batch))?;
-    // Compare with the segment's checksum, because no scan has checked these batches' base offsets, which their own CRCs leave out.
+    // Compare with the segment's checksum, because no scan has checked these batches' base offsets, which their own
+    // CRCs leave out.
     if found.crc != covered.crc {
         let reason = "the segment differs from the one that the table's checkpoint covers".to_owned();
         return Err(Error::Changed { path: info.path, position: 0, reason });
@@ -268,8 +272,8 @@ pub(super) struct LoadedCheckpoint {
     pub(super) placement: Option<(i32, Placement)>,
 }
 
-/// Reads a checkpoint, and checks it against the segments of a view. `storage` is the log's storage. With `may_start_earlier`, the
-/// checkpoint may include records below the log start offset.
+/// Reads a checkpoint, and checks it against the segments of a view. `storage` is the log's storage. With
+/// `may_start_earlier`, the checkpoint may include records below the log start offset.
 pub(super) fn read(
     from: &TableCheckpoint,
     isolation: Isolation,
@@ -305,8 +309,8 @@ pub(super) fn read(
         return Err(Mismatch::Corrupt("the header is inconsistent"));
     };
 
-    // If the segments had to be compared in full, they were copied, and a new checkpoint would spare later loads that. It would not
-    // help on a storage that cannot identify files.
+    // If the segments had to be compared in full, they were copied, and a new checkpoint would spare later loads that.
+    // It would not help on a storage that cannot identify files.
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
     let needs_rewrite = was_compared && has_identities;
     let index =

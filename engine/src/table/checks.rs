@@ -1,10 +1,12 @@
 //! Checks the records that a table reads from the part of the log that its checkpoint covers.
 //!
-//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each *block* of those bytes, usually a page,
-//! is checked when it is first used: against its [checksum](super::log_blocks) in the checkpoint, or else by the CRCs of its batches.
+//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each *block* of those bytes,
+//! usually a page, is checked when it is first used: against its [checksum](super::log_blocks) in the checkpoint, or
+//! else by the CRCs of its batches.
 //!
-//! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although its batches pass. The
-//! checksums are themselves checked, so a difference always means that the log has changed. It fails only the reads of that block.
+//! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although its
+//! batches pass. The checksums are themselves checked, so a difference always means that the log has changed. It fails
+//! only the reads of that block.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -24,7 +26,8 @@ use crate::types::{Offset, TopicPartition};
 
 /// Log2 of the size of the log's blocks, unless a checkpoint has another: one page.
 const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 9]);
-/// A batch up to this size is checked whole. For a larger one, it is cheaper to check the blocks of its header and of one record.
+/// A batch up to this size is checked whole. For a larger one, it is cheaper to check the blocks of its header and of
+/// one record.
 const WHOLE_BATCH_BYTES_MAX: Threshold<u64> = Threshold::new(8 << 10, &[0]);
 /// The most bytes that a lookup prefetches before it knows the size of its record.
 const EXPECTED_RECORD_BYTES_MAX: u64 = 16 << 10;
@@ -105,7 +108,8 @@ impl Checks {
         self.damage.record(Checkpoint::Table, &self.partition, reason);
     }
 
-    /// Parses the record at a position in the `bytes` of a part (a segment), and checks its blocks unless that was done before.
+    /// Parses the record at a position in the `bytes` of a part (a segment), and checks its blocks unless that was done
+    /// before.
     #[inline]
     pub(super) fn record(
         &self,
@@ -123,13 +127,15 @@ impl Checks {
             self.check_first_block(part, bytes, position, pattern)?;
         }
 
-        // Parsing may read unchecked bytes. That is safe, because it reads only the record, which is checked before it is returned.
+        // Parsing may read unchecked bytes. That is safe, because it reads only the record, which is checked before it
+        // is returned.
         let Some(span) = record_span(bytes, position as usize) else {
             part.check_batches(position..position + 1, pattern)?;
             return Err(part.changed(position));
         };
 
-        // Check the record's other blocks. Only a damaged length can reach past the skipped bytes, and then its own block fails first.
+        // Check the record's other blocks. Only a damaged length can reach past the skipped bytes, and then its own
+        // block fails first.
         let end = (span.end as u64).min(self.skipped_end - part.address);
         for block in first_block + 1..=(end - 1) >> self.block_bits {
             if !self.passed.contains(self.bit(part, block)) {
@@ -140,7 +146,8 @@ impl Checks {
         Ok(span)
     }
 
-    /// The index of a part's block in `passed`. Adding the part's number leaves space for the short block with which each part may end.
+    /// The index of a part's block in `passed`. Adding the part's number leaves space for the short block with which
+    /// each part may end.
     #[inline(always)]
     fn bit(&self, part: &SegmentPart, block: u64) -> usize {
         ((part.address >> self.block_bits) + block) as usize + part.number
@@ -257,8 +264,8 @@ impl Checks {
 
         let found = part.find_batch(target, near, Pattern::Lookup)?;
         if comparison == ChecksumComparison::Different {
-            // This batch is intact. If a neighbour in the same blocks is damaged, that explains the difference and does not concern this
-            // record. Otherwise something outside the CRCs has changed.
+            // This batch is intact. If a neighbour in the same blocks is damaged, that explains the difference and does
+            // not concern this record. Otherwise something outside the CRCs has changed.
             let start = found.position >> self.block_bits << self.block_bits;
             let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
             if part.check_batches(start..end, Pattern::Lookup).is_ok() {

@@ -1,8 +1,8 @@
 //! Defers updates of a table's index until the older keys that they are compared with can be read in log order.
 //!
-//! Applying an update compares its key with the key of the older record. If the log is not in the page cache, each such comparison
-//! is a random read from disk. So once those reads are seen to miss the cache, updates are collected with copies of their keys,
-//! sorted by the address of the older record, and applied in a *sweep* over the log.
+//! Applying an update compares its key with the key of the older record. If the log is not in the page cache, each such
+//! comparison is a random read from disk. So once those reads are seen to miss the cache, updates are collected with
+//! copies of their keys, sorted by the address of the older record, and applied in a *sweep* over the log.
 //!
 //! Only uncompressed records are deferred. Of two of those, the later one wins in whatever order they are applied.
 
@@ -21,8 +21,8 @@ use crate::threshold::Threshold;
 const SAMPLE_CANDIDATES: Threshold<usize> = Threshold::new(8192, &[1, 20]);
 /// Deferring starts once a step has waited for the disk this many times.
 const MISSES_MIN: Threshold<u64> = Threshold::new(4, &[0]);
-/// A sweep starts once the updates take twice the memory of the index, within these bounds. Each sweep may read the whole
-/// log, so their number must not grow with the table.
+/// A sweep starts once the updates take twice the memory of the index, within these bounds. Each sweep may read the
+/// whole log, so their number must not grow with the table.
 const SWEEP_BYTES_MIN: u64 = 16 << 20;
 const SWEEP_BYTES_MAX: Threshold<u64> = Threshold::new(1 << 30, &[200, 1000]);
 /// The updates of a sweep that a thread takes at a time.
@@ -75,8 +75,8 @@ impl Deferred {
         result
     }
 
-    /// Collects updates, and starts a sweep once they are large for an index of `index_bytes`, or take a quarter of `free_bytes`.
-    /// Returns the updates whose keys it has no space to copy, which the caller must apply.
+    /// Collects updates, and starts a sweep once they are large for an index of `index_bytes`, or take a quarter of
+    /// `free_bytes`. Returns the updates whose keys it has no space to copy, which the caller must apply.
     pub(super) fn add<'a>(
         &self,
         mut updates: &'a [(KeyLocation, KeyCandidate)],

@@ -1,7 +1,8 @@
 //! Estimates the number of keys in a long range of a log from a sample, so that the table's index need not grow.
 //!
-//! Growing moves every entry, and each doubling uses up one of the hash bits that tell keys apart. A false match then costs a
-//! decompression if its record is compressed. The estimate takes a few milliseconds, and only ever affects time and peak memory.
+//! Growing moves every entry, and each doubling uses up one of the hash bits that tell keys apart. A false match then
+//! costs a decompression if its record is compressed. The estimate takes a few milliseconds, and only ever affects time
+//! and peak memory.
 
 use std::ops::Range;
 
@@ -43,7 +44,8 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
         next_address = batch.end_address();
     }
 
-    // A batch is drawn with a probability in proportion to its size, so the mean of the samples is the density of the whole range.
+    // A batch is drawn with a probability in proportion to its size, so the mean of the samples is the density of the
+    // whole range.
     let density = records_per_byte.iter().sum::<f64>() / records_per_byte.len().max(1) as f64;
     let records = density * (addresses.end - addresses.start) as f64;
 

@@ -1,7 +1,8 @@
-//! Turns the batches of a keyed topic into *candidates* for a table's index: each record's key, hash and location. The fast path takes
-//! every valid batch with records, of any size and codec.
+//! Turns the batches of a keyed topic into *candidates* for a table's index: each record's key, hash and location. The
+//! fast path takes every valid batch with records, of any size and codec.
 //!
-//! A *plain* record can be read in place in the *window*, the scanned bytes. A *packed* record must first be decompressed.
+//! A *plain* record can be read in place in the *window*, the scanned bytes. A *packed* record must first be
+//! decompressed.
 //!
 //! # The simple loop
 //!
@@ -17,18 +18,18 @@
 //!
 //! # Why the code differs
 //!
-//! - Records are read as [spans](crate::batch::all_spans), in one pass that is compiled for each CPU path. A key is hashed with
-//!   vector instructions, 64 bytes at a time, and a plain record's key stays in the window.
+//! - Records are read as [spans](crate::batch::all_spans), in one pass that is compiled for each CPU path. A key is
+//!   hashed with vector instructions, 64 bytes at a time, and a plain record's key stays in the window.
 //! - Each plain record prefetches the log ahead of it, and the CRC comes after the records, when their batch is in the
-//!   cache. So memory is read while records are parsed. A compressed batch is checked first, since a codec should not see
-//!   corrupt input. Its records prefetch the next batches.
+//!   cache. So memory is read while records are parsed. A compressed batch is checked first, since a codec should not
+//!   see corrupt input. Its records prefetch the next batches.
 //! - It reports no errors: it stops at the first batch that it does not accept, and takes back that batch's candidates.
 //!
 //! # Why it cannot read past its chunk
 //!
-//! The window here has only bytes of the segment, and the loops are safe Rust. No batch is taken that starts at or after the end of
-//! the chunk, or that `BatchFrame::new` does not find whole in the window. Spans are taken from the batch's own bytes. A hash
-//! loads past its key, but masks those bytes.
+//! The window here has only bytes of the segment, and the loops are safe Rust. No batch is taken that starts at or
+//! after the end of the chunk, or that `BatchFrame::new` does not find whole in the window. Spans are taken from the
+//! batch's own bytes. A hash loads past its key, but masks those bytes.
 
 use std::ops::Range;
 
@@ -204,7 +205,8 @@ impl Work for ReadTableBatches<'_, '_> {
                 )
             };
 
-            // A packed batch's CRC was checked before decompressing it. Any other is checked now, while it is in the cache.
+            // A packed batch's CRC was checked before decompressing it. Any other is checked now, while it is in the
+            // cache.
             let Some(counts) = counts.filter(|_| is_packed || has_valid_crc(frame.bytes(), cpu)) else {
                 found.take_back();
                 break;

@@ -1,10 +1,11 @@
-//! Fills the hash table of one *layer*, the index of a range of a table's log, from any number of threads. It grows the table within
-//! the memory budget.
+//! Fills the hash table of one *layer*, the index of a range of a table's log, from any number of threads. It grows the
+//! table within the memory budget.
 //!
-//! An update must be compared with the older key. For a *packed* record, in a compressed batch, that takes either a decompression or a
-//! copy of the key. But copies take several times the memory of the table, and a compacted log has few updates that would need them.
-//! So at first an older packed key is read from its batch. Once that is frequent, all packed keys so far are copied, which
-//! decompresses each batch at most once more, and later keys are copied as they arrive.
+//! An update must be compared with the older key. For a *packed* record, in a compressed batch, that takes either a
+//! decompression or a copy of the key. But copies take several times the memory of the table, and a compacted log has
+//! few updates that would need them. So at first an older packed key is read from its batch. Once that is frequent, all
+//! packed keys so far are copied, which decompresses each batch at most once more, and later keys are copied as they
+//! arrive.
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::machine::mapping::Pattern;
 use crate::scan::Charge;
 use crate::threshold::Threshold;
 
-/// Copying starts after this many older keys were read from packed batches, plus one for every `BATCHES_PER_READ` scanned batches.
+/// Copying starts after this many older keys were read from packed batches, plus one for every `BATCHES_PER_READ`
+/// scanned batches.
 const READS_MAX: Threshold<usize> = Threshold::new(64, &[0, 2]);
 const BATCHES_PER_READ: usize = 8;
 /// Keys that are copied between checks of the budget.
@@ -62,7 +64,8 @@ pub(super) struct Filler {
 #[derive(Debug)]
 struct KeyIndex {
     table: SlotTable,
-    /// The copies of packed keys, once copying has started. Each slot of the table then has a *note* that points to its copy.
+    /// The copies of packed keys, once copying has started. Each slot of the table then has a *note* that points to its
+    /// copy.
     arena: Option<Arena>,
 }
 
@@ -97,8 +100,8 @@ impl KeyIndex {
         self.charge(charge)
     }
 
-    /// Adds notes and an arena, and copies the keys of all packed entries. If an error leaves an entry without a note, its key is
-    /// still compared in its batch.
+    /// Adds notes and an arena, and copies the keys of all packed entries. If an error leaves an entry without a note,
+    /// its key is still compared in its batch.
     fn copy_keys(&mut self, charge: &Charge<'_>, source: &KeySource) -> Result<(), Error> {
         let keys = self.table.len();
         let failed = |source| charge.allocation_failed(keys, &source);
@@ -145,8 +148,8 @@ fn allocate(charge: &Charge<'_>, lines: usize) -> io::Result<Lines> {
     }
 }
 
-/// Charges lines to the budget before allocating them, so that none above the budget become resident. Stores the budget's error in
-/// `refusal`.
+/// Charges lines to the budget before allocating them, so that none above the budget become resident. Stores the
+/// budget's error in `refusal`.
 fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Error>) -> io::Result<Lines> {
     *refusal = charge.add((lines * size_of::<Line>()) as u64, 0).err();
     if refusal.is_some() { Err(io::ErrorKind::OutOfMemory.into()) } else { allocate(charge, lines) }
@@ -170,8 +173,8 @@ impl Filler {
         Ok(Self::around(table, source, charge))
     }
 
-    /// A copy of a layer, for a merge. Its older keys will be read in this `pattern`. The copy cannot grow: once it is full, `apply`
-    /// fails and [`has_overflowed`](Self::has_overflowed) is true.
+    /// A copy of a layer, for a merge. Its older keys will be read in this `pattern`. The copy cannot grow: once it is
+    /// full, `apply` fails and [`has_overflowed`](Self::has_overflowed) is true.
     pub(super) fn copy_of(
         layer: &TableLayer,
         source: KeySource,
@@ -212,8 +215,8 @@ impl Filler {
         &self.source.segments
     }
 
-    /// Applies candidates with their final locations, and returns the number of keys. `expected_keys` estimates the final
-    /// number from the current one.
+    /// Applies candidates with their final locations, and returns the number of keys. `expected_keys` estimates the
+    /// final number from the current one.
     pub(super) fn apply(
         &self,
         found: &mut KeyCandidates,
@@ -240,7 +243,8 @@ impl Filler {
         Ok(index.table.len())
     }
 
-    /// Defers the candidates that would be compared with an uncompressed record, and returns the others. It does not read the log.
+    /// Defers the candidates that would be compared with an uncompressed record, and returns the others. It does not
+    /// read the log.
     fn defer_updates(
         &self,
         candidates: &[KeyCandidate],

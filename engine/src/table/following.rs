@@ -1,8 +1,9 @@
 //! The methods with which a store keeps a table's snapshot current, while it runs the slow work as background jobs.
 //!
-//! Unlike [`TableSnapshot::catch_up`], *following* only scans the new batches into a new layer. It neither merges layers nor loads
-//! the log again. After compaction it keeps reading the replaced segments, which give the same values. After the log start offset has
-//! risen, it hides the entries below that offset. Its snapshots have [whole transactions](super::interleaved).
+//! Unlike [`TableSnapshot::catch_up`], *following* only scans the new batches into a new layer. It neither merges
+//! layers nor loads the log again. After compaction it keeps reading the replaced segments, which give the same values.
+//! After the log start offset has risen, it hides the entries below that offset. Its snapshots have
+//! [whole transactions](super::interleaved).
 
 use std::sync::Arc;
 
@@ -37,7 +38,8 @@ impl Rebuilt {
         let settings = TableSettings { checkpoint: None, ..settings.clone() };
         let mut state = start_load(log, &settings, false)?;
         scan_tail(&mut state, memory_budget)?;
-        // Also scan what was appended during that scan. Otherwise readers would wait for it while the index is replaced.
+        // Also scan what was appended during that scan. Otherwise readers would wait for it while the index is
+        // replaced.
         let view = log.view();
         if state.can_follow(&view) {
             let loaded_bytes = state.scanned_bytes;
@@ -69,8 +71,8 @@ impl TableSnapshot {
         Ok(self.extend(&self.0, view)?.map(|state| Self(Arc::new(state))))
     }
 
-    /// A snapshot that also has the committed transactions above the last stable offset, which an open transaction hides. The result
-    /// must not be used to follow the log.
+    /// A snapshot that also has the committed transactions above the last stable offset, which an open transaction
+    /// hides. The result must not be used to follow the log.
     pub(crate) fn with_hidden_commits(&self) -> Result<Self, Error> {
         let mut state = self.0.stable();
         add_hidden_commits(&mut state)?;
@@ -112,7 +114,8 @@ impl TableSnapshot {
         Ok(Some(state))
     }
 
-    /// Whether the snapshot reads segments that the log has replaced or no longer needs. A load would reject its checkpoint.
+    /// Whether the snapshot reads segments that the log has replaced or no longer needs. A load would reject its
+    /// checkpoint.
     pub(crate) fn has_old_segments(&self) -> bool {
         let view = &self.0.view;
         let parts = self.0.segments.parts();
@@ -145,7 +148,8 @@ impl TableSnapshot {
         self.0.entries()
     }
 
-    /// Claims the layers that are due for a merge, up to `entries_max` entries. Only one thread at a time may claim layers.
+    /// Claims the layers that are due for a merge, up to `entries_max` entries. Only one thread at a time may claim
+    /// layers.
     pub(crate) fn claim_due_layers(&self, entries_max: usize) -> Option<Merge> {
         Merge::claim(&self.0, due_layers(self.0.stable_layers(), entries_max))
     }
@@ -177,8 +181,8 @@ impl TableSnapshot {
 
     /// Checks the keys between the snapshot's end and the high watermark, at a fraction of the cost of scanning them.
     ///
-    /// If `accepts` holds for all, returns the byte position after them, which a later call can pass as `from`. Returns `None` if it
-    /// does not hold, or if only a scan could tell.
+    /// If `accepts` holds for all, returns the byte position after them, which a later call can pass as `from`. Returns
+    /// `None` if it does not hold, or if only a scan could tell.
     pub(crate) fn check_new_keys(
         &self,
         log: &Log,
@@ -186,7 +190,8 @@ impl TableSnapshot {
         accepts: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
         let end = log.high_watermark();
-        // Check the segments after reading the offset, so that the offset is known to be in the snapshot's active segment.
+        // Check the segments after reading the offset, so that the offset is known to be in the snapshot's active
+        // segment.
         if !log.has_segments_of(&self.0.view) || end < self.offset() {
             return None;
         }
@@ -214,8 +219,9 @@ impl TableSnapshot {
         TableRecords::tombstones(&self.0)
     }
 
-    /// Makes iteration independent of the files' names, so that they can be deleted. It maps all segments. It also checks the whole
-    /// index of a checkpoint now, because rebuilding a damaged one later would have to open the segments.
+    /// Makes iteration independent of the files' names, so that they can be deleted. It maps all segments. It also
+    /// checks the whole index of a checkpoint now, because rebuilding a damaged one later would have to open the
+    /// segments.
     pub(crate) fn detach_for_iteration(&self) -> Result<(), Error> {
         for layer in &self.0.scanned.layers {
             if let Slots::Stored(slots) = &layer.slots {

@@ -5,11 +5,12 @@
 //!                     ^ last stable offset
 //! ```
 //!
-//! Here the open transaction B holds the last stable offset between the two records of A. A table that ended there would have half
-//! of A. One that ended before A1 would lack c, whose commit has already returned.
+//! Here the open transaction B holds the last stable offset between the two records of A. A table that ended there
+//! would have half of A. One that ended before A1 would lack c, whose commit has already returned.
 //!
-//! But every transaction that begins below the last stable offset has its marker below the high watermark. So the remaining records of
-//! the *divided* transactions, here A2, go into one more layer. The next catch-up drops that layer, and reads them again in their turn.
+//! But every transaction that begins below the last stable offset has its marker below the high watermark. So the
+//! remaining records of the *divided* transactions, here A2, go into one more layer. The next catch-up drops that
+//! layer, and reads them again in their turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

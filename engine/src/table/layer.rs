@@ -1,7 +1,8 @@
-//! A *layer* is the immutable index of one range of a table's log. A later layer overrides, or *shadows*, the entries of earlier ones.
+//! A *layer* is the immutable index of one range of a table's log. A later layer overrides, or *shadows*, the entries
+//! of earlier ones.
 //!
-//! Its hash table was either built by a scan or is stored in a checkpoint. If a stored table turns out to be damaged, each method here
-//! falls back to a table that is rebuilt from the log.
+//! Its hash table was either built by a scan or is stored in a checkpoint. If a stored table turns out to be damaged,
+//! each method here falls back to a table that is rebuilt from the log.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! Creates the state from which a table's load starts: the contents of a checkpoint, or else an empty state at the log start offset.
+//! Creates the state from which a table's load starts: the contents of a checkpoint, or else an empty state at the log
+//! start offset.
 //!
 //! The caller then scans the rest of the log.
 
@@ -126,12 +127,14 @@ fn first_batch(segments: &Segments, log_start: Offset) -> Result<ScanEnd, Error>
     Ok(ScanEnd { part: 0, position: position.min(first.len), next_offset: base_offset })
 }
 
-/// The layer of the checkpoint that a state starts from. If it turns out to be damaged, it is rebuilt by scanning the log that it covers.
+/// The layer of the checkpoint that a state starts from. If it turns out to be damaged, it is rebuilt by scanning the
+/// log that it covers.
 fn stored_layer(state: &SnapshotState, index: CheckpointIndex) -> TableLayer {
     let CheckpointIndex { table, entries, tombstones } = index;
     let end_offset = state.lineage.checkpoint.end_offset;
     let lineage = Arc::clone(&state.lineage);
-    // The rebuild must use this view. A later one may lack aborted transactions whose records are still in these segments.
+    // The rebuild must use this view. A later one may lack aborted transactions whose records are still in these
+    // segments.
     let view = state.view.clone();
 
     let rebuild = move || {

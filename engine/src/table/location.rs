@@ -14,9 +14,9 @@ const TOMBSTONE: u64 = 1;
 
 /// Where a record is, and whether it is a tombstone.
 ///
-/// A *plain* record can be read in place, and is named by its *address*: its byte position in the concatenated segments. A *packed*
-/// record has no address, because its batch is compressed or of an old format. It is named by its *ordinal*: its offset, without the
-/// large gaps between segments.
+/// A *plain* record can be read in place, and is named by its *address*: its byte position in the concatenated
+/// segments. A *packed* record has no address, because its batch is compressed or of an old format. It is named by its
+/// *ordinal*: its offset, without the large gaps between segments.
 ///
 /// Of two locations of one kind, the later record compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,12 +1,12 @@
-//! The checksums that a table's checkpoint stores for each *block* of its log, usually 4 KiB. With them, a lookup can check one record
-//! without reading the rest of its batch.
+//! The checksums that a table's checkpoint stores for each *block* of its log, usually 4 KiB. With them, a lookup can
+//! check one record without reading the rest of its batch.
 //!
 //! ```text
 //! │ n × CRC-32C of a block u32 │ n × position of the batch that holds the block's first byte u32 │
 //! ```
 //!
-//! Each covered segment is divided into blocks from its first byte on, so the blocks match its pages. Its last block may be shorter.
-//! The two arrays are separate because a lookup of a value needs only the first.
+//! Each covered segment is divided into blocks from its first byte on, so the blocks match its pages. Its last block
+//! may be shorter. The two arrays are separate because a lookup of a value needs only the first.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Merges *layers*, the indexes of consecutive ranges of a table's log, so that a lookup has few to search.
 //!
-//! A layer stores no keys, so a merge reads them from the log, in log order. The later layers are applied to a copy of the first, so of
-//! the first layer's keys only the updated ones are read. If the copy becomes full, all keys are read into a new table.
+//! A layer stores no keys, so a merge reads them from the log, in log order. The later layers are applied to a copy of
+//! the first, so of the first layer's keys only the updated ones are read. If the copy becomes full, all keys are read
+//! into a new table.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,14 +20,15 @@ use crate::pieces::Threads;
 use crate::scan::{Candidates, Charge, MapBudget};
 use crate::threshold::Threshold;
 
-/// Merges keep each layer at more than this many times the entries of all layers above it. So 100 million keys take at most 12 layers,
-/// and an entry is merged a few times for each of them.
+/// Merges keep each layer at more than this many times the entries of all layers above it. So 100 million keys take at
+/// most 12 layers, and an entry is merged a few times for each of them.
 const RATIO: usize = 4;
 /// The candidates that are applied together.
 const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
 /// The most memory that a table takes for each entry of its capacity.
 const ENTRY_BYTES_MAX: u64 = 20;
-/// With more updates than this, sorting them by their older records costs less than random reads would outside the page cache.
+/// With more updates than this, sorting them by their older records costs less than random reads would outside the page
+/// cache.
 const UNSORTED_UPDATES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 3]);
 /// If the keys to read are further apart than this, read-ahead would mostly bring pages without one.
 const READ_AHEAD_DISTANCE_MAX: Threshold<u64> = Threshold::new(64 << 10, &[100]);
@@ -41,7 +43,8 @@ pub(super) fn merge_top_layers(state: &mut SnapshotState, budget: &MapBudget) ->
     Ok(())
 }
 
-/// The newest layers whose merge restores [`RATIO`]. The range stops at a claimed layer, and has at most `entries_max` entries.
+/// The newest layers whose merge restores [`RATIO`]. The range stops at a claimed layer, and has at most `entries_max`
+/// entries.
 pub(super) fn due_layers(layers: &[Arc<TableLayer>], entries_max: usize) -> Range<usize> {
     let mut first = layers.len();
     let mut entries_above = 0;
@@ -57,7 +60,8 @@ pub(super) fn due_layers(layers: &[Arc<TableLayer>], entries_max: usize) -> Rang
     first..layers.len()
 }
 
-/// A claim on consecutive layers. Until it is dropped, other merges leave them alone, so that later snapshots still have them.
+/// A claim on consecutive layers. Until it is dropped, other merges leave them alone, so that later snapshots still
+/// have them.
 #[derive(Debug)]
 pub(crate) struct Merge {
     state: Arc<SnapshotState>,
@@ -90,8 +94,8 @@ impl Merge {
         let layer = Arc::new(merge(&self.state, self.layers(), &MapBudget::new(memory_budget))?);
         let merged = Merged { claim: self, layer };
         let claim = &merged.claim;
-        // If these layers know what they supersede, the table's keys are being counted. Find that for the new layer now, or the next
-        // count would have to look up all its keys.
+        // If these layers know what they supersede, the table's keys are being counted. Find that for the new layer
+        // now, or the next count would have to look up all its keys.
         if claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some())
             && let Some(state) = merged.applied_to(&claim.state)
         {
@@ -203,10 +207,12 @@ fn apply_layers(
     let mut cursor = RecordCursor::default();
     let apply = |found: &mut KeyCandidates| {
         let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
-        // Layers usually share keys. So copy the keys of packed (compressed) records at once, instead of decompressing them to compare.
+        // Layers usually share keys. So copy the keys of packed (compressed) records at once, instead of decompressing
+        // them to compare.
         if has_packed {
             filler.copy_keys(charge)?;
-            // Finish the deferred updates first. Between a plain and a packed record, the one that is applied last wins here.
+            // Finish the deferred updates first. Between a plain and a packed record, the one that is applied last wins
+            // here.
             filler.apply_deferred(charge)?;
         }
         filler.apply(
@@ -228,7 +234,8 @@ fn apply_layers(
             let from_key = &bytes[span.key_at..];
             let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
             let key_at = found.copy_key(from_key, span.key_len);
-            // The layers come in log order and have each key once. So a candidate is later than any entry of its key, and gets the highest rank.
+            // The layers come in log order and have each key once. So a candidate is later than any entry of its key,
+            // and gets the highest rank.
             found.list.push(KeyCandidate {
                 hash,
                 location,

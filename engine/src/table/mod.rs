@@ -1,20 +1,21 @@
 //! The table of one partition of any keyed topic: the latest record of each key.
 //!
-//! A [`TableSnapshot`] is a stack of immutable *layers*. Each is an index from the keys in one range of the log to the locations of
-//! their latest records. A load makes one layer. Catching up scans the tail into another, and merges keep their number logarithmic.
-//! So taking a snapshot copies nothing, and the bottom layer can be a mapped checkpoint.
+//! A [`TableSnapshot`] is a stack of immutable *layers*. Each is an index from the keys in one range of the log to the
+//! locations of their latest records. A load makes one layer. Catching up scans the tail into another, and merges keep
+//! their number logarithmic. So taking a snapshot copies nothing, and the bottom layer can be a mapped checkpoint.
 //!
 //! A record is *plain* if it can be read in place, and *packed* if its batch is compressed or of an old format.
 //!
 //! Read the files in this order:
 //!
 //! 1. The data: `snapshot`, its `state`, and a `layer` of `location`s.
-//! 2. Building a layer: `tail` runs the shared [scan](crate::scan), `fast_path` lists its records, `builder` drops the aborted ones,
-//!    and `filler` and `apply` index the others. `deferred` sorts that work if the log is not in the page cache.
+//! 2. Building a layer: `tail` runs the shared [scan](crate::scan), `fast_path` lists its records, `builder` drops the
+//!    aborted ones, and `filler` and `apply` index the others. `deferred` sorts that work if the log is not in the page
+//!    cache.
 //! 3. Reading records back: `segments`, `part` and `batches`. `records` iterates over them.
 //! 4. `merge`, and then `checkpoint` with `load`. `checks` verifies the records that a checkpoint let a load skip.
-//! 5. What a store adds: `following` leaves merges and loads to background jobs, `interleaved` keeps transactions whole, and `recent`
-//!    finds the newest few records without a new layer.
+//! 5. What a store adds: `following` leaves merges and loads to background jobs, `interleaved` keeps transactions
+//!    whole, and `recent` finds the newest few records without a new layer.
 
 mod apply;
 mod batches;

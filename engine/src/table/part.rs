@@ -1,7 +1,7 @@
 //! A *part* is the bytes of one segment that a table's snapshot covers. This file maps them, and finds a batch in them.
 //!
-//! A table names a record by its *address*, a byte position in the concatenated parts. A compressed record has an *ordinal* instead:
-//! its offset, without the large gaps between segments.
+//! A table names a record by its *address*, a byte position in the concatenated parts. A compressed record has an
+//! *ordinal* instead: its offset, without the large gaps between segments.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -14,7 +14,8 @@ use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
-/// A lookup prefetches a range of more than this many bytes. For fewer, the system call would slow down a warm lookup too much.
+/// A lookup prefetches a range of more than this many bytes. For fewer, the system call would slow down a warm lookup
+/// too much.
 const PREFETCH_FROM_BYTES: usize = 16 << 10;
 
 /// The whole batches at the start of one segment.
@@ -98,7 +99,8 @@ impl SegmentPart {
         let offset = found.frame.base_offset();
         prefetch_if_long(&self.bytes(pattern)?[position as usize..][..found.size as usize], pattern);
         found.frame.verify().map_err(|fault| self.segment.corrupt(position, offset, fault.into()))?;
-        // A compressed message of an old format states only its last offset, so it cannot be shown to start past the target.
+        // A compressed message of an old format states only its last offset, so it cannot be shown to start past the
+        // target.
         let is_past_target = match target {
             Target::Position(target) => target < position,
             Target::Offset(target) => target < offset && matches!(found.frame, Frame::Batch(_)),
@@ -147,7 +149,8 @@ impl SegmentPart {
     }
 }
 
-/// Prefetches bytes that a lookup is about to read. Its mapping has no read-ahead, so each page would otherwise be a request of its own.
+/// Prefetches bytes that a lookup is about to read. Its mapping has no read-ahead, so each page would otherwise be a
+/// request of its own.
 pub(super) fn prefetch_if_long(bytes: &[u8], pattern: Pattern) {
     if pattern == Pattern::Lookup && bytes.len() > PREFETCH_FROM_BYTES {
         prefetch_pages(bytes);

@@ -1,8 +1,9 @@
-//! The few records that a log has gained since a table's snapshot, in a list that a lookup searches before the snapshot's index.
+//! The few records that a log has gained since a table's snapshot, in a list that a lookup searches before the
+//! snapshot's index.
 //!
-//! A new layer of the index costs microseconds to set up, and its readers wait for the thread that builds it. This list takes no lock:
-//! each reader that finds it outdated extends a copy. That makes the same checks as a scan, but reports no error. Any batch that is
-//! compressed, damaged or aborted is left to the scan.
+//! A new layer of the index costs microseconds to set up, and its readers wait for the thread that builds it. This list
+//! takes no lock: each reader that finds it outdated extends a copy. That makes the same checks as a scan, but reports
+//! no error. Any batch that is compressed, damaged or aborted is left to the scan.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,13 +20,14 @@ use crate::types::Offset;
 const BYTES_MAX: u64 = 4 << 20;
 
 impl TableSnapshot {
-    /// The records that [`follow`](Self::follow) would add. `None` if it takes a scan to find them, or if the log has grown by
-    /// more than `offsets_max`.
+    /// The records that [`follow`](Self::follow) would add. `None` if it takes a scan to find them, or if the log has
+    /// grown by more than `offsets_max`.
     pub(crate) fn recent_records(&self, log: &Log, offsets_max: i64) -> Option<Arc<RecentRecords>> {
         let state = &*self.0;
         let offsets = log.offsets();
         let end = offsets.high_watermark;
-        // Then every transaction among the new records has its marker among them too, and none of its records is in the snapshot.
+        // Then every transaction among the new records has its marker among them too, and none of its records is in the
+        // snapshot.
         let has_whole_transactions =
             offsets.last_stable_offset == end && state.divided.is_empty() && state.stable_segments.is_none();
         if !has_whole_transactions
@@ -46,7 +48,8 @@ impl TableSnapshot {
                 extended
             }
         };
-        // Check again for a truncation, which replaces the segments before it lets other records take the bytes that were just read.
+        // Check again for a truncation, which replaces the segments before it lets other records take the bytes that
+        // were just read.
         log.has_segments_of(&state.view).then_some(recent)
     }
 
@@ -81,7 +84,8 @@ fn range(positions: &Range<u32>) -> Range<usize> {
     positions.start as usize..positions.end as usize
 }
 
-/// Lists the records from the end of a state's layers up to `end`. `known` is an earlier list, which has the first of them.
+/// Lists the records from the end of a state's layers up to `end`. `known` is an earlier list, which has the first of
+/// them.
 fn extended(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
     let scanned = state.scanned.end;
     let bytes = state.active_segment_below(end)?;
@@ -90,7 +94,8 @@ fn extended(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -
     }
 
     let mut position = known.map_or(scanned.position as usize, |known| known.bytes.len());
-    // The log can start inside a batch. Such a batch is refused below, because only a scan leaves out its earlier records.
+    // The log can start inside a batch. Such a batch is refused below, because only a scan leaves out its earlier
+    // records.
     let first_offset = scanned.next_offset.max(state.view.offsets().log_start_offset);
     let mut next_offset = known.map_or(first_offset, |known| known.end);
     let earlier = known.map_or(&[][..], |known| &known.records);

@@ -1,7 +1,8 @@
 //! Iterates over a table's records in offset order.
 //!
-//! The locations in the index are sorted first, so the log is read sequentially. *Plain* records, which are read in place, and *packed*
-//! ones, in compressed batches, have different kinds of location. So they form two sorted lists, which are merged by offset.
+//! The locations in the index are sorted first, so the log is read sequentially. *Plain* records, which are read in
+//! place, and *packed* ones, in compressed batches, have different kinds of location. So they form two sorted lists,
+//! which are merged by offset.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,14 +25,15 @@ use crate::types::Offset;
 
 /// The most bytes of log between the first and the last record that one call of `take_run` returns.
 const RUN_BYTES_MAX: u64 = 64 << 10;
-/// How many records ahead the log is prefetched, and the cache lines for each, which hold a small commit with its marker.
+/// How many records ahead the log is prefetched, and the cache lines for each, which hold a small commit with its
+/// marker.
 const PREFETCHED_RECORDS: usize = 64;
 const PREFETCHED_LINES: usize = 4;
 
 /// Records of a table's snapshot, in offset order. It ends after an error.
 ///
-/// It holds 8 bytes per key, and up to three times that while it is created. It reads only the batches that have one of its records,
-/// each once, and checks their CRCs.
+/// It holds 8 bytes per key, and up to three times that while it is created. It reads only the batches that have one of
+/// its records, each once, and checks their CRCs.
 #[derive(Debug)]
 pub struct TableRecords {
     state: Arc<SnapshotState>,
@@ -118,8 +120,8 @@ impl TableRecords {
         }
     }
 
-    /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only at the end. The records before an error
-    /// were passed.
+    /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only at the end. The records
+    /// before an error were passed.
     pub(crate) fn take_run(&mut self, count_max: usize, sink: &mut impl RecordSink) -> Result<usize, Error> {
         let needs_merge =
             self.plain.next.is_some() || self.packed.next.is_some() || self.packed.locations.len() > 0;
@@ -215,8 +217,8 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
     }
 }
 
-/// Walks from the batch at `from` to the batch that holds `position`, and returns the range of that batch. Returns `None` if it is too
-/// far away or its CRC is wrong. The caller then searches for it, and reports any error.
+/// Walks from the batch at `from` to the batch that holds `position`, and returns the range of that batch. Returns
+/// `None` if it is too far away or its CRC is wrong. The caller then searches for it, and reports any error.
 #[inline(always)]
 fn batch_near(cpu: impl Cpu, bytes: &[u8], mut from: usize, position: usize) -> Option<Range<usize>> {
     if (position - from) as u64 >= NEAR_BYTES.get() {

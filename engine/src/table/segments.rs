@@ -1,7 +1,8 @@
 //! The range of a log that a table's snapshot covers, as one [`SegmentPart`] for each segment.
 //!
-//! This file turns a record's location into its part. A *plain* record is located by its *address*, a byte position in the concatenated
-//! parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset, without the large gaps between segments.
+//! This file turns a record's location into its part. A *plain* record is located by its *address*, a byte position in
+//! the concatenated parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset, without
+//! the large gaps between segments.
 
 use std::sync::Arc;
 
@@ -32,8 +33,8 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// The batches of a view that end below `end`. With `earlier`, they continue its parts, and the view needs to have only the last of
-    /// those segments.
+    /// The batches of a view that end below `end`. With `earlier`, they continue its parts, and the view needs to have
+    /// only the last of those segments.
     pub(super) fn new(
         partition: &TopicPartition,
         view: &LogView,
@@ -157,7 +158,8 @@ impl Segments {
         Ok(lowest)
     }
 
-    /// The bytes from an address to the end of its part. They are empty if the part is not mapped yet, or if they may need a check.
+    /// The bytes from an address to the end of its part. They are empty if the part is not mapped yet, or if they may
+    /// need a check.
     #[inline(always)]
     pub(super) fn mapped_from(&self, address: u64, pattern: Pattern) -> &[u8] {
         if self.checks.is_skipped(address) {

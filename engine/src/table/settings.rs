@@ -20,17 +20,18 @@ const DEFAULT_CHUNK_BYTES: Threshold<usize> = Threshold::new(CHUNK_BYTES, &[128,
 pub struct TableSettings {
     /// Which records count. Default [`Isolation::ReadCommitted`].
     pub isolation: Isolation,
-    /// The most threads of a scan. A scan of less than two chunks runs on the caller's thread. Default: the cores available to the
-    /// process.
+    /// The most threads of a scan. A scan of less than two chunks runs on the caller's thread. Default: the cores
+    /// available to the process.
     pub threads: NonZero<usize>,
-    /// How a scan reads the log. The default, [`IoChoice::Auto`], maps it, and [`IoChoice::Uring`] is unavailable. Older keys
-    /// and all values are read from the log's mappings in every mode.
+    /// How a scan reads the log. The default, [`IoChoice::Auto`], maps it, and [`IoChoice::Uring`] is unavailable.
+    /// Older keys and all values are read from the log's mappings in every mode.
     pub io: IoChoice,
     /// The CPU path. Default [`CpuPath::Auto`].
     pub cpu: CpuPath,
-    /// The limit in bytes for the index, above which a load or catch-up fails with [`Error::Memory`](crate::Error::Memory).
-    /// While the index grows or merges, the old and the new one both count, and so do copies of the keys from compressed
-    /// batches. The cache, each thread's buffers, and the sorted entries of a merge, count or iteration are extra. Default: no limit.
+    /// The limit in bytes for the index, above which a load or catch-up fails with
+    /// [`Error::Memory`](crate::Error::Memory). While the index grows or merges, the old and the new one both count,
+    /// and so do copies of the keys from compressed batches. The cache, each thread's buffers, and the sorted entries
+    /// of a merge, count or iteration are extra. Default: no limit.
     pub memory_budget: Option<u64>,
     /// The size in bytes of the cache of decompressed batches. It always holds the last batch. Default 16 MiB.
     pub cache_bytes: usize,

@@ -1,7 +1,7 @@
 //! Finds the entries of a table's older layers that a newer layer supersedes, or *shadows*.
 //!
-//! That takes a lookup of each of the newer layer's keys. Only counting and iterating need the result, so it is computed on first use,
-//! and catching up reads no older key.
+//! That takes a lookup of each of the newer layer's keys. Only counting and iterating need the result, so it is
+//! computed on first use, and catching up reads no older key.
 
 use std::ops::Range;
 
@@ -12,8 +12,8 @@ use super::state::SnapshotState;
 use crate::error::Error;
 use crate::threshold::Threshold;
 
-/// The number of keys that are looked up together. Each such group may read the whole log, so a large table gets larger groups, and at
-/// most [`GROUPS_MAX`] of them.
+/// The number of keys that are looked up together. Each such group may read the whole log, so a large table gets larger
+/// groups, and at most [`GROUPS_MAX`] of them.
 const GROUP_KEYS: Threshold<usize> = Threshold::new(1 << 16, &[1, 3]);
 const GROUPS_MAX: usize = 8;
 /// A group also ends once its keys take this many bytes for each key that it may have.
@@ -69,7 +69,8 @@ fn find_below(
 ) -> Result<(), Error> {
     let mut cursor = RecordCursor::default();
     for layer in state.scanned.layers[..number].iter().rev() {
-        // Collect the slots whose hash matches, and then compare their keys in log order, which decompresses each batch once.
+        // Collect the slots whose hash matches, and then compare their keys in log order, which decompresses each batch
+        // once.
         let mut matches = Vec::new();
         layer.prepare_searches(sought.len());
         for (at, key) in sought.iter().enumerate() {

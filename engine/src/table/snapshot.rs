@@ -23,17 +23,18 @@ use crate::scan::checkpoint::CheckpointStatus;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A longer value is returned from the mapping with read-ahead. Otherwise its reader would wait for each of its pages in turn.
+/// A longer value is returned from the mapping with read-ahead. Otherwise its reader would wait for each of its pages
+/// in turn.
 const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 
 /// The latest record of each key in one partition, up to an offset.
 ///
-/// It holds what a consumer would have after reading the log from its start offset. Tombstones delete, records without a key
-/// are counted and skipped, and keys are compared byte for byte. Values stay in the log: the index takes 10 to 20 bytes per key,
-/// including deleted keys whose tombstones are still in the log.
+/// It holds what a consumer would have after reading the log from its start offset. Tombstones delete, records without
+/// a key are counted and skipped, and keys are compared byte for byte. Values stay in the log: the index takes 10 to 20
+/// bytes per key, including deleted keys whose tombstones are still in the log.
 ///
-/// A snapshot never changes, and a clone costs a reference count. It pins the log's segments, and so the disk space of those
-/// that are deleted later.
+/// A snapshot never changes, and a clone costs a reference count. It pins the log's segments, and so the disk space of
+/// those that are deleted later.
 ///
 /// ```
 /// # use redrive::replay::{TableSettings, TableSnapshot};
@@ -60,8 +61,9 @@ const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 /// | while keys of compressed batches are copied, in a scan with updates or in a merge | twice the index, plus each key rounded up to 8 bytes, and briefly 16 more |
 ///
 /// A merge, `len` and iteration also sort the entries that they read, at 8 to 24 bytes each, outside the
-/// [budget](TableSettings::memory_budget). A large merge, and a scan outside the page cache, collect updates with their keys, to
-/// read the older keys in log order. That takes up to four times the index or 32 MiB, and at most half of the free budget.
+/// [budget](TableSettings::memory_budget). A large merge, and a scan outside the page cache, collect updates with their
+/// keys, to read the older keys in log order. That takes up to four times the index or 32 MiB, and at most half of the
+/// free budget.
 #[derive(Clone, Debug)]
 pub struct TableSnapshot(pub(super) Arc<SnapshotState>);
 
@@ -88,19 +90,22 @@ pub struct TableSummary {
 impl TableSnapshot {
     /// Loads a log as it is now. Appends and compaction may continue concurrently.
     ///
-    /// The load is complete or refused. It checks each batch's length, header, offsets and CRC, and each record's framing and
-    /// offset, also in aborted batches. Like a consumer, it takes the aborted transactions from the transaction indexes.
+    /// The load is complete or refused. It checks each batch's length, header, offsets and CRC, and each record's
+    /// framing and offset, also in aborted batches. Like a consumer, it takes the aborted transactions from the
+    /// transaction indexes.
     ///
     /// After a checkpoint it reads only the tail. It checks the checkpoint's header, and its segments as for an
-    /// [index checkpoint](crate::replay::Checkpoints#validation). It also rejects the file if the isolation level differs, if the
-    /// file ends after the readable part of the log, or if the aborted transactions that begin in it have changed.
+    /// [index checkpoint](crate::replay::Checkpoints#validation). It also rejects the file if the isolation level
+    /// differs, if the file ends after the readable part of the log, or if the aborted transactions that begin in it
+    /// have changed.
     ///
-    /// Each 4 KiB block of the checkpoint, and of the log that it covers, is checked when it is first used. Damage in the log
-    /// fails that read. After damage in the checkpoint, the read scans the covered log and gives the right answer.
+    /// Each 4 KiB block of the checkpoint, and of the log that it covers, is checked when it is first used. Damage in
+    /// the log fails that read. After damage in the checkpoint, the read scans the covered log and gives the right
+    /// answer.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] and [`Error::Unsupported`] with the place of the first batch that cannot be read; [`Error::Memory`];
-    /// [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`]; [`Error::Config`] and
+    /// [`Error::Corrupt`] and [`Error::Unsupported`] with the place of the first batch that cannot be read;
+    /// [`Error::Memory`]; [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`]; [`Error::Config`] and
     /// [`Error::IoUnavailable`] for settings that this machine does not support.
     pub fn load(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
         Self::with_tail(start_load(log, settings, false)?)
@@ -123,8 +128,8 @@ impl TableSnapshot {
             && log.has_segments_of(&self.0.view)
     }
 
-    /// Whether [`catch_up`](Self::catch_up) would load the whole log again, because it was truncated or compacted, its start
-    /// offset has moved, or it is another log.
+    /// Whether [`catch_up`](Self::catch_up) would load the whole log again, because it was truncated or compacted, its
+    /// start offset has moved, or it is another log.
     pub fn is_outdated(&self, log: &Log) -> bool {
         !self.is_extended_by(&log.view())
     }
@@ -136,8 +141,9 @@ impl TableSnapshot {
 
     /// A snapshot of the log as it is now, with the same settings. This one stays valid, also after an error.
     ///
-    /// Cost: a scan of the new batches. Sometimes it also merges indexes, which reads at most one key for each of their entries.
-    /// Amortized, that is a logarithmic number of keys per new record. An [outdated](Self::is_outdated) snapshot costs a load.
+    /// Cost: a scan of the new batches. Sometimes it also merges indexes, which reads at most one key for each of their
+    /// entries. Amortized, that is a logarithmic number of keys per new record. An [outdated](Self::is_outdated)
+    /// snapshot costs a load.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -149,7 +155,8 @@ impl TableSnapshot {
         Self::with_tail(self.0.extended(view)?)
     }
 
-    /// The offset below which it has every record: the last stable offset or, for `read_uncommitted`, the high watermark.
+    /// The offset below which it has every record: the last stable offset or, for `read_uncommitted`, the high
+    /// watermark.
     pub fn offset(&self) -> Offset {
         self.0.offset()
     }
@@ -162,11 +169,13 @@ impl TableSnapshot {
     /// The value of a key, unless it has none or was deleted. The value is not copied: it shares the mapped log, or a
     /// decompressed batch.
     ///
-    /// Cost: a bucket in each layer of the index, newest first, and the record in the log. A compressed batch is decompressed
-    /// unless it is cached. Outside the page cache, only those pages are read, or the whole batch if it is compressed.
+    /// Cost: a bucket in each layer of the index, newest first, and the record in the log. A compressed batch is
+    /// decompressed unless it is cached. Outside the page cache, only those pages are read, or the whole batch if it is
+    /// compressed.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read back.
+    /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read
+    /// back.
     pub fn get(&self, key: &[u8]) -> Result<Option<Region>, Error> {
         self.lookup(key).map(Option::flatten)
     }
@@ -203,8 +212,8 @@ impl TableSnapshot {
         cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
     }
 
-    /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. Where a checkpoint covers the log, it
-    /// reads and checks only the pages of the record and of the batch's header.
+    /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. Where a checkpoint covers
+    /// the log, it reads and checks only the pages of the record and of the batch's header.
     pub(crate) fn latest_alone(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
         let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
@@ -215,7 +224,8 @@ impl TableSnapshot {
         Ok(Some(TableRecord::new((&batch, span))))
     }
 
-    /// The number of keys with a value. The first call after a catch-up, or after a checkpoint's tail, looks up the new keys.
+    /// The number of keys with a value. The first call after a catch-up, or after a checkpoint's tail, looks up the new
+    /// keys.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -236,8 +246,8 @@ impl TableSnapshot {
         Ok(self.len()? == 0)
     }
 
-    /// The latest record of each key with a value, in offset order. It starts with a sort of all entries, and then reads
-    /// each batch with a live record once.
+    /// The latest record of each key with a value, in offset order. It starts with a sort of all entries, and then
+    /// reads each batch with a live record once.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -245,8 +255,8 @@ impl TableSnapshot {
         TableRecords::live(&self.0)
     }
 
-    /// The latest record of each key that has changed at or above an offset, in offset order. It includes tombstones, and may
-    /// include superseded records. Amortized over the catch-ups, its cost follows the number of those keys.
+    /// The latest record of each key that has changed at or above an offset, in offset order. It includes tombstones,
+    /// and may include superseded records. Amortized over the catch-ups, its cost follows the number of those keys.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -317,16 +327,17 @@ impl TableSnapshot {
         self.0.segments.parts().iter().map(|part| part.len).sum()
     }
 
-    /// Whether the last load started from a checkpoint in which no mismatch has been found since, and otherwise why not.
+    /// Whether the last load started from a checkpoint in which no mismatch has been found since, and otherwise why
+    /// not.
     pub fn checkpoint(&self) -> &CheckpointStatus {
         self.0.segments.checks.rejection().unwrap_or(&self.0.lineage.checkpoint)
     }
 
     /// Atomically replaces a checkpoint with one of this snapshot, and returns its size in bytes.
     ///
-    /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also merges their indexes. Until
-    /// it returns, it holds two more copies of the index and one copy of the keys in compressed batches, outside the memory
-    /// budget. Afterwards, this snapshot and its successors keep 8 bytes for each 4 KiB of the log.
+    /// It reads the batches that the last checkpoint did not cover. If there were catch-ups, it also merges their
+    /// indexes. Until it returns, it holds two more copies of the index and one copy of the keys in compressed batches,
+    /// outside the memory budget. Afterwards, this snapshot and its successors keep 8 bytes for each 4 KiB of the log.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; the errors of

@@ -1,7 +1,7 @@
 //! What a table's snapshot consists of: a view of the log, and the *layers* that index consecutive ranges of it.
 //!
-//! A state is cheap to clone, because it shares its layers. Catching up clones it and adds a layer, and a lookup searches the layers from
-//! the newest down.
+//! A state is cheap to clone, because it shares its layers. Catching up clones it and adds a layer, and a lookup
+//! searches the layers from the newest down.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -80,7 +80,8 @@ pub(super) struct RecentRecord {
     pub(super) value: Option<Range<u32>>,
 }
 
-/// The last list of recent records that a reader has made. A copy starts empty, because its state may get further layers.
+/// The last list of recent records that a reader has made. A copy starts empty, because its state may get further
+/// layers.
 #[derive(Debug, Default)]
 pub(super) struct RecentCache(pub(super) ArcSwapOption<RecentRecords>);
 
@@ -94,7 +95,8 @@ impl Clone for RecentCache {
 #[derive(Clone, Debug)]
 pub(super) struct SnapshotState {
     pub(super) lineage: Arc<Lineage>,
-    /// The view of the log. It also pins the segments after the state's offset, whose markers decide which records count.
+    /// The view of the log. It also pins the segments after the state's offset, whose markers decide which records
+    /// count.
     pub(super) view: LogView,
     pub(super) segments: Arc<Segments>,
     pub(super) scanned: ScannedLayers,
@@ -104,8 +106,8 @@ pub(super) struct SnapshotState {
     pub(super) lowest: Lowest,
     /// The producers whose transactions the state's offset [divides](super::interleaved), if they were looked for.
     pub(super) divided: BTreeSet<ProducerId>,
-    /// Set if the last layer and `segments` continue past the state's offset, with the rest of the divided transactions. It then has the
-    /// segments only up to that offset.
+    /// Set if the last layer and `segments` continue past the state's offset, with the rest of the divided
+    /// transactions. It then has the segments only up to that offset.
     pub(super) stable_segments: Option<Arc<Segments>>,
     pub(super) recent: RecentCache,
 }
@@ -140,8 +142,8 @@ impl SnapshotState {
         state
     }
 
-    /// Whether this state can be extended to a later view. The view must have the same segments from the end of the scanned batches on,
-    /// and must start before that end.
+    /// Whether this state can be extended to a later view. The view must have the same segments from the end of the
+    /// scanned batches on, and must start before that end.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
         let change = view.version().change_since(&self.view.version(), self.offset());
         let unscanned_base =
@@ -162,7 +164,8 @@ impl SnapshotState {
             && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset()
     }
 
-    /// A copy with the segments of a view that it [can follow](Self::can_follow). Their new batches are yet to be scanned.
+    /// A copy with the segments of a view that it [can follow](Self::can_follow). Their new batches are yet to be
+    /// scanned.
     pub(super) fn extended(&self, view: LogView) -> Result<Self, Error> {
         debug_assert!(self.can_follow(&view));
         let mut state = self.stable();
@@ -176,8 +179,8 @@ impl SnapshotState {
         Ok(state)
     }
 
-    /// The batches of the view's active segment that end below an offset. `None` if the layers end in an earlier segment, or if
-    /// a scan has an error to report.
+    /// The batches of the view's active segment that end below an offset. `None` if the layers end in an earlier
+    /// segment, or if a scan has an error to report.
     pub(super) fn active_segment_below(&self, end: Offset) -> Option<Region> {
         let segment = &self.segments.parts()[self.scanned.end.part].segment;
         if !Arc::ptr_eq(segment, self.view.pinned_segments().last()?) {
@@ -211,7 +214,8 @@ impl SnapshotState {
         self.scanned.layers.iter().map(|layer| layer.bytes()).sum()
     }
 
-    /// The location of a key's latest record, which may be a tombstone. If its batch is compressed, `cursor` holds it afterwards.
+    /// The location of a key's latest record, which may be a tombstone. If its batch is compressed, `cursor` holds it
+    /// afterwards.
     #[inline]
     pub(super) fn find(&self, key: &[u8], cursor: &mut RecordCursor) -> Result<Option<KeyLocation>, Error> {
         let Lineage { hasher, cache, .. } = &*self.lineage;
@@ -227,7 +231,8 @@ impl SnapshotState {
                     }
                 }
             })?;
-            // A layer has each key only once. So after a match, any record that could not be read has another key, and its error is ignored.
+            // A layer has each key only once. So after a match, any record that could not be read has another key, and
+            // its error is ignored.
             if found.is_some() {
                 return Ok(found.filter(|location| self.lowest.admits(*location)));
             }

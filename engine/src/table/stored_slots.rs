@@ -1,7 +1,7 @@
 //! The hash table in a table's checkpoint, with a fallback for damage.
 //!
-//! The file is checked only as it is used, so a query may find damage long after the load. The snapshot must still give the right
-//! answer. So the hash table is then rebuilt from the log, and replaces the stored one for all later queries.
+//! The file is checked only as it is used, so a query may find damage long after the load. The snapshot must still give
+//! the right answer. So the hash table is then rebuilt from the log, and replaces the stored one for all later queries.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +36,8 @@ impl StoredSlots {
         }
     }
 
-    /// Calls `read` with the stored table. Returns `None` if `read` meets damage or the table has been replaced. The caller must then
-    /// start again with the [rebuilt](Self::rebuilt) table.
+    /// Calls `read` with the stored table. Returns `None` if `read` meets damage or the table has been replaced. The
+    /// caller must then start again with the [rebuilt](Self::rebuilt) table.
     #[inline]
     pub(super) fn read<T>(&self, read: impl FnOnce(&StoredTable) -> Result<T, Mismatch>) -> Option<T> {
         if self.rebuilt.get().is_some() {
@@ -46,7 +46,8 @@ impl StoredSlots {
         read(&self.stored).inspect_err(|reason| self.checks.reject(reason)).ok()
     }
 
-    /// Checks the whole table, and rebuilds it if necessary, so that no later read needs a rebuild. Only the first call reads.
+    /// Checks the whole table, and rebuilds it if necessary, so that no later read needs a rebuild. Only the first call
+    /// reads.
     pub(super) fn check_all(&self) -> Result<(), Error> {
         if !self.is_checked.load(Ordering::Relaxed) {
             if self.read(|table| table.visit_lines(|_| {})).is_none() {
@@ -57,8 +58,8 @@ impl StoredSlots {
         Ok(())
     }
 
-    /// The table as rebuilt from the log. The first call scans the log, and concurrent calls wait for it. After an error, the next call
-    /// tries again.
+    /// The table as rebuilt from the log. The first call scans the log, and concurrent calls wait for it. After an
+    /// error, the next call tries again.
     #[cold]
     pub(super) fn rebuilt(&self) -> Result<&SlotTable, Error> {
         if let Some(table) = self.rebuilt.get() {

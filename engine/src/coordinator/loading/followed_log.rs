@@ -31,7 +31,8 @@ use crate::types::Offset;
 
 /// A leader's index advances in steps of this many offsets, because its shard has the newer state.
 const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
-/// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task fails.
+/// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task
+/// fails.
 const RETRY_MS: i64 = 10_000;
 
 /// Settings for [`TransactionCoordinator::follow`](crate::coordinator::TransactionCoordinator::follow).
@@ -40,7 +41,8 @@ const RETRY_MS: i64 = 10_000;
 pub struct StandbyConfig {
     /// Where checkpoints are read and written. Default [`Checkpoints::Auto`].
     pub checkpoints: Checkpoints,
-    /// A log below this size gets no checkpoint. A log that has grown by less gets no new one before shutdown. Default 1 MiB.
+    /// A log below this size gets no checkpoint. A log that has grown by less gets no new one before shutdown. Default
+    /// 1 MiB.
     pub checkpoint_bytes_min: u64,
     /// The throughput of background checkpoints and CRC checks, at least 1. Default 256 MiB.
     pub io_max_bytes_per_second: f64,
@@ -419,7 +421,8 @@ impl FollowedLog {
     }
 
     /// Adds some of the indexed records to the id offsets, and returns whether more are due. This does not hold the
-    /// compaction gate, which makes a deletion of the log wait. So only an owner that never deletes the log may call it.
+    /// compaction gate, which makes a deletion of the log wait. So only an owner that never deletes the log may call
+    /// it.
     pub(crate) fn checkpoint_id_offsets(&self, throttle: &Throttle) -> Result<bool, Error> {
         let Some(index) = self.index() else { return Ok(false) };
         let pace = |bytes| throttle.pace(bytes, &|| self.cancel.is_cancelled());

@@ -158,8 +158,8 @@ impl PartitionLoad<'_> {
     /// load is queued.
     ///
     /// # Errors
-    /// Any load error, and [`Error::Config`] if the log has records of a later leader epoch than the election's. Clients
-    /// then get CoordinatorNotAvailable, and no markers are sent.
+    /// Any load error, and [`Error::Config`] if the log has records of a later leader epoch than the election's.
+    /// Clients then get CoordinatorNotAvailable, and no markers are sent.
     pub fn run(self) -> Result<Option<Arc<Shard>>, Error> {
         let manager = self.manager;
         let now_ms = self.now_ms;

@@ -63,7 +63,8 @@ pub struct TransactionStateManager {
 #[derive(Default)]
 pub(super) struct LedPartitions {
     led: BTreeMap<i32, LedPartition>,
-    /// The last shard of each partition that was resigned. A later load must wait until that shard has stopped appending.
+    /// The last shard of each partition that was resigned. A later load must wait until that shard has stopped
+    /// appending.
     ended: BTreeMap<i32, Weak<Shard>>,
     /// The number of elections so far.
     elections: u64,
@@ -106,7 +107,8 @@ impl fmt::Debug for TransactionStateManager {
 }
 
 impl TransactionStateManager {
-    /// Creates a manager that leads no partitions. `partition_count` is the number of partitions of `__transaction_state`.
+    /// Creates a manager that leads no partitions. `partition_count` is the number of partitions of
+    /// `__transaction_state`.
     pub fn new(
         partition_count: NonZero<u32>,
         producer_ids: Arc<dyn ProducerIds>,

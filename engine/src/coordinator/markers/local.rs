@@ -61,7 +61,8 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
             ticket.on_done(move |result| {
                 let mut waiting = shared.lock();
                 if result.is_err() {
-                    // The ticket does not say which partition failed. Fail them all, since a repeated marker is harmless.
+                    // The ticket does not say which partition failed. Fail them all, since a repeated marker is
+                    // harmless.
                     waiting.codes[number].fill(kafka::KAFKA_STORAGE_ERROR);
                 }
                 waiting.left -= 1;

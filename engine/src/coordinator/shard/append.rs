@@ -128,7 +128,8 @@ impl Shard {
         last
     }
 
-    /// Appends a range of the queued records, and returns the offset of the first. Stores the append's ticket in `last`.
+    /// Appends a range of the queued records, and returns the offset of the first. Stores the append's ticket in
+    /// `last`.
     fn append(
         &self,
         waiting: &AppendQueue,

@@ -261,7 +261,8 @@ impl Shard {
         Ok(())
     }
 
-    /// The number of ids of these lengths that fit in a batch. It is at least one: the log rejects a batch that is too large.
+    /// The number of ids of these lengths that fit in a batch. It is at least one: the log rejects a batch that is too
+    /// large.
     fn batch_len(&self, lens: impl Iterator<Item = usize>) -> usize {
         let config = self.log.config();
         let mut bytes = HEADER_LEN;

@@ -269,8 +269,8 @@ impl TransactionalIds {
         0..self.known.len()
     }
 
-    /// Replaces the loaded map with a newer one, and returns the old one. [`evict`](Self::evict) then drops the ids that
-    /// the new one covers.
+    /// Replaces the loaded map with a newer one, and returns the old one. [`evict`](Self::evict) then drops the ids
+    /// that the new one covers.
     pub(super) fn renew(
         &mut self,
         loaded: Arc<ReplayedPartition>,

@@ -1,7 +1,7 @@
 //! Marker re-drive: a new leader resumes the transactions that its predecessor left unfinished.
 //!
-//! Each transaction in PrepareCommit or PrepareAbort is queued for [`Shard::take_decided`] again, so that its markers are
-//! resent under the new coordinator epoch. Open transactions are decoded from the loaded map (the replayed index)
+//! Each transaction in PrepareCommit or PrepareAbort is queued for [`Shard::take_decided`] again, so that its markers
+//! are resent under the new coordinator epoch. Open transactions are decoded from the loaded map (the replayed index)
 //! into memory, so that they can time out.
 
 use std::sync::Arc;

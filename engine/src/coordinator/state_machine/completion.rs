@@ -21,8 +21,8 @@ pub struct Completed {
     pub completion: Option<Completion>,
 }
 
-/// The remaining work of a decided transaction: markers for its [partitions](TransactionStateMachine::partitions), then the final
-/// record.
+/// The remaining work of a decided transaction: markers for its [partitions](TransactionStateMachine::partitions), then
+/// the final record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "the transaction is pending until its markers are written and the record is appended"]
 pub struct Completion {

@@ -14,15 +14,17 @@ use crate::transaction_log::TransactionState::{
 use crate::types::ProducerId;
 
 impl TransactionStateMachine {
-    /// Commits or aborts the transaction of `producer`. `client` is the [request's transaction
-    /// version](TransactionVersion::of_end_txn). `fresh` is the new producer id that [`Step::AllocateProducerId`] asked for.
+    /// Commits or aborts the transaction of `producer`. `client` is the
+    /// [request's transaction version](TransactionVersion::of_end_txn). `fresh` is the new producer id that
+    /// [`Step::AllocateProducerId`] asked for.
     ///
     /// A version 2 client receives the producer id and epoch for its next transaction; others receive
     /// [`ProducerIdAndEpoch::NONE`]. The response means that the decision is final. Markers follow it.
     ///
     /// # Errors
     /// ConcurrentTransactions while a transition is pending; InvalidProducerIdMapping or ProducerFenced if the id has
-    /// another producer; InvalidTxnState if the transaction had the opposite outcome or, before version 2, never started.
+    /// another producer; InvalidTxnState if the transaction had the opposite outcome or, before version 2, never
+    /// started.
     pub fn end(
         &mut self,
         producer: ProducerIdAndEpoch,

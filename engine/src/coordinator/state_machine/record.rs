@@ -115,9 +115,9 @@ impl TransactionStateMachine {
 
     /// Returns the record's fields for a value version.
     ///
-    /// Version 0 omits the previous and next producer ids, the last epoch, and the client's transaction version if no transaction is
-    /// open. An open version 2 transaction cannot be [encoded](TransactionMetadata::encode) as version 0; this can
-    /// arise after a cluster downgrade.
+    /// Version 0 omits the previous and next producer ids, the last epoch, and the client's transaction version if no
+    /// transaction is open. An open version 2 transaction cannot be [encoded](TransactionMetadata::encode) as version
+    /// 0; this can arise after a cluster downgrade.
     pub fn to_metadata(&self, version: ValueVersion) -> TransactionMetadata {
         let has_tags = version > ValueVersion::V0;
         let has_ended = matches!(self.state, Empty | CompleteCommit | CompleteAbort);

@@ -80,8 +80,8 @@ impl TransactionStateMachine {
         self.producer_epoch >= EPOCH_EXHAUSTED.get()
     }
 
-    /// The epoch before the last bump, or −1. It identifies retries. It is stored only for an id whose loaded record had
-    /// one, as the records of Kafka after 4.4 do.
+    /// The epoch before the last bump, or −1. It identifies retries. It is stored only for an id whose loaded record
+    /// had one, as the records of Kafka after 4.4 do.
     pub fn last_producer_epoch(&self) -> i16 {
         self.last_producer_epoch
     }

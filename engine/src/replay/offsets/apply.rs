@@ -9,9 +9,10 @@
 //!     table.update(row, update)
 //! ```
 //!
-//! An update reads a hash bucket, then a row, then a cell, and each read depends on the one before. So the loop is a pipeline:
-//! each step takes four different updates through one stage each, and the first three stages prefetch what the next one reads.
-//! They only guess the row. The last stage compares the whole key with it, so a wrong or outdated guess costs only time.
+//! An update reads a hash bucket, then a row, then a cell, and each read depends on the one before. So the loop is a
+//! pipeline: each step takes four different updates through one stage each, and the first three stages prefetch what
+//! the next one reads. They only guess the row. The last stage compares the whole key with it, so a wrong or outdated
+//! guess costs only time.
 //!
 //! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
 
@@ -95,7 +96,8 @@ fn apply_cached<'u>(
     mut updates: &'u [Update],
     buffers: &RecordBuffers<'_>,
 ) -> &'u [Update] {
-    // The guesses are lost when an update needs the slow path, which is frequent in a new table. So start with a few at a time.
+    // The guesses are lost when an update needs the slow path, which is frequent in a new table. So start with a few at
+    // a time.
     let mut count = 2;
     let mut rows = [0; GUESSES];
     while !updates.is_empty() {
@@ -177,8 +179,8 @@ impl Pipeline<'_> {
         self.guesses[number % GUESSES] as usize * UNIT
     }
 
-    /// Corrects the guesses of the updates that directly follow update `number` and have its hash. They were made before its row
-    /// existed at `row_at`.
+    /// Corrects the guesses of the updates that directly follow update `number` and have its hash. They were made
+    /// before its row existed at `row_at`.
     fn correct_guesses(&mut self, number: usize, row_at: usize) {
         let hash = self.updates[number].hash;
         let guessed = self.updates.iter().enumerate().skip(number + 1).take(APPLY_LAG - GUESS_LAG);

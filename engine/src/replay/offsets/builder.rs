@@ -1,8 +1,8 @@
 //! Fills the map of a partition of `__consumer_offsets`, with chunks from any number of threads.
 //!
-//! Each record of a chunk is an *update*. The updates of transactions that are still undecided are held back, and the others are
-//! applied. If threads share the partition, its keys are divided by hash among several tables, each with its own lock. A thread
-//! sorts a chunk's updates by table, and then locks each table once.
+//! Each record of a chunk is an *update*. The updates of transactions that are still undecided are held back, and the
+//! others are applied. If threads share the partition, its keys are divided by hash among several tables, each with its
+//! own lock. A thread sorts a chunk's updates by table, and then locks each table once.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

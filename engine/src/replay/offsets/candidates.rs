@@ -1,5 +1,5 @@
-//! What one thread has read from `__consumer_offsets` and not yet applied: an *update* for each record, and an *event* for each
-//! transactional batch or marker, from which the outcome of those updates is decided.
+//! What one thread has read from `__consumer_offsets` and not yet applied: an *update* for each record, and an *event*
+//! for each transactional batch or marker, from which the outcome of those updates is decided.
 
 use super::shape::Shapes;
 use super::transactions::{DataBatch, Ended, ProducerEvent};

@@ -1,10 +1,11 @@
 //! A *cell* holds the newest value and the newest tombstone of one key of `__consumer_offsets`.
 //!
 //! An offset commit without metadata has 24 bytes, its *head*. Since Kafka 4.1 the topic id adds a *tail* of 18 bytes,
-//! which is the same for all partitions of the topic. A *compact* cell has only the head. Its tail is in the *row* that it shares
-//! with neighbouring partitions. Any other value, and any key with a tombstone, has a *full* cell.
+//! which is the same for all partitions of the topic. A *compact* cell has only the head. Its tail is in the *row* that
+//! it shares with neighbouring partitions. Any other value, and any key with a tombstone, has a *full* cell.
 //!
-//! A *rank* is a log offset plus one, and a *unit* is 32 bytes. Byte 8 is the length of a compact value, or 0 in a full cell.
+//! A *rank* is a log offset plus one, and a *unit* is 32 bytes. Byte 8 is the length of a compact value, or 0 in a full
+//! cell.
 //!
 //! ```text
 //!          0          8      9      12       16         24     28          32
@@ -14,7 +15,8 @@
 //!          │ rank     │      │      │ length │ rank       │      │
 //! ```
 //!
-//! A unit of zeros is therefore a full cell with no value, no tombstone and no space. It stands for every key that has no cell.
+//! A unit of zeros is therefore a full cell with no value, no tombstone and no space. It stands for every key that has
+//! no cell.
 
 use super::fields::{OffsetRank, UNIT, read_u32, write_u32};
 use crate::types::Offset;
@@ -120,7 +122,8 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// The committed value with its log offset, unless a tombstone follows it. A compact value is put together in `scratch`.
+    /// The committed value with its log offset, unless a tombstone follows it. A compact value is put together in
+    /// `scratch`.
     pub(super) fn live<'s>(self, ValueBuffer(scratch): &'s mut ValueBuffer) -> Option<(Offset, &'s [u8])>
     where
         'a: 's,

@@ -1,9 +1,9 @@
-//! The fast path for applying the usual update to a table of offsets: a commit whose row exists, and whose value is new or
-//! keeps its length.
+//! The fast path for applying the usual update to a table of offsets: a commit whose row exists, and whose value is new
+//! or keeps its length.
 //!
-//! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*. For such commits this
-//! has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it calls no function, and it reads through *views* of fixed
-//! size, in which lengths of one byte need no bounds checks.
+//! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*. For such
+//! commits this has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it calls no function,
+//! and it reads through *views* of fixed size, in which lengths of one byte need no bounds checks.
 
 use super::cell::{self, Cell};
 use super::fields::{OffsetRank, UNIT};
@@ -14,7 +14,8 @@ use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::{Line, WORDS};
 use crate::machine::prefetch::prefetch_at;
 
-/// The size of a view of a record, row or cell. Closer than this to the end of its buffer, an update takes the slow path.
+/// The size of a view of a record, row or cell. Closer than this to the end of its buffer, an update takes the slow
+/// path.
 pub(super) const VIEW: usize = 768;
 
 /// A table, while the fast path works on it.
@@ -90,7 +91,8 @@ impl Common<'_> {
         let rank = OffsetRank::of(update.offset);
         let is_newer = rank > cell.value_rank();
 
-        // There are three usual cases: a compact cell, no cell yet (position 0), and a full cell with a value of the same length.
+        // There are three usual cases: a compact cell, no cell yet (position 0), and a full cell with a value of the
+        // same length.
         if cell.is_compact() {
             let head = row.head_of(value).filter(|_| cell.live_len() == Some(value_len))?;
             if is_newer {

@@ -15,20 +15,22 @@
 //!
 //! # Why the code differs
 //!
-//! The outer loop is unchanged. The inner one does not parse each record, but compares it with a [shape](super::shape): the
-//! layout of an earlier record. Its updates point into the *window*, the scanned bytes, instead of to copies. It reports no
-//! errors: it stops at the first batch that it does not accept, and takes back that batch's updates.
+//! The outer loop is unchanged. The inner one does not parse each record, but compares it with a [shape](super::shape):
+//! the layout of an earlier record. Its updates point into the *window*, the scanned bytes, instead of to copies. It
+//! reports no errors: it stops at the first batch that it does not accept, and takes back that batch's updates.
 //!
 //! # Why it cannot read past its chunk
 //!
 //! The window here has only bytes of the segment, and the loops are safe Rust.
 //!
-//! - No batch is taken that starts at or after the end of the chunk, or that `BatchFrame::new` does not find whole in the window.
-//! - A record is read through a [`RecordView`] of fixed size, which is taken from the window with a bounds check. That one check
-//!   replaces those of the fields. Near the end of the window there is no view, and the slow path takes the batch.
+//! - No batch is taken that starts at or after the end of the chunk, or that `BatchFrame::new` does not find whole in
+//!   the window.
+//! - A record is read through a [`RecordView`] of fixed size, which is taken from the window with a bounds check. That
+//!   one check replaces those of the fields. Near the end of the window there is no view, and the slow path takes the
+//!   batch.
 //! - A view extends past its record, but a shape's mask is 0 there, and a key is hashed only up to its length.
-//! - A record is not checked against the end of its batch, so the loop may run into the next batch. But each record moves it
-//!   forward, and the batch is accepted only if the last record ends exactly at its end.
+//! - A record is not checked against the end of its batch, so the loop may run into the next batch. But each record
+//!   moves it forward, and the batch is accepted only if the last record ends exactly at its end.
 
 use std::ops::Range;
 
@@ -118,8 +120,8 @@ impl Work for ReadOffsetBatches<'_, '_> {
 /// Reads a control batch of one marker. Returns whether it commits, or `None` if the batch is anything else.
 #[inline(always)]
 fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
-    // As a broker writes it: a length of 16, no attributes and deltas; a key of 4 bytes with version 0 and the type; a value
-    // of 6 bytes with version 0 and the coordinator epoch; no headers.
+    // As a broker writes it: a length of 16, no attributes and deltas; a key of 4 bytes with version 0 and the type; a
+    // value of 6 bytes with version 0 and the coordinator epoch; no headers.
     match frame.bytes()[HEADER_LEN..] {
         [32, 0, 0, 0, 8, 0, 0, 0, kind @ (0 | 1), 12, 0, 0, _, _, _, _, 0] if frame.records_count() == 1 => {
             Some(kind == 1)
@@ -136,8 +138,8 @@ fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
     (frame.records_count() == 1 && record.offset == frame.base_offset()).then_some(end.committed)
 }
 
-/// Adds the updates of the batch at `start` in the window, and returns how many are tombstones. Returns `None` if the batch
-/// needs the slow path.
+/// Adds the updates of the batch at `start` in the window, and returns how many are tombstones. Returns `None` if the
+/// batch needs the slow path.
 #[inline(always)]
 fn commits(
     cpu: impl Cpu,
@@ -200,7 +202,8 @@ fn commits(
             }
         }
 
-        // Finish the hashes, as `short_hash` would. In the loop above, this chain of dependent instructions would stall the next record.
+        // Finish the hashes, as `short_hash` would. In the loop above, this chain of dependent instructions would stall
+        // the next record.
         for slot in &mut slots[run_start..done] {
             let stem_hash = if stem_len <= BLOCK {
                 finish_quick(slot.hash.wrapping_add(stem_len as u64))

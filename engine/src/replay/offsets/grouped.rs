@@ -1,7 +1,7 @@
 //! Lets a group coordinator read a replayed map of offsets by group, without copying it.
 //!
-//! The map finds a key by its hash, and stores *rows* of up to 16 partitions of one group's topic. To list a group's offsets,
-//! this file adds a small index from the hash of each group id to its rows.
+//! The map finds a key by its hash, and stores *rows* of up to 16 partitions of one group's topic. To list a group's
+//! offsets, this file adds a small index from the hash of each group id to its rows.
 
 use std::collections::HashSet;
 use std::num::NonZero;
@@ -32,7 +32,8 @@ pub(crate) struct GroupedMap {
     indexes: Vec<Vec<IndexEntry>>,
 }
 
-/// A [slot](super::slot) whose tag is the hash of the row's group. Its halves are swapped, so that entries sort by that tag.
+/// A [slot](super::slot) whose tag is the hash of the row's group. Its halves are swapped, so that entries sort by that
+/// tag.
 type IndexEntry = u64;
 
 impl GroupedMap {
@@ -131,8 +132,8 @@ fn index(table: &OffsetTable, hasher: &IdHasher) -> Vec<IndexEntry> {
     slots
 }
 
-/// The group id of a row, or an empty id for a member's row. A member's key may not be UTF-8, and it is not needed here,
-/// because the member's group has a row of its own.
+/// The group id of a row, or an empty id for a member's row. A member's key may not be UTF-8, and it is not needed
+/// here, because the member's group has a row of its own.
 fn group_of(row: OffsetRow<'_>) -> &[u8] {
     match Key::parse(row.key()) {
         Ok(Key::Offset(key)) => key.group,

@@ -1,7 +1,8 @@
-//! [`OffsetMap`], the loaded offsets and groups of one partition of `__consumer_offsets`, and the values that it returns.
+//! [`OffsetMap`], the loaded offsets and groups of one partition of `__consumer_offsets`, and the values that it
+//! returns.
 //!
-//! The map keeps records undecoded, in *rows* of up to 16 partitions of one group's topic, with a *cell* for each partition's value.
-//! A query decodes only what it returns.
+//! The map keeps records undecoded, in *rows* of up to 16 partitions of one group's topic, with a *cell* for each
+//! partition's value. A query decodes only what it returns.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -168,12 +169,13 @@ impl OffsetMap {
         self.tables[table_of(hash, self.tables.len())].get(hash, key)
     }
 
-    /// Every group id in the log, in the order of its UTF-8 bytes. The call takes about 300 bytes for each group, and 40
-    /// for up to 16 partitions of each of its topics; the iterator decodes one group at a time.
+    /// Every group id in the log, in the order of its UTF-8 bytes. The call takes about 300 bytes for each group, and
+    /// 40 for up to 16 partitions of each of its topics; the iterator decodes one group at a time.
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
         let mut groups: BTreeMap<Cow<'_, str>, GroupParts<'_>> = BTreeMap::new();
         for row in self.tables.iter().flat_map(OffsetTable::rows) {
-            // The key of a group or member ends with an extra byte, which gives it a row of its own. Parsing ignores that byte.
+            // The key of a group or member ends with an extra byte, which gives it a row of its own. Parsing ignores
+            // that byte.
             match Key::parse(row.key()) {
                 Ok(Key::Offset(key)) => groups.entry(decode_utf8(key.group)).or_default().offsets.push(row),
                 Ok(Key::Group { record_type, group }) => {

@@ -1,4 +1,5 @@
-//! The slow path that reads any batch of `__consumer_offsets`. Each record becomes an *update* of one key in the map's table.
+//! The slow path that reads any batch of `__consumer_offsets`. Each record becomes an *update* of one key in the map's
+//! table.
 //!
 //! That table has three kinds of keys, all in Kafka's format:
 //!
@@ -32,10 +33,12 @@ use crate::types::Offset;
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
-/// The scan takes short steps only while they end fewer held updates than this, about a twentieth of a short step's records.
+/// The scan takes short steps only while they end fewer held updates than this, about a twentieth of a short step's
+/// records.
 const HELD_UPDATES_MAX: usize = 128;
 
-/// The last byte of a key that has no partition. The whole key then names a [row](super::row), with its value in the first column.
+/// The last byte of a key that has no partition. The whole key then names a [row](super::row), with its value in the
+/// first column.
 pub(super) const OWN_ROW: u8 = 0;
 
 /// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
@@ -159,8 +162,8 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
 }
 
 impl Candidates for OffsetCandidates {
-    /// A short step keeps its records in the L2 cache until they are applied. But the end of each step copies the commits of all open
-    /// transactions, so with many of them a whole chunk is faster.
+    /// A short step keeps its records in the L2 cache until they are applied. But the end of each step copies the
+    /// commits of all open transactions, so with many of them a whole chunk is faster.
     fn step_bytes(&self) -> usize {
         if self.ended.copies.updates.len() < HELD_UPDATES_MAX { 256 << 10 } else { usize::MAX }
     }

@@ -1,9 +1,9 @@
 //! A *row* stores once what the offset commits of up to 16 neighbouring partitions have in common.
 //!
-//! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*, and
-//! those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes one slot
-//! of the hash table. Each column points to a *cell* with the start of that partition's value. The end of the value, with the
-//! topic id, is the row's *tail*.
+//! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*,
+//! and those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes
+//! one slot of the hash table. Each column points to a *cell* with the start of that partition's value. The end of the
+//! value, with the topic id, is the row's *tail*.
 //!
 //! ```text
 //! 0        8             16       20      21         22     40
@@ -34,8 +34,8 @@ pub(super) const POINTER_BYTES: usize = 4;
 
 /// One more than the longest key that [`OffsetRow::is_for_short`] takes.
 const SHORT_KEY_END: usize = 4 * BLOCK;
-/// Comparison masks for keys of any length. The mask for `n` bytes starts at position `SHORT_KEY_END - n`. It selects the bits
-/// that all keys of a row share: all but the last four.
+/// Comparison masks for keys of any length. The mask for `n` bytes starts at position `SHORT_KEY_END - n`. It selects
+/// the bits that all keys of a row share: all but the last four.
 static KEY_MASKS: [u8; 2 * SHORT_KEY_END] = {
     let mut masks = [0; _];
     let mut at = 0;
@@ -127,8 +127,8 @@ impl<'a> OffsetRow<'a> {
         self.key().split_last() == Some((&first_in_row(key[stem_len]), &key[..stem_len]))
     }
 
-    /// [`is_for`](Self::is_for) for a key of `key_len` bytes at the start of `record`. Both the row and the record must be
-    /// followed by enough bytes to compare whole blocks.
+    /// [`is_for`](Self::is_for) for a key of `key_len` bytes at the start of `record`. Both the row and the record must
+    /// be followed by enough bytes to compare whole blocks.
     #[inline(always)]
     pub(super) fn is_for_short(self, cpu: impl Cpu, record: &[u8], key_len: u8) -> bool {
         let key_len = usize::from(key_len);

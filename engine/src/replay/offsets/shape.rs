@@ -7,8 +7,8 @@
 //!
 //! # The common record
 //!
-//! The mask keeps all bits of a byte (`ff`), its top bit (`80`) or none (`00`). The top bit gives the width of a varint, and
-//! shows that a name is ASCII. "v" marks a zigzag varint.
+//! The mask keeps all bits of a byte (`ff`), its top bit (`80`) or none (`00`). The top bit gives the width of a
+//! varint, and shows that a name is ASCII. "v" marks a zigzag varint.
 //!
 //! ```text
 //! at      bytes  field                 mask
@@ -44,8 +44,8 @@ const RECORD_BYTES_MAX: usize = 4 * BLOCK;
 /// No record with a shape is smaller: a tombstone has seven bytes around its key, and a key with empty names has ten.
 pub(super) const RECORD_BYTES_MIN: usize = 7 + 10;
 const CACHED_SHAPES: usize = 128;
-/// The bits of a common record's first eight bytes that differ between shapes and not within one: the record length, the
-/// widths of both deltas and the key length.
+/// The bits of a common record's first eight bytes that differ between shapes and not within one: the record length,
+/// the widths of both deltas and the key length.
 const LEAD_MASK: u64 = u64::from_be_bytes([0xff, 0xff, 0, 0x80, 0x80, 0xff, 0, 0]);
 /// The low byte of the group length in a common record. It is one later if a varint before it has another byte.
 const GROUP_LENGTH_LOW_AT: usize = 9;
@@ -82,7 +82,8 @@ impl RecordShape {
                     && cpu.is_like(&record[3], &expected[3], &mask[3]))
     }
 
-    /// Parses a record into its shape. Returns `None` unless it is valid, has no headers, and has a key and value as brokers write them.
+    /// Parses a record into its shape. Returns `None` unless it is valid, has no headers, and has a key and value as
+    /// brokers write them.
     fn of(record: &RecordView) -> Option<Self> {
         let mut rest = &record[..];
         let length = usize::try_from(read_varint(&mut rest)?).ok()?;
@@ -179,7 +180,8 @@ impl Shapes {
     /// The shape of a record, if it has one.
     #[inline(always)]
     pub(super) fn find(&mut self, cpu: impl Cpu, record: &RecordView) -> Option<&RecordShape> {
-        // These bytes only choose a slot. In a record of an unusual layout they are other fields, which at worst costs a cache miss.
+        // These bytes only choose a slot. In a record of an unusual layout they are other fields, which at worst costs
+        // a cache miss.
         let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
         let lead = lead | u64::from(u16::from_be_bytes(group_length));

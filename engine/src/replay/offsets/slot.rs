@@ -1,7 +1,7 @@
 //! A slot of the hash table of offsets, packed into 64 bits.
 //!
-//! The upper half is the position of a row in the table's arena, in units. The lower half is the *tag*: 32 bits of the row's hash.
-//! An empty slot is 0.
+//! The upper half is the position of a row in the table's arena, in units. The lower half is the *tag*: 32 bits of the
+//! row's hash. An empty slot is 0.
 
 use super::fields::UNIT;
 

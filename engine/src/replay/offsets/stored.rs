@@ -34,7 +34,8 @@ pub(crate) struct StoredPending {
     pub(crate) offset: StoredOffset,
 }
 
-/// A value in two parts: its first 24 bytes, or [head](super::cell), and the rest, which the partitions of a topic usually share.
+/// A value in two parts: its first 24 bytes, or [head](super::cell), and the rest, which the partitions of a topic
+/// usually share.
 #[derive(Clone, Copy)]
 pub(crate) struct SplitValue<'a> {
     /// Padded with zeros after `head_len` bytes. Only a value of an old version can be that short.

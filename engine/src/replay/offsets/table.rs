@@ -1,10 +1,11 @@
 //! The hash table from the keys of `__consumer_offsets` to their newest values and tombstones.
 //!
-//! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). A row stands for up to 16
-//! keys that differ only in the partition, and has the position of each key's [cell](super::cell), which holds its value.
+//! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). A row stands
+//! for up to 16 keys that differ only in the partition, and has the position of each key's [cell](super::cell), which
+//! holds its value.
 //!
-//! Rows and cells are appended to one arena, whose fresh pages are the largest cost of loading a compacted log. Nothing is freed, but
-//! the unused space is bounded: a row moves at most once, and a cell moves only to grow by at least half.
+//! Rows and cells are appended to one arena, whose fresh pages are the largest cost of loading a compacted log. Nothing
+//! is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to grow by at least half.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -156,8 +157,8 @@ impl OffsetTable {
         result
     }
 
-    /// Finds, widens or creates the row for the key of the first update, and returns its position. A new row is made wide enough for
-    /// the updates that follow directly.
+    /// Finds, widens or creates the row for the key of the first update, and returns its position. A new row is made
+    /// wide enough for the updates that follow directly.
     #[inline(never)]
     pub(super) fn prepare_row(
         &mut self,

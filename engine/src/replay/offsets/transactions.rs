@@ -1,9 +1,9 @@
 //! Matches transactional offset commits with their markers, while the chunks of the log arrive in any order.
 //!
-//! A commit's outcome is its producer's next marker, which is usually in the same chunk. What a chunk leaves undecided is summarized
-//! as a [`LogSpan`]: each producer's first marker, which decides commits before the span, and its commits after its last marker, which
-//! are *held*. Adjacent spans are joined as soon as both exist, so memory depends on the open transactions and not on the length of
-//! the log.
+//! A commit's outcome is its producer's next marker, which is usually in the same chunk. What a chunk leaves undecided
+//! is summarized as a [`LogSpan`]: each producer's first marker, which decides commits before the span, and its commits
+//! after its last marker, which are *held*. Adjacent spans are joined as soon as both exist, so memory depends on the
+//! open transactions and not on the length of the log.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -53,8 +53,8 @@ impl Copies {
         self.bytes.clear();
     }
 
-    /// Copies updates whose records are consecutive in one buffer. `effect` gives each copy its effect, or `None` to drop it.
-    /// Returns `None` if the copies would exceed 4 GiB.
+    /// Copies updates whose records are consecutive in one buffer. `effect` gives each copy its effect, or `None` to
+    /// drop it. Returns `None` if the copies would exceed 4 GiB.
     fn add(
         &mut self,
         updates: &[Update],
@@ -130,8 +130,8 @@ impl UndecidedTransaction {
         })
     }
 
-    /// Keeps only the last value of each key, which bounds the memory of a long transaction. All values so far are first passed to
-    /// `ended` as uncommitted, so that the table counts them.
+    /// Keeps only the last value of each key, which bounds the memory of a long transaction. All values so far are
+    /// first passed to `ended` as uncommitted, so that the table counts them.
     fn remove_repeated(&mut self, ended: &mut Ended) -> Option<()> {
         self.end(false, ended)?;
         let Copies { mut updates, bytes } = std::mem::take(&mut self.held);
@@ -168,7 +168,8 @@ impl LogSpan {
         }
     }
 
-    /// Summarizes a chunk. In `updates`, it marks the aborted values as uncommitted, and moves the undecided ones to the span.
+    /// Summarizes a chunk. In `updates`, it marks the aborted values as uncommitted, and moves the undecided ones to
+    /// the span.
     pub(super) fn of(
         addresses: Range<u64>,
         hash: ProducerHash,
@@ -213,8 +214,8 @@ impl LogSpan {
         Some(span)
     }
 
-    /// Extends the span by a later one, and adds the updates that this decides to `ended`. `is_first` says that this span starts
-    /// with the log.
+    /// Extends the span by a later one, and adds the updates that this decides to `ended`. `is_first` says that this
+    /// span starts with the log.
     fn join(&mut self, next: Self, is_first: bool, ended: &mut Ended) -> Option<()> {
         self.addresses.end = next.addresses.end;
         for (producer_id, commits) in next.first_markers {
@@ -288,7 +289,8 @@ impl TransactionSpans {
         Some(())
     }
 
-    /// Joins all spans, across any ranges that were not read, and takes out the open transactions, without repeated keys.
+    /// Joins all spans, across any ranges that were not read, and takes out the open transactions, without repeated
+    /// keys.
     pub(super) fn finish(&mut self, ended: &mut Ended) -> Option<Vec<UndecidedTransaction>> {
         std::mem::take(&mut self.later)
             .into_values()

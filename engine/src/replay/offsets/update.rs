@@ -1,6 +1,7 @@
 //! An *update*: a record of `__consumer_offsets` that has been read and not yet applied to the map.
 //!
-//! It does not own its key and value. They are either in the *window*, the scanned bytes of the log, or in a buffer of copies.
+//! It does not own its key and value. They are either in the *window*, the scanned bytes of the log, or in a buffer of
+//! copies.
 
 use crate::types::Offset;
 

@@ -1,5 +1,5 @@
-//! The load of `__transaction_state`. An id's state is that of its record with the highest address (its byte position in the log), so
-//! threads can apply the chunks of a partition in any order.
+//! The load of `__transaction_state`. An id's state is that of its record with the highest address (its byte position
+//! in the log), so threads can apply the chunks of a partition in any order.
 //!
 //! The directories follow the data:
 //!

@@ -1,7 +1,7 @@
 //! Checks that a checkpoint which stores no byte positions still belongs to its log.
 //!
-//! Such a checkpoint stays valid when earlier segments are compacted. So it records the identity of only one segment, its
-//! *anchor*, which holds the last batch that it covers.
+//! Such a checkpoint stays valid when earlier segments are compacted. So it records the identity of only one segment,
+//! its *anchor*, which holds the last batch that it covers.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! The public side of index checkpoints: where they are kept, and whether a load used one.
 //!
-//! An index checkpoint is a saved copy of a partition's map, which spares the next load from scanning the log that it covers.
+//! An index checkpoint is a saved copy of a partition's map, which spares the next load from scanning the log that it
+//! covers.
 
 use std::path::{Path, PathBuf};
 
@@ -39,8 +40,8 @@ use crate::types::{Offset, TopicPartition};
 /// | counts by state | for each id in the tail, its block and its covered record, in log order; a full replay if the tail's ids exceed a twelfth of the records, or the memory budget at 128 bytes each |
 /// | ids in final states | a full replay, once, since this reads most of the log anyway |
 ///
-/// The counts are exact, because each id is compared with the key in the log. They are fastest if the covered records are close
-/// together. An election defers them.
+/// The counts are exact, because each id is compared with the key in the log. They are fastest if the covered records
+/// are close together. An election defers them.
 ///
 /// # Validation
 ///

@@ -1,7 +1,7 @@
 //! What every resumed scan needs to know about its [checkpoint](crate::checkpoint).
 //!
-//! `checkpoints` says where index checkpoints are kept. `coverage` checks that a segment still has the bytes that a checkpoint
-//! was built from. `anchor` applies that check to checkpoints that survive compaction.
+//! `checkpoints` says where index checkpoints are kept. `coverage` checks that a segment still has the bytes that a
+//! checkpoint was built from. `anchor` applies that check to checkpoints that survive compaction.
 
 mod anchor;
 mod checkpoints;

@@ -1,8 +1,8 @@
 //! Reads the records of `__transaction_state` into *candidates* for the index: each record's id, address and state.
 //!
-//! `read_fast` passes runs of usual batches to the fast path. `read_batch` accepts any other batch. A record's *address* is
-//! the byte position of its batch in the log. That is not enough to find a record in a compressed or multi-record batch, so
-//! such a record also gets a *side entry* with its index in the batch.
+//! `read_fast` passes runs of usual batches to the fast path. `read_batch` accepts any other batch. A record's
+//! *address* is the byte position of its batch in the log. That is not enough to find a record in a compressed or
+//! multi-record batch, so such a record also gets a *side entry* with its index in the batch.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -130,8 +130,8 @@ impl Candidates for IdCandidates {
 
         scan.each_record(batch, segment, position, |scan, record| {
             let Some((id, mark)) = scan.record(record)? else { return Ok(()) };
-            // A compressed batch may have millions of records, so drop the superseded ones as the list grows. A batch with
-            // more ids than bytes is refused by `assign_addresses`, so stop collecting them.
+            // A compressed batch may have millions of records, so drop the superseded ones as the list grows. A batch
+            // with more ids than bytes is refused by `assign_addresses`, so stop collecting them.
             if scan.found.list.len >= limit {
                 let ids = keep_last_of_each_id(&mut scan.found.list, before.0);
                 limit = before.0 + CANDIDATES_MAX.max(2 * ids);
@@ -154,7 +154,8 @@ impl Candidates for IdCandidates {
         }
     }
 
-    /// A long step finds more records to merge. Without merging, the candidates of a whole chunk would not fit the L2 cache.
+    /// A long step finds more records to merge. Without merging, the candidates of a whole chunk would not fit the L2
+    /// cache.
     fn step_bytes(&self) -> usize {
         if self.scratch.as_ref().is_none_or(|scratch| scratch.is_merging()) {
             usize::MAX
@@ -199,8 +200,9 @@ fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
 }
 
 impl BatchScanner<'_, IdCandidates> {
-    /// Replaces the record numbers of a batch's candidates, which start at index `first`, with addresses. Keeps only the last
-    /// record of each id. `is_single` says that the batch is uncompressed and has one record, and `size` is its size.
+    /// Replaces the record numbers of a batch's candidates, which start at index `first`, with addresses. Keeps only
+    /// the last record of each id. `is_single` says that the batch is uncompressed and has one record, and `size` is
+    /// its size.
     fn assign_addresses(
         &mut self,
         first: usize,

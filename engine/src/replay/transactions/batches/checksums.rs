@@ -1,8 +1,8 @@
 //! The second loop of the fast path, which checks the CRCs of a run of batches.
 //!
-//! A simple loop would compute each batch's CRC from byte 21 to its end, with branches for the last bytes. Here the range is
-//! extended at its *start* to whole blocks of 32 bytes, and that padding is masked out. So all batches with the same number of
-//! blocks, called a *size class*, take the same instructions:
+//! A simple loop would compute each batch's CRC from byte 21 to its end, with branches for the last bytes. Here the
+//! range is extended at its *start* to whole blocks of 32 bytes, and that padding is masked out. So all batches with
+//! the same number of blocks, called a *size class*, take the same instructions:
 //!
 //! ```text
 //!        first    start + CRC_START                                end
@@ -22,7 +22,8 @@ const TOGETHER: usize = 3;
 const CRC_AT: usize = CRC_START - size_of::<u32>();
 /// The bytes that [`Cpu::crc32c_padded`] is given, of which it uses the first blocks.
 const PADDED_BYTES: usize = 512;
-/// The other loops each prefetch one cache line of the next run per batch. For larger batches, this loop prefetches the rest.
+/// The other loops each prefetch one cache line of the next run per batch. For larger batches, this loop prefetches the
+/// rest.
 const LINES_OF_OTHER_LOOPS: usize = Ahead::LOOPS - 1;
 
 const _: () = assert!(CRC_BLOCK - 1 <= LEAD + CRC_START, "the padding of the first batch starts in the view");
@@ -55,8 +56,8 @@ pub(super) fn check(cpu: impl Cpu, view: &RunView, batches: &FramedRun, mut ahea
     (wrong == 0).then_some(ahead)
 }
 
-/// Checks the batches of one size class, whose CRCs cover `blocks` blocks. Returns 0 if all are correct, and otherwise the bits
-/// in which any CRC differs from the stored one.
+/// Checks the batches of one size class, whose CRCs cover `blocks` blocks. Returns 0 if all are correct, and otherwise
+/// the bits in which any CRC differs from the stored one.
 #[inline(always)]
 fn differences(cpu: impl Cpu, view: &RunView, ahead: &mut Ahead, spans: &[ViewSpan], blocks: usize) -> u32 {
     let mut wrong = 0;
@@ -72,7 +73,8 @@ fn differences(cpu: impl Cpu, view: &RunView, ahead: &mut Ahead, spans: &[ViewSp
             let start = usize::from(start);
             let first = usize::from(end.wrapping_sub((CRC_BLOCK * blocks) as u16));
             let padding = (start + CRC_START).wrapping_sub(first);
-            // For a batch of this size class, nothing above has wrapped. The remainder below only tells the compiler so.
+            // For a batch of this size class, nothing above has wrapped. The remainder below only tells the compiler
+            // so.
             debug_assert!(padding < CRC_BLOCK, "the batch is of this size class");
             messages[number] =
                 Padded { bytes: bytes::<PADDED_BYTES>(view, first), padding: padding % CRC_BLOCK };

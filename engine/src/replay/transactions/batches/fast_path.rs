@@ -14,38 +14,43 @@
 //!
 //! # Why the code differs
 //!
-//! That loop waits for the CRC instruction's latency, and mispredicts the end of the inner loops over a batch's bytes and
-//! its topics. So the fast path takes a *run* of batches that fits the L1 cache, and makes each line a loop of its own:
+//! That loop waits for the CRC instruction's latency, and mispredicts the end of the inner loops over a batch's bytes
+//! and its topics. So the fast path takes a *run* of batches that fits the L1 cache, and makes each line a loop of its
+//! own:
 //!
-//! 1. `framing`: headers, offsets and record framing, in log order. It sorts the batches by size and by number of topics;
+//! 1. `framing`: headers, offsets and record framing, in log order. It sorts the batches by size and by number of
+//!    topics;
 //! 2. `checksums`, for one size after another;
 //! 3. `values`, for one number of topics after another;
 //! 4. `recent`: merging the records of recent ids, and hashing the ids that are left.
 //!
-//! The loops share the prefetching of the next run, into the L2 cache because L1 cannot hold both. They report no errors:
-//! if one of them cannot accept a batch, the whole run is declined, and the slow path reads it again. A test compares the two paths on
-//! batches with each byte changed.
+//! The loops share the prefetching of the next run, into the L2 cache because L1 cannot hold both. They report no
+//! errors: if one of them cannot accept a batch, the whole run is declined, and the slow path reads it again. A test
+//! compares the two paths on batches with each byte changed.
 //!
 //! # Why it cannot read past its chunk
 //!
-//! The loops follow lengths before they have checked them, and load 64 bytes to use fewer. Three limits make that harmless:
+//! The loops follow lengths before they have checked them, and load 64 bytes to use fewer. Three limits make that
+//! harmless:
 //!
 //! ```text
 //!  0    LEAD                  until       log_end                        size_of::<View>()
 //!  │ any │ batch │ batch │ … │ batch │ bat│ any bytes                                     │
 //! ```
 //!
-//! - **Every load is inside the [`RunView`],** an array of fixed size. It is borrowed from the window if that has so many bytes,
-//!   and is otherwise a padded copy, the [`WindowCopy`]. The loops are safe Rust, so a load outside it would be a panic, not a stray
-//!   read. None happens: a position has 16 bits, and the view extends past the largest by more than any loop advances from
-//!   one. Each loop asserts its reach at compile time with [`is_in_view`](super::layout::is_in_view). The compiler can then
-//!   drop most bounds checks, which is the purpose of the fixed size.
-//! - **No batch is taken that starts at or after `until`,** the end of the chunk, **or that ends after `log_end`,** the end of
-//!   the segment's bytes in the window. `FramedRun::find` checks both for each batch. The last batch may end after `until`: a
-//!   batch belongs to the chunk in which it starts.
-//! - **No byte outside a batch decides that it is accepted.** Lengths only lead forward, and the last one that is followed must
-//!   lead exactly to the end of the batch: `common_record` and `values::is_common` check that, and `only_record` and the parser
-//!   of values get only the batch's own bytes. Wide loads of the CRC and of ids are masked to their lengths.
+//! - **Every load is inside the [`RunView`],** an array of fixed size. It is borrowed from the window if that has so
+//!   many bytes, and is otherwise a padded copy, the [`WindowCopy`]. The loops are safe Rust, so a load outside it
+//!   would be a panic, not a stray read. None happens: a position has 16 bits, and the view extends past the largest by
+//!   more than any loop advances from one. Each loop asserts its reach at compile time with
+//!   [`is_in_view`](super::layout::is_in_view). The compiler can then drop most bounds checks, which is the purpose of
+//!   the fixed size.
+//! - **No batch is taken that starts at or after `until`,** the end of the chunk, **or that ends after `log_end`,** the
+//!   end of the segment's bytes in the window. `FramedRun::find` checks both for each batch. The last batch may end
+//!   after `until`: a batch belongs to the chunk in which it starts.
+//! - **No byte outside a batch decides that it is accepted.** Lengths only lead forward, and the last one that is
+//!   followed must lead exactly to the end of the batch: `common_record` and `values::is_common` check that, and
+//!   `only_record` and the parser of values get only the batch's own bytes. Wide loads of the CRC and of ids are masked
+//!   to their lengths.
 //!
 //! Prefetches do go past the view. They are hints, which cannot fault and return nothing.
 
@@ -84,19 +89,19 @@ pub(crate) struct RunScratch {
 }
 
 impl RunScratch {
-    /// Allocates the scratch memory. It is large and is built on the stack first, so this must not be inlined: the caller
-    /// would then touch dozens of pages of its frame for every run.
+    /// Allocates the scratch memory. It is large and is built on the stack first, so this must not be inlined: the
+    /// caller would then touch dozens of pages of its frame for every run.
     #[cold]
     #[inline(never)]
     pub(crate) fn boxed() -> Box<Self> {
         Box::default()
     }
 
-    /// Runs only the framing and CRC loops, for readers of a log that is already loaded. The run starts at `at` in the window,
-    /// which is at [`LEAD`] in the returned view.
+    /// Runs only the framing and CRC loops, for readers of a log that is already loaded. The run starts at `at` in the
+    /// window, which is at [`LEAD`] in the returned view.
     ///
-    /// Returns `None` if the first batch is of another kind, or if a CRC is wrong. The caller takes the prefetch steps of the
-    /// other two loops.
+    /// Returns `None` if the first batch is of another kind, or if a CRC is wrong. The caller takes the prefetch steps
+    /// of the other two loops.
     #[inline(always)]
     pub(crate) fn frame<'a>(
         &'a mut self,
@@ -141,7 +146,8 @@ impl RunScratch {
         self.recent.is_merging()
     }
 
-    /// Invalidates the copy of the window's end. Call this before scanning a window that may have other bytes at the same address.
+    /// Invalidates the copy of the window's end. Call this before scanning a window that may have other bytes at the
+    /// same address.
     pub(crate) fn forget_window(&mut self) {
         self.copy.addresses = 0..0;
     }
@@ -164,7 +170,8 @@ impl WindowCopy {
         }
     }
 
-    /// A view with a copy of the first [`SPAN`] bytes of `rest` at position [`LEAD`]. `address` is that of `rest` in the log.
+    /// A view with a copy of the first [`SPAN`] bytes of `rest` at position [`LEAD`]. `address` is that of `rest` in
+    /// the log.
     fn view(&mut self, rest: &[u8], address: u64) -> &RunView {
         // One copy serves several runs.
         if address < self.addresses.start || address + rest.len().min(SPAN) as u64 > self.addresses.end {
@@ -231,8 +238,8 @@ impl Work for ReadRun<'_> {
         }
         fault_ahead(rest, 0);
 
-        // The first batch is at `LEAD` in the view. Near the start of a window, `view_at` wraps below zero. The view is then a
-        // copy, and adding a position in it to `view_at` wraps back.
+        // The first batch is at `LEAD` in the view. Near the start of a window, `view_at` wraps below zero. The view is
+        // then a copy, and adding a position in it to `view_at` wraps back.
         let view_at = positions.start.wrapping_sub(LEAD);
         let log_end = LEAD + rest.len().min(SPAN);
         let view = copy.view_in(window, positions.start..len, address);

@@ -9,8 +9,8 @@ use crate::scan::ScanWindow;
 /// The loops that [`RunScratch::frame`] runs.
 const FRAME_LOOPS: usize = 2;
 
-/// Follows the lengths in a segment of `__transaction_state` and checks each CRC, with the first two loops of a load. It parses no
-/// value and builds no map. Returns the position after the last intact batch.
+/// Follows the lengths in a segment of `__transaction_state` and checks each CRC, with the first two loops of a load.
+/// It parses no value and builds no map. Returns the position after the last intact batch.
 pub fn check_crcs(segment: &[u8]) -> usize {
     CpuKind::detect().run(CheckRuns { segment, scratch: &mut RunScratch::boxed() })
 }

@@ -1,9 +1,10 @@
-//! The first loop of the fast path. It checks the headers, offsets and record framing of a *run* of single-record batches,
-//! and sorts the batches into *classes* by size and by number of topics, so that the later loops have predictable branches.
+//! The first loop of the fast path. It checks the headers, offsets and record framing of a *run* of single-record
+//! batches, and sorts the batches into *classes* by size and by number of topics, so that the later loops have
+//! predictable branches.
 //!
-//! A simple loop would decode each varint of a record, and check at the end that they add up to the size of the batch. Each
-//! read then depends on the one before. But in the [common batch](super::layout) the size and the id length determine all
-//! other lengths, so their expected bytes are looked up in tables and compared.
+//! A simple loop would decode each varint of a record, and check at the end that they add up to the size of the batch.
+//! Each read then depends on the one before. But in the [common batch](super::layout) the size and the id length
+//! determine all other lengths, so their expected bytes are looked up in tables and compared.
 
 use std::hint::black_box;
 
@@ -24,7 +25,8 @@ pub(super) const CLASSES: usize = 16;
 pub(super) const CRC_BLOCK: usize = 32;
 /// Common batches are smaller than this, so that their size class is below the last without a check.
 const COMMON_BYTES: usize = CRC_START + CRC_BLOCK * (CLASSES - 2) + 1;
-/// For each batch, `NEAR_LINES` cache lines are prefetched into the L1 cache from this far ahead. That is a usual batch's size.
+/// For each batch, `NEAR_LINES` cache lines are prefetched into the L1 cache from this far ahead. That is a usual
+/// batch's size.
 const NEAR_BYTES: usize = 768;
 const NEAR_LINES: usize = 3;
 /// The smallest length whose zigzag varint has two bytes.
@@ -47,8 +49,8 @@ const HEADER_MASK: [u8; BLOCK] = {
 const _: () = assert!(LENGTH_LIMIT.is_power_of_two(), "a mask can test it");
 const _: () = assert!(LENGTH_LIMIT <= 1 << u16::BITS, "the low half of the length field is the length");
 const _: () = assert!(size_class(COMMON_BYTES - 1) == CLASSES - 2 && size_class(COMMON_BYTES) == CLASSES - 1);
-// From the start of a batch, `find` loads the header. It also follows any one-byte id length and a value length of two bytes
-// to the topic count, and that may be outside the batch.
+// From the start of a batch, `find` loads the header. It also follows any one-byte id length and a value length of two
+// bytes to the topic count, and that may be outside the batch.
 const _: () =
     assert!(is_in_view(BLOCK) && is_in_view(COMMON_ID_AT + u8::MAX as usize + 2 + TOPIC_COUNT_AT + 1));
 // `any_record` loads the topic count of a value that starts within its batch, however short the value is.
@@ -157,15 +159,16 @@ impl Default for FramedRun {
 struct ExpectedBytes {
     /// By batch size, from [`RECORD_LENGTH_AT`]: the record length, the attributes and the timestamp delta.
     record_lengths: [[u8; 4]; COMMON_BYTES],
-    /// By the low byte of the id length, from [`RECORD_BODY_AT`]: the attributes, both deltas, the key length, the key version
-    /// and the id length.
+    /// By the low byte of the id length, from [`RECORD_BODY_AT`]: the attributes, both deltas, the key length, the key
+    /// version and the id length.
     key_prefixes: [[u8; 8]; 256],
-    /// By the number of bytes after the id: the value length. If that has one byte, the first byte of the version follows.
+    /// By the number of bytes after the id: the value length. If that has one byte, the first byte of the version
+    /// follows.
     value_lengths: [[u8; 2]; COMMON_BYTES],
 }
 
-/// The zigzag varint of a length below 8,192, padded with a zero, and its width. It holds twice the length, seven bits at a
-/// time from the lowest, and the top bit of a byte says that another follows.
+/// The zigzag varint of a length below 8,192, padded with a zero, and its width. It holds twice the length, seven bits
+/// at a time from the lowest, and the top bit of a byte says that another follows.
 const fn varint(len: usize) -> ([u8; 2], usize) {
     let zigzag = 2 * len;
     if len < TWO_BYTE_LENGTH {
@@ -179,8 +182,8 @@ static EXPECTED: ExpectedBytes = {
     // An entry that the loop below does not set must match no batch, which saves a check of its index:
     // - a record length of 0xff bytes overlaps the key prefix, and every key prefix starts with two zeros;
     // - a key prefix of zeros ends with the very byte that selects it, and that is 60 or more;
-    // - a value length of zeros is left only for fewer than two bytes after the id. It can match, but the value then starts at
-    //   or after the end of its batch, and `values` declines it.
+    // - a value length of zeros is left only for fewer than two bytes after the id. It can match, but the value then
+    //   starts at or after the end of its batch, and `values` declines it.
     let mut all = ExpectedBytes {
         record_lengths: [[0xff; 4]; _],
         key_prefixes: [[0; 8]; _],
@@ -205,8 +208,8 @@ static EXPECTED: ExpectedBytes = {
         }
         n += 1;
     }
-    // The loop skips one number where the varint grows. Only the longest short value leaves that many bytes, if its length is
-    // padded to two bytes, which is valid.
+    // The loop skips one number where the varint grows. Only the longest short value leaves that many bytes, if its
+    // length is padded to two bytes, which is valid.
     let ([longest_short, _], _) = varint(TWO_BYTE_LENGTH - 1);
     all.value_lengths[AFTER_ID_SHORT_MAX + 1] = [longest_short | 0x80, 0];
     all
@@ -276,8 +279,8 @@ impl FramedRun {
         (start, ahead)
     }
 
-    /// Checks that the offsets rise from `first_offset` on. Returns the number of gaps, and the offsets after the last batch and
-    /// after the batch before it.
+    /// Checks that the offsets rise from `first_offset` on. Returns the number of gaps, and the offsets after the last
+    /// batch and after the batch before it.
     #[inline(always)]
     pub(super) fn gaps(&mut self, first_offset: i64) -> Option<(u64, [i64; 2])> {
         self.offsets[0] = (first_offset - 1).to_be_bytes();
@@ -293,8 +296,8 @@ impl FramedRun {
         is_rising.then(|| (gaps, [last.wrapping_add(1), before + 1]))
     }
 
-    /// Adds a batch that is not a common one: a tombstone, a large batch or one with a long id. Returning `None` leaves the
-    /// batch to the slow path.
+    /// Adds a batch that is not a common one: a tombstone, a large batch or one with a long id. Returning `None` leaves
+    /// the batch to the slow path.
     #[inline(never)]
     #[cold]
     fn any_record(&mut self, view: &RunView, start: usize, size: usize, number: usize) -> Option<()> {
@@ -334,8 +337,8 @@ const fn size_class(size: usize) -> usize {
     (size + CRC_BLOCK - 1 - CRC_START) / CRC_BLOCK
 }
 
-/// The length of the id and the position of the value, if the batch is a common one. The lengths of its record, key and value
-/// then add up to its size.
+/// The length of the id and the position of the value, if the batch is a common one. The lengths of its record, key and
+/// value then add up to its size.
 #[inline(always)]
 fn common_record(
     expected: &ExpectedBytes,

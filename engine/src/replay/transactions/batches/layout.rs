@@ -1,6 +1,7 @@
 //! Where the fast path expects the fields of a batch, and the [`RunView`] through which it reads them.
 //!
-//! The fast path checks a *run* of adjacent batches at a time. It is quickest for the layout that coordinators usually write.
+//! The fast path checks a *run* of adjacent batches at a time. It is quickest for the layout that coordinators usually
+//! write.
 //!
 //! # The common batch
 //!
@@ -84,8 +85,8 @@ const POSITIONS: usize = 1 << u16::BITS;
 /// The bytes of a view after the last 16-bit position.
 const REACH_MAX: usize = 16 << 10;
 
-/// The bytes of a run, with arbitrary ones before and after it. The size is fixed, so that the compiler can see that a 16-bit
-/// position plus a few one-byte lengths needs no bounds check.
+/// The bytes of a run, with arbitrary ones before and after it. The size is fixed, so that the compiler can see that a
+/// 16-bit position plus a few one-byte lengths needs no bounds check.
 pub(crate) type RunView = [u8; POSITIONS + REACH_MAX];
 
 /// Whether a view has `reach` bytes from every 16-bit position on.
@@ -107,8 +108,8 @@ pub(crate) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
     &view[at..at + N].as_chunks().0[0]
 }
 
-/// Prefetches the next run into the L2 cache, one cache line in every turn of the four loops. Fetching in ascending order
-/// like this is a sixth faster than prefetching at a fixed distance from each batch.
+/// Prefetches the next run into the L2 cache, one cache line in every turn of the four loops. Fetching in ascending
+/// order like this is a sixth faster than prefetching at a fixed distance from each batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ahead {
     at: usize,
@@ -121,8 +122,9 @@ impl Ahead {
     /// The first position to prefetch: a page into the next run, where the previous run's prefetches have ended.
     const FIRST: usize = RUN_BYTES + (4 << 10);
 
-    /// A prefetcher for batches of about `size` bytes: the steps for one batch together advance by that size. A step fetches
-    /// one cache line, so it never advances further than that. The CRC loop takes extra steps for larger batches.
+    /// A prefetcher for batches of about `size` bytes: the steps for one batch together advance by that size. A step
+    /// fetches one cache line, so it never advances further than that. The CRC loop takes extra steps for larger
+    /// batches.
     pub(crate) fn new(size: usize) -> Self {
         Self { at: Self::FIRST, step: size.div_ceil(Self::LOOPS).min(BLOCK) }
     }

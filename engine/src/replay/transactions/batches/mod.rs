@@ -1,11 +1,13 @@
-//! The first step: checks the batches of one chunk, and lists each record's id and address as a *candidate* for the index.
+//! The first step: checks the batches of one chunk, and lists each record's id and address as a *candidate* for the
+//! index.
 //!
-//! Read `candidates` first, which accepts any batch. `fast_path` does the same work for runs of the single-record batches that
-//! coordinators write, and `layout` draws such a batch. The fast path has one loop for each check: `framing`, `checksums`, and `values`
-//! with its `tag_patterns`. `recent` then drops the candidates that a later record of the chunk replaces.
+//! Read `candidates` first, which accepts any batch. `fast_path` does the same work for runs of the single-record
+//! batches that coordinators write, and `layout` draws such a batch. The fast path has one loop for each check:
+//! `framing`, `checksums`, and `values` with its `tag_patterns`. `recent` then drops the candidates that a later record
+//! of the chunk replaces.
 //!
-//! `tombstones` is the fast path for the batches that id expiry writes. `sizes` keeps what a count of the live bytes needs, and `floor`
-//! checks only the CRCs, as a baseline for the benchmarks.
+//! `tombstones` is the fast path for the batches that id expiry writes. `sizes` keeps what a count of the live bytes
+//! needs, and `floor` checks only the CRCs, as a baseline for the benchmarks.
 
 pub(in crate::replay) mod candidates;
 mod checksums;

@@ -1,11 +1,12 @@
-//! The last loop of the fast path, which turns a run's records into *candidates* for the index, and merges those of one id.
+//! The last loop of the fast path, which turns a run's records into *candidates* for the index, and merges those of one
+//! id.
 //!
-//! The records of a transaction are close together in the log, and only the last one matters. Merging their candidates while
-//! both ids are in the CPU cache costs about a third of an index update.
+//! The records of a transaction are close together in the log, and only the last one matters. Merging their candidates
+//! while both ids are in the CPU cache costs about a third of an index update.
 //!
-//! A simple loop would hash each id and add a candidate. This one first looks for an earlier candidate in a small cache, by
-//! the producer id, which needs no hash of the id. A hit is only a guess: two candidates are merged only if their ids are
-//! equal. If the cache misses a merge, the index makes it later.
+//! A simple loop would hash each id and add a candidate. This one first looks for an earlier candidate in a small
+//! cache, by the producer id, which needs no hash of the id. A hit is only a guess: two candidates are merged only if
+//! their ids are equal. If the cache misses a merge, the index makes it later.
 
 use super::framing::Single;
 use super::layout::{Ahead, PRODUCER_ID_AT, RunView, bytes, is_in_view};
@@ -22,12 +23,12 @@ const SAMPLE: usize = 8192;
 /// Records that bypass the cache after a sample with few hits, as in a compacted log.
 const PAUSE: usize = 32 * SAMPLE;
 
-// A whole block is loaded for an id of any length, and the bytes after the id are masked when it is compared or hashed. For a
-// tombstone, the bytes that stand in for the producer id are those of the batch header.
+// A whole block is loaded for an id of any length, and the bytes after the id are masked when it is compared or hashed.
+// For a tombstone, the bytes that stand in for the producer id are those of the batch header.
 const _: () = assert!(is_in_view(BLOCK) && is_in_view(PRODUCER_ID_LOW_AT + 4));
 
-/// A slot is selected by the top bits of a hash of the producer id. It holds a tag, which is the 16 low bits of that hash, and
-/// the index of a candidate. A stale index only costs a comparison.
+/// A slot is selected by the top bits of a hash of the producer id. It holds a tag, which is the 16 low bits of that
+/// hash, and the index of a candidate. A stale index only costs a comparison.
 type RecentIdSlots = [u32; 1 << SLOT_BITS];
 
 /// The cache, and the hit rate that decides whether to use it.
@@ -64,8 +65,8 @@ impl RecentIds {
         self.paused_for == 0
     }
 
-    /// Adds a run's records to a list. A record replaces an earlier candidate with its id if the cache finds that candidate.
-    /// Returns `None` if an id is not valid UTF-8.
+    /// Adds a run's records to a list. A record replaces an earlier candidate with its id if the cache finds that
+    /// candidate. Returns `None` if an id is not valid UTF-8.
     #[inline(always)]
     pub(super) fn add(
         &mut self,
@@ -198,8 +199,8 @@ impl<'a> RunRecords<'a> {
             slots[next].id_len = len as u32;
 
             if MERGES {
-                // Hits are unpredictable, so there is no branch for them: after a miss, the record is "merged" with its own
-                // copy in `slots[next]`. Only a hit on another id takes a branch.
+                // Hits are unpredictable, so there is no branch for them: after a miss, the record is "merged" with its
+                // own copy in `slots[next]`. Only a hit on another id takes a branch.
                 let (slot, tag) = self.slot(single, cache);
                 // If the tag matches, the XOR leaves the index. Otherwise it is at least 2¹⁶, and `min` selects `next`.
                 let at = next.min((*slot ^ tag) as usize);

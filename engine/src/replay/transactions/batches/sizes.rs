@@ -1,7 +1,7 @@
 //! Keeps the sizes of the single-record batches that a load has scanned, to count the *live bytes* afterwards.
 //!
-//! The live bytes are the total size of each id's newest record. The index has no space for sizes, and reading them from the
-//! log again costs a cache miss for each id.
+//! The live bytes are the total size of each id's newest record. The index has no space for sizes, and reading them
+//! from the log again costs a cache miss for each id.
 
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::index::IdIndex;
@@ -10,7 +10,8 @@ use crate::scan::MapBudget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;
-/// Keeping sizes stops if the runs have fewer batches than this on average. `SHORT_RUNS_MAX` shorter runs are tolerated.
+/// Keeping sizes stops if the runs have fewer batches than this on average. `SHORT_RUNS_MAX` shorter runs are
+/// tolerated.
 const RUN_BATCHES_MIN: usize = 16;
 const SHORT_RUNS_MAX: usize = 1024;
 /// Sizes are not charged to the memory budget, so they are kept only if it is this many times larger.
@@ -53,8 +54,8 @@ impl BatchSizes {
         self.batches = 0;
     }
 
-    /// Moves a thread's sizes from `found` into the partition's, which has `ids` ids so far. If keeping sizes no longer pays,
-    /// drops them all and tells the thread to stop too.
+    /// Moves a thread's sizes from `found` into the partition's, which has `ids` ids so far. If keeping sizes no longer
+    /// pays, drops them all and tells the thread to stop too.
     pub(crate) fn take_from(&mut self, found: &mut Self, ids: usize) {
         self.runs.append(&mut found.runs);
         self.batches += std::mem::take(&mut found.batches);
@@ -66,8 +67,8 @@ impl BatchSizes {
         }
     }
 
-    /// The total size of the live records of an index with this many ids. `None` if a size is missing, as for a batch that is
-    /// compressed or very large, or has several records.
+    /// The total size of the live records of an index with this many ids. `None` if a size is missing, as for a batch
+    /// that is compressed or very large, or has several records.
     pub(crate) fn live_bytes(mut self, index: &IdIndex, ids: usize, log_bytes: u64) -> Option<u64> {
         if self.runs.is_empty() {
             return None;

@@ -1,16 +1,17 @@
 //! Validates the tagged fields of values by comparing them with earlier ones.
 //!
-//! A simple loop walks the fields: that is [`is_plain_tags`]. But a log has few combinations of fields, and they alternate
-//! unpredictably, so that loop mispredicts its branches. Here the length of the fields selects a pattern to compare with:
+//! A simple loop walks the fields: that is [`is_plain_tags`]. But a log has few combinations of fields, and they
+//! alternate unpredictably, so that loop mispredicts its branches. Here the length of the fields selects a pattern to
+//! compare with:
 //!
 //! ```text
 //! count │ tag size data                    │ tag size data  │ tag size data  │ header count
 //! 03    │ 00  08   ·· ·· ·· ·· ·· ·· ·· ·· │ 02  02   00 02 │ 04  02   ·· ·· │ 00
 //! ```
 //!
-//! A pattern is a copy of the last fields of that length that the simple loop accepted. It omits only data that may have any
-//! value, so the simple loop would also accept whatever matches it. No tag is built in, so the tags of a later Kafka are as
-//! fast as today's.
+//! A pattern is a copy of the last fields of that length that the simple loop accepted. It omits only data that may
+//! have any value, so the simple loop would also accept whatever matches it. No tag is built in, so the tags of a later
+//! Kafka are as fast as today's.
 
 use crate::machine::cpu::cold_path;
 use crate::transaction_log::is_plain_tags;
@@ -40,8 +41,8 @@ impl Default for TagPatterns {
 }
 
 impl TagPatterns {
-    /// Whether the first `len` bytes are valid tagged fields without warnings, followed by a zero: the record's header count.
-    /// False does not mean that they are invalid, only that the caller must parse them.
+    /// Whether the first `len` bytes are valid tagged fields without warnings, followed by a zero: the record's header
+    /// count. False does not mean that they are invalid, only that the caller must parse them.
     #[inline(always)]
     pub(super) fn accepts(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
         let Some(TagPattern { expected, mask }) = self.patterns.get(len) else { return false };

@@ -1,9 +1,9 @@
 //! The third loop of the fast path, which validates the values of a run of batches.
 //!
 //! A simple loop parses each value, with a bounds check for every field: that is [`has_warnings`]. But in the
-//! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to topic, and
-//! checks once that they lead to the end of the batch. The values are sorted by their number of topics, so the
-//! end of that inner loop is predictable.
+//! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to
+//! topic, and checks once that they lead to the end of the batch. The values are sorted by their number of topics, so
+//! the end of that inner loop is predictable.
 
 use super::framing::{CLASSES, FramedRun};
 use super::layout::{Ahead, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};
@@ -17,7 +17,8 @@ const STATUSES: u8 = TransactionState::ALL.len() as u8;
 const TOPICS_MAX: usize = CLASSES - 2 - 1;
 /// The largest varint of one byte.
 const STORED_LENGTH_MAX: usize = i8::MAX as usize;
-/// The largest topic with one-byte lengths: the name with its length, the partition count, the partitions and the tag count.
+/// The largest topic with one-byte lengths: the name with its length, the partition count, the partitions and the tag
+/// count.
 const TOPIC_BYTES_MAX: usize = STORED_LENGTH_MAX + 1 + 4 * (STORED_LENGTH_MAX - 1) + 1;
 /// From the last byte of the topics to the tagged fields: that byte, and two timestamps.
 const TAGS_AT: usize = 1 + 2 * 8;
@@ -27,8 +28,8 @@ const REACH: usize = 10 << 10;
 const _: () = assert!(TOPICS_MAX * TOPIC_BYTES_MAX + TAGS_AT + PATTERN_BYTES <= REACH);
 const _: () = assert!(is_in_view(TOPIC_COUNT_AT + REACH));
 
-/// Validates a run's values, and returns the number of *odd* ones, which are valid but have warnings. Returns `None` if a value
-/// is invalid, or if its record has headers.
+/// Validates a run's values, and returns the number of *odd* ones, which are valid but have warnings. Returns `None` if
+/// a value is invalid, or if its record has headers.
 #[inline(always)]
 pub(super) fn count_odd(
     view: &RunView,
@@ -51,7 +52,8 @@ pub(super) fn count_odd(
     Some((odd, ahead))
 }
 
-/// Does the work of [`count_odd`] for the values with one topic count. `stored_count` is that count plus one, or 0 for null.
+/// Does the work of [`count_odd`] for the values with one topic count. `stored_count` is that count plus one, or 0 for
+/// null.
 #[inline(always)]
 fn count_in_class(
     view: &RunView,
@@ -71,8 +73,8 @@ fn count_in_class(
     Some(odd)
 }
 
-/// Whether a value is valid without warnings, as [`plain_state`] would find, and its record has no headers. `at..end` is the
-/// value and the header count.
+/// Whether a value is valid without warnings, as [`plain_state`] would find, and its record has no headers. `at..end`
+/// is the value and the header count.
 ///
 /// It accepts only version 1 with one-byte lengths and short tagged fields. After false, the full parser decides.
 #[inline(always)]
@@ -90,12 +92,12 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
         return false;
     }
 
-    // `rest[0]` is the last byte that was read: the topic count, then each topic's count of tagged fields. It may be past the
-    // end of the batch, which is found below.
+    // `rest[0]` is the last byte that was read: the topic count, then each topic's count of tagged fields. It may be
+    // past the end of the batch, which is found below.
     let mut rest = &view[at + TOPIC_COUNT_AT..][..REACH];
     for _ in 1..stored_count {
-        // Read as a signed byte, a stored length is 0 if null, and negative if its varint has more bytes. A length is stored
-        // plus one, so this is the size of the name and its length byte together.
+        // Read as a signed byte, a stored length is 0 if null, and negative if its varint has more bytes. A length is
+        // stored plus one, so this is the size of the name and its length byte together.
         let name @ 1.. = rest[1].cast_signed() else { return false };
         rest = &rest[name as usize..];
         let ids @ 1.. = rest[1].cast_signed() else { return false };
@@ -106,13 +108,14 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
         }
     }
 
-    // This one check covers all the lengths above: the tagged fields must fill the bytes up to the header count, which ends the
-    // batch. If a length has led past that, the subtraction wraps, and no pattern of tags is so long.
+    // This one check covers all the lengths above: the tagged fields must fill the bytes up to the header count, which
+    // ends the batch. If a length has led past that, the subtraction wraps, and no pattern of tags is so long.
     let tags_len = view[end.into()..].as_ptr().addr().wrapping_sub(rest.as_ptr().addr() + TAGS_AT + 1);
     tags.accepts(bytes(rest, TAGS_AT), tags_len)
 }
 
-/// Validates any value, and the header count after it. Returns whether the value has warnings, or `None` if either is invalid.
+/// Validates any value, and the header count after it. Returns whether the value has warnings, or `None` if either is
+/// invalid.
 #[inline(never)]
 fn has_warnings(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16) -> Option<bool> {
     let at = usize::from(at);

@@ -1,12 +1,12 @@
 //! Fills the index of transactional ids, and decides its size and its [`Form`].
 //!
-//! The index stores no ids, so when two hashes match it needs something to compare the new id with. The form says what that is.
-//! The faster forms keep a *note* for each slot: the position of a copy of the id, or a digest.
+//! The index stores no ids, so when two hashes match it needs something to compare the new id with. The form says what
+//! that is. The faster forms keep a *note* for each slot: the position of a copy of the id, or a digest.
 //!
-//! - If the log stays mapped, the index starts by comparing with the older key in the log. Notes are then *optional*: it adds
-//!   them if most records are updates, and gives them up if they take too much memory.
-//! - Otherwise it starts with a list of copies of the ids, and adds notes once searching that list costs more than they would.
-//!   With little memory, or with digests, it has notes from the start.
+//! - If the log stays mapped, the index starts by comparing with the older key in the log. Notes are then *optional*:
+//!   it adds them if most records are updates, and gives them up if they take too much memory.
+//! - Otherwise it starts with a list of copies of the ids, and adds notes once searching that list costs more than they
+//!   would. With little memory, or with digests, it has notes from the start.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -33,8 +33,8 @@ const COPIED_IDS_MAX: usize = 1 << 20;
 const COPIED_BYTES_MAX: usize = 128 << 20;
 /// Optional notes are kept only while each thread's share of the free budget is this many times the size of the index.
 const FREE_PER_INDEX_BYTE: u64 = 8;
-/// An index that starts as a list ends up larger than one that starts with notes. So it starts as a list only if each thread's
-/// share of the free budget is this many times the size of the log.
+/// An index that starts as a list ends up larger than one that starts with notes. So it starts as a list only if each
+/// thread's share of the free budget is this many times the size of the log.
 const FREE_PER_LISTED_BYTE: u64 = 2;
 /// Sorting a candidate takes about as long as writing this many notes.
 const NOTES_PER_SORTED: usize = 4;
@@ -166,8 +166,8 @@ impl MapBuilder for IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// Does nothing unless the index is in [`Form::Listed`]. Ends that form if it no longer pays. Otherwise sorts the candidates
-    /// into log order, which the list requires.
+    /// Does nothing unless the index is in [`Form::Listed`]. Ends that form if it no longer pays. Otherwise sorts the
+    /// candidates into log order, which the list requires.
     fn prepare_for_list(
         &self,
         partition: &PartitionContext<'_>,
@@ -181,8 +181,8 @@ impl IndexBuilder {
 
         let candidates = &mut list.slots[..list.len];
         let is_sorted = !list.may_have_merged || candidates.is_sorted_by_key(|candidate| candidate.newest);
-        // Sorting is a cost that notes would avoid. Side entries count as a cost too: their updates never search the list, so
-        // nothing else would stop it from growing with the number of records instead of ids.
+        // Sorting is a cost that notes would avoid. Side entries count as a cost too: their updates never search the
+        // list, so nothing else would stop it from growing with the number of records instead of ids.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
         let needs_notes = self.index.read().add_list_cost(cost);
         if needs_notes {
@@ -202,8 +202,8 @@ impl IndexBuilder {
         Ok(())
     }
 
-    /// Whether an index whose log is mapped should have notes. They are faster than comparing with keys in the log if most
-    /// candidates are updates. But they are optional, so they may take only a small part of the free budget.
+    /// Whether an index whose log is mapped should have notes. They are faster than comparing with keys in the log if
+    /// most candidates are updates. But they are optional, so they may take only a small part of the free budget.
     fn wants_notes(&self, index: &IdIndex, candidates: usize, context: &LoadContext<'_>) -> bool {
         let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
         let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
@@ -222,8 +222,8 @@ impl IndexBuilder {
         memory::charge_for(&partition.charge, index, &self.side)
     }
 
-    /// Recovers from a failed allocation by giving up the optional notes. Returns `error` if the notes are required, or were
-    /// already given up.
+    /// Recovers from a failed allocation by giving up the optional notes. Returns `error` if the notes are required, or
+    /// were already given up.
     fn do_without_notes(
         &self,
         index: &mut IdIndex,

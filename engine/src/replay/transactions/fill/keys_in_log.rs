@@ -23,7 +23,8 @@ impl LogKeys for Mappings<'_> {
     }
 }
 
-/// Finds the id in the first record of a validated, uncompressed batch. Returns the bytes from the id on, and its length.
+/// Finds the id in the first record of a validated, uncompressed batch. Returns the bytes from the id on, and its
+/// length.
 #[inline(always)]
 fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
     // Skip the record's length, attributes, timestamp delta and offset delta.

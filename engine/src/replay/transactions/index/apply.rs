@@ -1,7 +1,7 @@
 //! Connects the index of transactional ids to the shared [upsert loop](crate::key_index::Upsert).
 //!
-//! Of two records of one id, the one with the higher address wins. Comparing ids is left to the index's current form. This file
-//! also counts the ids by state as they change, so that a load needs no final pass over the table.
+//! Of two records of one id, the one with the higher address wins. Comparing ids is left to the index's current form.
+//! This file also counts the ids by state as they change, so that a load needs no final pass over the table.
 
 use super::candidate::IdCandidate;
 use super::entry::NewestRecord;

@@ -13,7 +13,8 @@ pub(crate) struct IdCandidate {
     pub(crate) head: [u8; BLOCK],
     pub(crate) hash: u64,
     pub(crate) newest: NewestRecord,
-    /// The id's length. It needs 32 bits, because replacement characters can make a malformed id three times as long as its key.
+    /// The id's length. It needs 32 bits, because replacement characters can make a malformed id three times as long as
+    /// its key.
     pub(crate) id_len: u32,
     /// The position in [`CandidateList::long_ids`] of an id that is longer than the head.
     long_at: u32,
@@ -75,8 +76,8 @@ impl CandidateList {
         }
     }
 
-    /// Adds a candidate whose id is the first `len` of `bytes`. It is faster if `bytes` has a whole block. Returns `None` if the
-    /// long ids would exceed 4 GiB.
+    /// Adds a candidate whose id is the first `len` of `bytes`. It is faster if `bytes` has a whole block. Returns
+    /// `None` if the long ids would exceed 4 GiB.
     #[inline(always)]
     pub(crate) fn push(&mut self, bytes: &[u8], len: usize, hash: u64, newest: NewestRecord) -> Option<()> {
         let long_at = self.long_ids.len();

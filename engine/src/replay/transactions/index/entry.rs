@@ -1,7 +1,7 @@
 //! What the index stores for each id: the address of its newest record, and a *mark* with that record's state.
 //!
-//! An *address* is a byte position in the concatenated segments. The mark lets a query count or select ids by state without
-//! reading the log.
+//! An *address* is a byte position in the concatenated segments. The mark lets a query count or select ids by state
+//! without reading the log.
 
 use crate::key_index::{CONTENT_BITS, radix_sort};
 use crate::transaction_log::TransactionState;
@@ -47,7 +47,8 @@ impl NewestRecord {
         Self(address << MARK_BITS | mark.code() as u64)
     }
 
-    /// Packs a batch's position within a run, which is below 2²⁸, with its value's status byte. [`at`](Self::at) completes it.
+    /// Packs a batch's position within a run, which is below 2²⁸, with its value's status byte. [`at`](Self::at)
+    /// completes it.
     #[inline(always)]
     pub(crate) fn relative(position: usize, status: u8) -> u32 {
         ((position as u32) << MARK_BITS) + u32::from(status)
@@ -59,8 +60,9 @@ impl NewestRecord {
         relative >> MARK_BITS
     }
 
-    /// The entry for a [`relative`](Self::relative) position from the address `base`, which may have wrapped below zero. The mark
-    /// is the status plus one. So the status must be that of a valid value, or the code of a tombstone minus one.
+    /// The entry for a [`relative`](Self::relative) position from the address `base`, which may have wrapped below
+    /// zero. The mark is the status plus one. So the status must be that of a valid value, or the code of a tombstone
+    /// minus one.
     #[inline(always)]
     pub(crate) fn at(base: u64, relative: u32) -> Self {
         Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))

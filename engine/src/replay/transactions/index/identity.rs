@@ -212,7 +212,8 @@ pub(super) struct Noted<'a, K, N> {
     pub(super) notes: &'a [AtomicU64],
     pub(super) meaning: N,
     pub(super) log: InLog<'a, K>,
-    /// Whether the index had entries before it got notes. Such an entry is compared in the log once, and then gets a note.
+    /// Whether the index had entries before it got notes. Such an entry is compared in the log once, and then gets a
+    /// note.
     pub(super) is_late: bool,
 }
 
@@ -281,7 +282,8 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
         claim: impl FnOnce() -> bool,
     ) -> Insertion {
         let (id, len) = self.id(candidate);
-        // Make the note before claiming the slot. Other threads wait for a claimed slot's note, so it must not fail then.
+        // Make the note before claiming the slot. Other threads wait for a claimed slot's note, so it must not fail
+        // then.
         let Some(note) = self.meaning.make(cpu, id, len) else { return Insertion::ArenaFull };
         let is_claimed = claim();
         if is_claimed {

@@ -1,7 +1,8 @@
 //! [`IdIndex`], the hash table from each transactional id to the address of its newest record.
 //!
-//! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two forms keep
-//! a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs neither.
+//! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two
+//! forms keep a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs
+//! neither.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -55,7 +56,8 @@ pub(crate) struct ApplyContext<'a, K> {
     pub(crate) extent: &'a mut ArenaExtent,
 }
 
-/// Applies candidates through `SlotTable::exclusive` or `SlotTable::shared`. It is a macro because those borrow the index differently.
+/// Applies candidates through `SlotTable::exclusive` or `SlotTable::shared`. It is a macro because those borrow the
+/// index differently.
 macro_rules! apply {
     ($index:ident, $access:ident, $candidates:ident, $with:expr) => {{
         let ApplyContext { hasher, long_ids, keys, side, extent } = $with;
@@ -118,8 +120,8 @@ impl IdIndex {
         self.form
     }
 
-    /// Changes from [`Form::InLog`] to a form with notes. `notes` is as many zeroed lines as the table has. The log must
-    /// stay available for the entries that exist already.
+    /// Changes from [`Form::InLog`] to a form with notes. `notes` is as many zeroed lines as the table has. The log
+    /// must stay available for the entries that exist already.
     pub(crate) fn start_notes(&mut self, form: Form, notes: Lines, arena: impl FnOnce() -> Arena) {
         self.table.replace_notes(notes);
         self.form = form;
@@ -134,8 +136,9 @@ impl IdIndex {
         self.arena = Some(arena);
     }
 
-    /// Adds to the cost of the list, measured as the number of notes that could be written in the same time. Returns whether
-    /// the list has now cost more than notes for all ids would, so that it is time for [`end_list`](Self::end_list).
+    /// Adds to the cost of the list, measured as the number of notes that could be written in the same time. Returns
+    /// whether the list has now cost more than notes for all ids would, so that it is time for
+    /// [`end_list`](Self::end_list).
     pub(crate) fn add_list_cost(&self, notes: usize) -> bool {
         self.list.add_cost(notes) > self.len()
     }

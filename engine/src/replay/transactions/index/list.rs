@@ -1,11 +1,11 @@
 //! The index's *listed* form: copies of ids in log order, which are found by the address of their record.
 //!
-//! To compare ids without the log, the index can keep a *note* for each slot that points to a copy of its id. But writing that
-//! note costs every new id a second cache miss, and in a compacted log it is hardly ever read: only a chance match of two hash
-//! tags leads to a comparison.
+//! To compare ids without the log, the index can keep a *note* for each slot that points to a copy of its id. But
+//! writing that note costs every new id a second cache miss, and in a compacted log it is hardly ever read: only a
+//! chance match of two hash tags leads to a comparison.
 //!
-//! So a load at first only appends its copies to an arena, and searches them for those few comparisons. Once the searches have
-//! cost as much as the notes would, each slot gets the note of its copy.
+//! So a load at first only appends its copies to an arena, and searches them for those few comparisons. Once the
+//! searches have cost as much as the notes would, each slot gets the note of its copy.
 //!
 //! ```text
 //! entry   │ address, length of the id │ hash │ id, padded to words │

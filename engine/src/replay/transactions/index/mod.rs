@@ -13,10 +13,12 @@
 //! | `Arena` | a copy of the id | 20 to 40, plus the id rounded up to 8 |
 //! | `ByHash` | 63 bits of a keyed digest, 15 hash bits and the table position | 20 to 40 |
 //!
-//! The last two keep a *note* for each slot: the position of the copy, or the digest. A loaded index has the first form.
+//! The last two keep a *note* for each slot: the position of the copy, or the digest. A loaded index has the first
+//! form.
 //!
-//! Read `entry` (what a slot holds) and `candidate` (what is applied) first, then `index`. `apply` and `identity` insert and
-//! compare ids, `list` is the second form, and `side` locates the records of compressed and multi-record batches.
+//! Read `entry` (what a slot holds) and `candidate` (what is applied) first, then `index`. `apply` and `identity`
+//! insert and compare ids, `list` is the second form, and `side` locates the records of compressed and multi-record
+//! batches.
 //!
 //! A table has at least 32 lines, so two ids collide in the last form with a probability of about 2⁻⁸²: 10⁻¹¹ for a
 //! partition of 10 million ids. Each load has fresh keys, so a client cannot choose colliding ids.

@@ -1,8 +1,9 @@
 //! *Side entries*: extra data for the records of compressed and multi-record batches.
 //!
-//! The index knows a record only by an *address*, normally the byte position of its batch in the log. Several records of one batch
-//! need different addresses. So each gets the address of its batch plus its rank among the batch's ids, which is unique and still
-//! increases in log order. A side entry maps that address back to the batch and the record's index in it.
+//! The index knows a record only by an *address*, normally the byte position of its batch in the log. Several records
+//! of one batch need different addresses. So each gets the address of its batch plus its rank among the batch's ids,
+//! which is unique and still increases in log order. A side entry maps that address back to the batch and the record's
+//! index in it.
 
 use std::collections::BTreeMap;
 

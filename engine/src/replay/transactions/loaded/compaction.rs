@@ -1,8 +1,8 @@
 //! Compacts a loaded log while its map stays valid.
 //!
-//! The map knows records by their byte positions, which compaction changes. So the map first *pins* its segments: it keeps them
-//! open, and queries go on reading the old files during the pass. Afterwards the compacted log is replayed to the same end, and
-//! the new index replaces the old one atomically.
+//! The map knows records by their byte positions, which compaction changes. So the map first *pins* its segments: it
+//! keeps them open, and queries go on reading the old files during the pass. Afterwards the compacted log is replayed
+//! to the same end, and the new index replaces the old one atomically.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
@@ -33,20 +33,20 @@ impl ReplayedPartition {
         }
     }
 
-    /// Compacts the loaded log from the positions of its live records, and updates the map. Queries on any thread return
-    /// the same entries before, during and after the pass. `log` must be the log that was loaded. Segments with records
-    /// appended after the load are not compacted, and the map does not include those records.
+    /// Compacts the loaded log from the positions of its live records, and updates the map. Queries on any thread
+    /// return the same entries before, during and after the pass. `log` must be the log that was loaded. Segments with
+    /// records appended after the load are not compacted, and the map does not include those records.
     ///
-    /// Cost: a sync of the log, the compaction pass, 24 bytes of memory per id, and a replay of the compacted log on the
-    /// calling thread. That replay builds a second map, as a load with `pread` does, outside the load's
-    /// memory budget. Afterwards the map pins its segments, with their descriptors and disk space. The old map and the
+    /// Cost: a sync of the log, the compaction pass, 24 bytes of memory per id, and a replay of the compacted log on
+    /// the calling thread. That replay builds a second map, as a load with `pread` does, outside the load's memory
+    /// budget. Afterwards the map pins its segments, with their descriptors and disk space. The old map and the
     /// replaced segments are released when their last reader finishes.
     ///
     /// # Errors
-    /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped, if
-    /// the log has producers, or if a loaded record is at or above the last stable offset; [`Error::Changed`] if the log
-    /// was otherwise compacted or truncated; the errors of [`Cleaner::clean`] and of a load. The map stays usable after any
-    /// of them.
+    /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped,
+    /// if the log has producers, or if a loaded record is at or above the last stable offset; [`Error::Changed`] if the
+    /// log was otherwise compacted or truncated; the errors of [`Cleaner::clean`] and of a load. The map stays usable
+    /// after any of them.
     pub fn clean(
         &self,
         cleaner: &mut Cleaner,
@@ -71,8 +71,8 @@ impl ReplayedPartition {
         }
 
         let end = pin_loaded(&map.stack().whole()?.records, log)?;
-        // The record that supersedes another may be in a segment that is not compacted, and so not synced by the pass. It must
-        // be durable before the older record is deleted.
+        // The record that supersedes another may be in a segment that is not compacted, and so not synced by the pass.
+        // It must be durable before the older record is deleted.
         log.sync()?;
         let cleaned = cleaner.clean_by_positions(log, end, &live, now_ms, pace, &mut |_| {});
         drop(live);

@@ -1,8 +1,9 @@
 //! The result of a load: the finished index as a map that callers can query.
 //!
-//! `kind` plugs the transaction log into the generic load, and wraps each finished index in a `partition_map`. `replayed_partition` has
-//! the public results, for one partition and for all. The other files use a loaded map: `pending` finds the transactions that wait
-//! for their markers, `walk` passes over the whole log, and `compaction` keeps the map valid while its log is compacted.
+//! `kind` plugs the transaction log into the generic load, and wraps each finished index in a `partition_map`.
+//! `replayed_partition` has the public results, for one partition and for all. The other files use a loaded map:
+//! `pending` finds the transactions that wait for their markers, `walk` passes over the whole log, and `compaction`
+//! keeps the map valid while its log is compacted.
 
 mod compaction;
 pub(in crate::replay) mod kind;

@@ -1,7 +1,8 @@
 //! [`PartitionMap`], the public queries on one loaded partition of `__transaction_state`.
 //!
-//! The map is a *stack* of layers: one for a full replay, or several if the load continued from a checkpoint or an earlier load.
-//! Lookups and queries for unfinished transactions use the layers as they are. Other queries need one layer for the whole log.
+//! The map is a *stack* of layers: one for a full replay, or several if the load continued from a checkpoint or an
+//! earlier load. Lookups and queries for unfinished transactions use the layers as they are. Other queries need one
+//! layer for the whole log.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -29,8 +30,8 @@ use crate::transaction_log::TransactionState;
 /// [`Error::Io`] or [`Error::Changed`] if a broker has deleted or rewritten the segment. To compact the log in this
 /// process and keep the map valid, use [`ReplayedPartition::clean`](crate::replay::ReplayedPartition::clean).
 ///
-/// A map that was loaded from a [checkpoint](crate::replay::Checkpoints) replays the whole log, once and on the calling thread,
-/// when it is asked for entries in a final state or meets a mismatch. Its queries can then fail as a load does.
+/// A map that was loaded from a [checkpoint](crate::replay::Checkpoints) replays the whole log, once and on the calling
+/// thread, when it is asked for entries in a final state or meets a mismatch. Its queries can then fail as a load does.
 #[derive(Debug)]
 pub struct PartitionMap {
     /// Replaced by a compaction pass. A query keeps the stack that it began with, and with it the pinned segments.
@@ -75,7 +76,8 @@ impl PartitionMap {
         self.try_by_state().unwrap_or_else(|_| self.stack().bottom_summary().counts)
     }
 
-    /// Number of ids in each state, computed now if [`Replay::counts_states`](crate::replay::Replay::counts_states) deferred it.
+    /// Number of ids in each state, computed now if [`Replay::counts_states`](crate::replay::Replay::counts_states)
+    /// deferred it.
     ///
     /// # Errors
     /// The errors of a load, and only if the map was loaded from a checkpoint.
@@ -226,8 +228,8 @@ impl PartitionMap {
         }
     }
 
-    /// The entries in the accepted states, from a map with several layers. Returns `None` if the query needs a layer for the
-    /// whole log instead, as it does for any final state.
+    /// The entries in the accepted states, from a map with several layers. Returns `None` if the query needs a layer
+    /// for the whole log instead, as it does for any final state.
     fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<UnfinishedEntries> {
         let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
         if states.iter().copied().any(is_final) { None } else { self.stack().unfinished(&states) }

@@ -1,8 +1,8 @@
-//! Reads the *pending completions* of many partitions in parallel: the transactions in PrepareCommit or PrepareAbort, whose
-//! markers a new coordinator must send.
+//! Reads the *pending completions* of many partitions in parallel: the transactions in PrepareCommit or PrepareAbort,
+//! whose markers a new coordinator must send.
 //!
-//! Each partition costs a scan of its table and reads of its log, which wait for the disk after a load by direct I/O. On one
-//! thread, that part of a failover would not shrink with more cores.
+//! Each partition costs a scan of its table and reads of its log, which wait for the disk after a load by direct I/O.
+//! On one thread, that part of a failover would not shrink with more cores.
 
 use super::partition_map::{OwnedEntries, PartitionMap};
 use crate::error::Error;
@@ -15,7 +15,8 @@ use crate::transaction_log::TransactionState;
 const ENTRIES_PER_THREAD: usize = if cfg!(test) { 2 } else { 256 };
 /// The memory for the entries that are read ahead. Each partition has an equal share.
 const AHEAD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 32 << 20 };
-/// A generous estimate of an entry's size. A partition whose entries would exceed its share by this estimate is not read ahead.
+/// A generous estimate of an entry's size. A partition whose entries would exceed its share by this estimate is not
+/// read ahead.
 const ENTRY_BYTES: usize = 512;
 
 /// The pending completions of each partition in turn.
@@ -47,8 +48,8 @@ pub(super) fn read(
     })
 }
 
-/// Reads all pending completions of a map, or returns `None` if they take more than `bytes`. A partial result is not kept for
-/// later, because its reader holds a file descriptor.
+/// Reads all pending completions of a map, or returns `None` if they take more than `bytes`. A partial result is not
+/// kept for later, because its reader holds a file descriptor.
 fn read_within(map: &PartitionMap, mut bytes: usize) -> Option<Vec<Result<TransactionEntry, Error>>> {
     let mut entries = Vec::new();
     for entry in map.pending_completion() {

@@ -1,4 +1,5 @@
-//! The public results of loading `__transaction_state`: a [`ReplayedPartition`] for each partition, and [`Loaded`] for all of them.
+//! The public results of loading `__transaction_state`: a [`ReplayedPartition`] for each partition, and [`Loaded`] for
+//! all of them.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -84,15 +85,15 @@ impl ReplayedPartition {
     /// those records, and its result is kept. If a broker may compact the log before that, turn
     /// [`Replay::counts_live_bytes`](crate::replay::Replay::counts_live_bytes) on.
     ///
-    /// `None` for a refused partition, or if the log could not be read again. With that setting on, also until the whole
-    /// load has ended; with it off, always.
+    /// `None` for a refused partition, or if the log could not be read again. With that setting on, also until the
+    /// whole load has ended; with it off, always.
     pub fn live_bytes(&self) -> Option<u64> {
         self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
     }
 
     /// The position of each id's newest record, including tombstones, in log order: the input of
-    /// [`Cleaner::clean_by_positions`](crate::compaction::Cleaner::clean_by_positions). Cost: a table scan, a sort, 24 bytes per id,
-    /// and a read of the multi-record tombstone batches.
+    /// [`Cleaner::clean_by_positions`](crate::compaction::Cleaner::clean_by_positions). Cost: a table scan, a sort, 24
+    /// bytes per id, and a read of the multi-record tombstone batches.
     ///
     /// # Errors
     /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
@@ -112,21 +113,21 @@ impl ReplayedPartition {
         self.map().map(|map| map.stack().status()).unwrap_or_default()
     }
 
-    /// Whether the map was loaded from the id offsets, a checkpoint that only locates each id's newest record. It then answers
-    /// lookups and queries for unfinished transactions directly, and replays the whole log for any other query.
+    /// Whether the map was loaded from the id offsets, a checkpoint that only locates each id's newest record. It then
+    /// answers lookups and queries for unfinished transactions directly, and replays the whole log for any other query.
     pub(crate) fn is_provisional(&self) -> bool {
         self.map().is_some_and(|map| map.stack().is_provisional())
     }
 
-    /// Whether the statistics count every record. They do not if the load began with the id offsets, even once the map is no
-    /// longer provisional.
+    /// Whether the statistics count every record. They do not if the load began with the id offsets, even once the map
+    /// is no longer provisional.
     pub(crate) fn counts_all_records(&self) -> bool {
         self.map().is_some_and(|map| !map.stack().began_with_id_offsets())
     }
 
     /// Atomically writes a checkpoint of the loaded records and returns its size: 9.5 bytes per id, plus copies of the
-    /// records in non-final states. Load with [`Replay::durable_only`](crate::replay::Replay::durable_only), or a truncation
-    /// may outdate it. The directory is not synced, so a power loss can leave the previous checkpoint.
+    /// records in non-final states. Load with [`Replay::durable_only`](crate::replay::Replay::durable_only), or a
+    /// truncation may outdate it. The directory is not synced, so a power loss can leave the previous checkpoint.
     ///
     /// Cost: two reads of the log, and about 50 bytes of memory per id. `pace` gets the bytes read since its last call,
     /// and may sleep or cancel.
@@ -234,8 +235,8 @@ pub enum Identity {
     /// By their text.
     #[default]
     Exact,
-    /// By 78 bits of a hash with fresh keys for each load, and the table position. This saves the memory for copies of the
-    /// ids during the load, and is about as fast. Two ids of a partition collide with a probability of about 2⁻⁸².
+    /// By 78 bits of a hash with fresh keys for each load, and the table position. This saves the memory for copies of
+    /// the ids during the load, and is about as fast. Two ids of a partition collide with a probability of about 2⁻⁸².
     Hash,
 }
 

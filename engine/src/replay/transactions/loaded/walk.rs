@@ -1,7 +1,8 @@
-//! One sequential pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of its id.
+//! One sequential pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of
+//! its id.
 //!
-//! The profiler uses this to explain what a log consists of. The walk reuses the first two loops of the replay's fast path for
-//! *runs* of single-record batches, and reads any other batch record by record.
+//! The profiler uses this to explain what a log consists of. The walk reuses the first two loops of the replay's fast
+//! path for *runs* of single-record batches, and reads any other batch record by record.
 
 use std::hint::select_unpredictable;
 
@@ -24,8 +25,8 @@ use crate::types::Offset;
 
 /// The bytes that are read at once, and between two checks for cancellation.
 const WINDOW_BYTES: usize = 112 << 10;
-/// The most records in one visit. They and their batches stay in the L1 cache while the visitor makes several short loops over
-/// them, which the CPU overlaps better than one long loop.
+/// The most records in one visit. They and their batches stay in the L1 cache while the visitor makes several short
+/// loops over them, which the CPU overlaps better than one long loop.
 const RECORDS_PER_VISIT: usize = 48;
 
 type WalkVisitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
@@ -45,7 +46,8 @@ pub struct WalkedRecord<'a> {
     pub id: Option<&'a [u8]>,
     /// `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Set if it is the newest record of its id and has a value: its state, and its size with its share of the batch header.
+    /// Set if it is the newest record of its id and has a value: its state, and its size with its share of the batch
+    /// header.
     pub live: Option<(TransactionState, u32)>,
 }
 
@@ -70,8 +72,9 @@ pub struct LogWalk<'a> {
 }
 
 impl<'a> LogWalk<'a> {
-    /// Prepares a walk. `io` is the mode of the load. A load that mapped the files required them not to change, so the walk then
-    /// maps them too, and does not check the CRCs of single-record batches again. In any other mode it checks every CRC.
+    /// Prepares a walk. `io` is the mode of the load. A load that mapped the files required them not to change, so the
+    /// walk then maps them too, and does not check the CRCs of single-record batches again. In any other mode it checks
+    /// every CRC.
     pub fn new(map: &'a PartitionMap, io: IoUsed, cancel: &'a Cancel) -> Self {
         Self { map, io, cancel }
     }
@@ -91,17 +94,18 @@ impl<'a> LogWalk<'a> {
         loaded.log_start_offset() == later.log_start_offset() && (0..loaded.segments.len()).all(is_unchanged)
     }
 
-    /// Visits the loaded records in log order, several at a time. It needs at most half as much memory as the map, plus 16 bytes
-    /// for each entry in a compressed or multi-record batch.
+    /// Visits the loaded records in log order, several at a time. It needs at most half as much memory as the map, plus
+    /// 16 bytes for each entry in a compressed or multi-record batch.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Cancelled`]. [`Error::Changed`] or [`Error::Corrupt`] if the log has changed, or has corruption
-    /// that a lenient load skipped.
+    /// [`Error::Io`], [`Error::Cancelled`]. [`Error::Changed`] or [`Error::Corrupt`] if the log has changed, or has
+    /// corruption that a lenient load skipped.
     pub fn for_each(&self, visit: &mut dyn FnMut(&[WalkedRecord<'_>])) -> Result<(), Error> {
         self.for_each_hashed(&mut |records, _| visit(records))
     }
 
-    /// Like [`for_each`](Self::for_each), with a hash of each record's id as Kafka decodes it. Its key is random for each load.
+    /// Like [`for_each`](Self::for_each), with a hash of each record's id as Kafka decodes it. Its key is random for
+    /// each load.
     ///
     /// # Errors
     /// As for `for_each`.
@@ -250,8 +254,8 @@ impl Walker<'_> {
             live: None,
         };
 
-        // Live records come at random, so select without a branch. A live record without a valid state is not counted, which
-        // fails the check at the end of the walk.
+        // Live records come at random, so select without a branch. A live record without a valid state is not counted,
+        // which fails the check at the end of the walk.
         let is_live = self.live.has_single(self.segment_start + position);
         record.live = select_unpredictable(is_live, live_of(&record, HEADER_LEN), None);
         self.entries += usize::from(record.live.is_some());

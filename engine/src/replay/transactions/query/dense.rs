@@ -1,6 +1,7 @@
 //! Reads entries from a part of the log in which most batches are wanted, as after compaction.
 //!
-//! There it is faster to check every batch with the replay's framing and CRC loops than to parse the wanted ones one by one.
+//! There it is faster to check every batch with the replay's framing and CRC loops than to parse the wanted ones one by
+//! one.
 
 use std::ops::ControlFlow;
 
@@ -17,13 +18,13 @@ use crate::transaction_log::TransactionState;
 use crate::transaction_log::value::status_code;
 use crate::types::Offset;
 
-/// The replay's loops check a batch at about a third of the cost of parsing it alone, but they check the unwanted ones too. So
-/// they are used while this many wanted records are within [`DENSE_BYTES`].
+/// The replay's loops check a batch at about a third of the cost of parsing it alone, but they check the unwanted ones
+/// too. So they are used while this many wanted records are within [`DENSE_BYTES`].
 const DENSE_RECORDS: Threshold<usize> = Threshold::new(16, &[1]);
 const DENSE_BYTES: u64 = 6 << 10;
 
-/// Visits the first records of `wanted`, as long as they are dense and in the window, and removes them from it. `window.at` must
-/// be an address in the log. The caller reads the remaining records, and reports any error.
+/// Visits the first records of `wanted`, as long as they are dense and in the window, and removes them from it.
+/// `window.at` must be an address in the log. The caller reads the remaining records, and reports any error.
 #[inline(always)]
 pub(super) fn visit_dense(
     cpu: impl Cpu,

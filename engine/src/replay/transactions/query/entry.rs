@@ -1,4 +1,5 @@
-//! The result of a query: a transactional id with its newest record, owned or borrowed. The value is decoded only on request.
+//! The result of a query: a transactional id with its newest record, owned or borrowed. The value is decoded only on
+//! request.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -84,7 +85,8 @@ impl TransactionEntry {
         Ok(self.view()?.to_metadata())
     }
 
-    /// Like [`metadata`](Self::metadata), with a corruption error. An entry does not know its segment, so the error names `directory`.
+    /// Like [`metadata`](Self::metadata), with a corruption error. An entry does not know its segment, so the error
+    /// names `directory`.
     pub(crate) fn decode(&self, directory: &Path) -> Result<TransactionMetadata, Error> {
         let Self { offset, .. } = *self;
         self.metadata().map_err(|fault| {

@@ -1,7 +1,9 @@
-//! A *layer* is the finished index of one replayed range of a log, usually all of it, with the means to read its records.
+//! A *layer* is the finished index of one replayed range of a log, usually all of it, with the means to read its
+//! records.
 //!
-//! A lookup probes the index for the *address* of an id's newest record, which is its byte position in the log, and reads the
-//! record from there. A load that continues from earlier state adds an *upper* layer, which overrides the ones below it.
+//! A lookup probes the index for the *address* of an id's newest record, which is its byte position in the log, and
+//! reads the record from there. A load that continues from earlier state adds an *upper* layer, which overrides the
+//! ones below it.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
@@ -133,7 +135,8 @@ impl IdLayer {
         self.index.find(self.hasher.cpu(), self.hasher.hash(id), is_key).is_some()
     }
 
-    /// Reads the record of a slot whose tag matches `id`. Returns `None` for a tombstone, or if the record is of another id.
+    /// Reads the record of a slot whose tag matches `id`. Returns `None` for a tombstone, or if the record is of
+    /// another id.
     fn read_if_id(
         &self,
         newest: NewestRecord,
@@ -174,7 +177,8 @@ impl IdLayer {
         Ok(if is_deleted { InLayer::Deleted } else { InLayer::Absent })
     }
 
-    /// Visits the canonical ids that an upper layer deletes. It may visit an id twice, or one that the layer has since written again.
+    /// Visits the canonical ids that an upper layer deletes. It may visit an id twice, or one that the layer has since
+    /// written again.
     pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
         let cursor = &mut ReadCursor::default();
         let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
@@ -198,7 +202,8 @@ impl IdLayer {
         if !states.iter().copied().any(is_final) {
             return self.records.read(self.cpu(), cursor, &self.locate(&keep), visit);
         }
-        // The query may select all ids, whose locations would not stay in the CPU cache. So locate them a chunk at a time.
+        // The query may select all ids, whose locations would not stay in the CPU cache. So locate them a chunk at a
+        // time.
         let mut flow = ControlFlow::Continue(());
         for entries in self.sorted_entries(&keep).chunks(LOCATED_AT_ONCE.get()) {
             self.records.read(self.cpu(), cursor, &self.locations_of(entries, &keep), &mut |entry| {
@@ -297,8 +302,8 @@ impl IdLayer {
                     let (batch, record) = self.side.get(address).ok_or_else(missing)?;
                     live.push(self.records.position(batch, record.ordinal));
                 }
-                // The load does not store the index of such a record in its batch, because only compaction needs it. Read the
-                // batch to find the indexes of all its live tombstones.
+                // The load does not store the index of such a record in its batch, because only compaction needs it.
+                // Read the batch to find the indexes of all its live tombstones.
                 Mark::BatchedTombstone => {
                     let batch = self.side.batch(newest).ok_or_else(missing)?;
                     let before = live.len();
@@ -331,7 +336,8 @@ impl IdLayer {
         if let Some(bytes) = self.live_bytes {
             return Ok(bytes);
         }
-        // If every live record has a mapped batch to itself, and compaction has moved nothing, the batches' length fields are enough.
+        // If every live record has a mapped batch to itself, and compaction has moved nothing, the batches' length
+        // fields are enough.
         if let Some(mapped) = mapped
             && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
             && singles.len() == self.counts.total()

@@ -1,7 +1,7 @@
 //! Tells a sequential reader of a log which records are *live*: the newest of their ids.
 //!
-//! A lookup for each record would hash its id and miss the cache. Instead, one scan of the index fills a bitmap with a bit for each
-//! *granule* of 64 bytes of the log, which is set if a live batch starts there.
+//! A lookup for each record would hash its id and miss the cache. Instead, one scan of the index fills a bitmap with a
+//! bit for each *granule* of 64 bytes of the log, which is set if a live batch starts there.
 
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::index::{IdIndex, Mark};
@@ -12,8 +12,8 @@ use crate::transaction_log::TransactionState;
 const GRANULE: u64 = 64;
 /// A record without a key, a value or headers.
 const RECORD_BYTES_MIN: usize = 7;
-/// The size of the bitmap, in words for each line of the index. The bitmap thus takes at most half the index's memory, and covers
-/// 16 KiB of log per line. When the reader passes its end, it is filled again.
+/// The size of the bitmap, in words for each line of the index. The bitmap thus takes at most half the index's memory,
+/// and covers 16 KiB of log per line. When the reader passes its end, it is filled again.
 const WORDS_PER_LINE: usize = 4;
 
 // A batch with a record is at least a granule long, so no two of them start in the same granule.

@@ -1,7 +1,8 @@
 //! Lookups in the index of one replayed range, which read the values back from the log.
 //!
-//! Start with `layer`, which finds an id's record in the index. `records` reads it from the log, with `dense` as its fast path,
-//! and `entry` is the result. `sorted` orders many entries by id, and `live` tells a sequential reader which records are current.
+//! Start with `layer`, which finds an id's record in the index. `records` reads it from the log, with `dense` as its
+//! fast path, and `entry` is the result. `sorted` orders many entries by id, and `live` tells a sequential reader which
+//! records are current.
 
 mod dense;
 mod entry;

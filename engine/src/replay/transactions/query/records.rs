@@ -1,7 +1,8 @@
 //! Reads records back from the log after the load, because the index holds only their addresses.
 //!
-//! An *address* is a byte position in the concatenated segments. A read takes a list of locations in log order, and fetches
-//! neighbouring batches together. The log may have changed since the load, so each record's CRC and state are checked again.
+//! An *address* is a byte position in the concatenated segments. A read takes a list of locations in log order, and
+//! fetches neighbouring batches together. The log may have changed since the load, so each record's CRC and state are
+//! checked again.
 
 use std::fmt::Display;
 use std::ops::ControlFlow;
@@ -42,7 +43,8 @@ const CACHE_SAMPLES: usize = 4;
 /// How many records ahead a mapped batch is prefetched.
 const PREFETCHED_RECORDS: usize = 8;
 
-/// A read of this many records may use the replay's loops for runs of batches. Fewer do not pay for allocating their memory.
+/// A read of this many records may use the replay's loops for runs of batches. Fewer do not pay for allocating their
+/// memory.
 const RUNS_FROM_RECORDS: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// The segments that a layer's addresses refer to.
@@ -114,8 +116,8 @@ impl RecordReader {
         self.pinned.get().map_or(&[], |pinned| pinned)
     }
 
-    /// Pins the loaded segments, which must be the first of `segments`, so that they stay readable when their files are replaced.
-    /// `is_same` checks each segment, given its number.
+    /// Pins the loaded segments, which must be the first of `segments`, so that they stay readable when their files are
+    /// replaced. `is_same` checks each segment, given its number.
     ///
     /// # Errors
     /// [`Error::Changed`] if they are not the loaded segments.
@@ -143,7 +145,8 @@ impl RecordReader {
         }
         let path = &self.listing.segments[number].path;
         let opened = self.storage.open(path);
-        // Check again after opening. If the segments are still not pinned, no compaction pass can have replaced the file.
+        // Check again after opening. If the segments are still not pinned, no compaction pass can have replaced the
+        // file.
         pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
@@ -172,8 +175,8 @@ impl RecordReader {
         }
     }
 
-    /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The result may continue with the bytes
-    /// that were read ahead. The batch's length is checked again, because a broker may have changed the log.
+    /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The result may continue with
+    /// the bytes that were read ahead. The batch's length is checked again, because a broker may have changed the log.
     fn batch<'c>(
         &self,
         cursor: &'c mut ReadCursor,
@@ -350,7 +353,8 @@ impl Work for ReadEntries<'_> {
         let Self { records, cursor, mut scratch, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
         while let Some(&IdLocation { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
-            // Take the single-record batches that are in the buffer: in whole runs where they are dense, and then one by one.
+            // Take the single-record batches that are in the buffer: in whole runs where they are dense, and then one
+            // by one.
             let buffered = records.batch(cursor, address, wanted)?;
             let left_before = wanted.len();
             if let Some(scratch) = &mut scratch

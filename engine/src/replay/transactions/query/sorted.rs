@@ -1,8 +1,8 @@
 //! Copies of entries, sorted by id, for listings of millions of ids.
 //!
-//! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So the sort works in rounds on
-//! *runs* of ids that are still tied. A round skips the common prefix of a run, copies the next seven bytes of each id into the
-//! array, and sorts on those.
+//! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So the sort works in
+//! rounds on *runs* of ids that are still tied. A round skips the common prefix of a run, copies the next seven bytes
+//! of each id into the array, and sorts on those.
 
 use std::ops::Range;
 use std::{fmt, io};
@@ -21,8 +21,8 @@ use crate::types::Offset;
 /// │ sort key length 4 │ id length 4 │ value length 4 │ stored bytes 4 │ offset 8 │ state 1 │ sort key │ id │ value │
 /// ```
 ///
-/// The sort key is the canonical id, in which malformed UTF-8 is replaced. If the stored id is the same, it is omitted, and its
-/// length is 0.
+/// The sort key is the canonical id, in which malformed UTF-8 is replaced. If the stored id is the same, it is omitted,
+/// and its length is 0.
 const HEADER: usize = STATE_AT + 1;
 /// The indexes of the four 32-bit fields in that header.
 const KEY_LEN_FIELD: usize = 0;
@@ -148,8 +148,8 @@ pub(crate) fn callers_threads() -> usize {
     rayon::current_thread_index().map_or(1, |_| rayon::current_num_threads())
 }
 
-/// Maps `items` on the caller's rayon pool. With more than one thread, the caller runs that pool's other tasks while it waits,
-/// so it must hold no lock of the engine.
+/// Maps `items` on the caller's rayon pool. With more than one thread, the caller runs that pool's other tasks while it
+/// waits, so it must hold no lock of the engine.
 pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
     items: Vec<T>,
     threads: usize,

@@ -1,7 +1,9 @@
-//! Decides which part of a partition a load can skip, called its *base*. In order of preference, that is what is covered by:
+//! Decides which part of a partition a load can skip, called its *base*. In order of preference, that is what is
+//! covered by:
 //!
 //! 1. an earlier load of the same open log;
-//! 2. the id offsets, a file that locates each id's newest record, if they leave enough less to scan than the next choice;
+//! 2. the id offsets, a file that locates each id's newest record, if they leave enough less to scan than the next
+//!    choice;
 //! 3. the index checkpoint.
 
 use std::ops::ControlFlow;

@@ -1,7 +1,7 @@
 //! Opens an index checkpoint as the base of a load, and writes one from a full replay.
 //!
-//! A checkpoint is a saved map of a partition. It also records the identity of the segments that it covers, so that a load can
-//! tell whether it is outdated.
+//! A checkpoint is a saved map of a partition. It also records the identity of the segments that it covers, so that a
+//! load can tell whether it is outdated.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,9 @@
-//! Finds the old entries of the ids that have changed since a checkpoint or an earlier load, to correct its counts by state.
+//! Finds the old entries of the ids that have changed since a checkpoint or an earlier load, to correct its counts by
+//! state.
 //!
-//! A checkpoint stores only a part of each id's hash, so an exact answer needs the key in the log. One lookup after another
-//! would wait for memory or the disk twice per id. Here the checkpoint is first searched for all ids, and then all their records
-//! are read in log order, so both steps know what to fetch ahead.
+//! A checkpoint stores only a part of each id's hash, so an exact answer needs the key in the log. One lookup after
+//! another would wait for memory or the disk twice per id. Here the checkpoint is first searched for all ids, and then
+//! all their records are read in log order, so both steps know what to fetch ahead.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -113,12 +114,13 @@ fn sort_by_location(candidates: &mut Vec<(IdLocation, usize)>) {
             std::mem::swap(candidates, &mut sorted);
         }
     }
-    // Finish by comparison, which also orders the records of one batch. This takes one pass if they are in order already.
+    // Finish by comparison, which also orders the records of one batch. This takes one pass if they are in order
+    // already.
     candidates.sort_unstable_by_key(|(location, _)| (location.batch, location.ordinal));
 }
 
-/// Checks a record whose id, `found`, is not the one that was looked up. That is a harmless tag collision if `found` hashes to the
-/// same slot. Otherwise the log has changed.
+/// Checks a record whose id, `found`, is not the one that was looked up. That is a harmless tag collision if `found`
+/// hashes to the same slot. Otherwise the log has changed.
 pub(super) fn check_collision(
     image: &Image,
     top: &IdLayer,

@@ -1,8 +1,8 @@
 //! Loads that continue from a checkpoint or from an earlier load, and so scan only the rest of the log.
 //!
-//! `base` decides what a load can skip. `stack` answers queries from that base and the newly scanned layer above it, and `changed_ids`
-//! corrects the base's counts. `base_checkpoint` opens and writes the index checkpoint, whose format is in `checkpoint`. `id_offsets` is
-//! a smaller checkpoint, which compaction does not invalidate.
+//! `base` decides what a load can skip. `stack` answers queries from that base and the newly scanned layer above it,
+//! and `changed_ids` corrects the base's counts. `base_checkpoint` opens and writes the index checkpoint, whose format
+//! is in `checkpoint`. `id_offsets` is a smaller checkpoint, which compaction does not invalidate.
 
 mod base;
 pub(in crate::replay) mod base_checkpoint;

@@ -1,10 +1,10 @@
 //! A map in layers, for a load that did not scan the whole log.
 //!
-//! The *bottom* covers the start of the log. It is a checkpoint, the [id offsets](IdOffsets) or an earlier replay. Each *upper* layer
-//! is the index of a range that was appended later, and overrides the layers below it.
+//! The *bottom* covers the start of the log. It is a checkpoint, the [id offsets](IdOffsets) or an earlier replay. Each
+//! *upper* layer is the index of a range that was appended later, and overrides the layers below it.
 //!
-//! The layers answer lookups, the counts, and queries for ids in non-final states. In three cases the stack instead replays the
-//! whole log into one layer, which then answers everything:
+//! The layers answer lookups, the counts, and queries for ids in non-final states. In three cases the stack instead
+//! replays the whole log into one layer, which then answers everything:
 //!
 //! - A query reads every id, which costs as much as a replay anyway.
 //! - A query finds that the checkpoint does not match the log.
@@ -88,8 +88,8 @@ impl Stack {
 
     /// The base for a later load of `log`, which must have had only appends since this map was loaded.
     ///
-    /// A layer is dropped, and so replayed again, unless it is more than twice as large as the log after it. The number of layers
-    /// thus stays logarithmic.
+    /// A layer is dropped, and so replayed again, unless it is more than twice as large as the log after it. The number
+    /// of layers thus stays logarithmic.
     pub(crate) fn base_for(&self, log: &LogListing) -> Option<Base> {
         let mut layers: Vec<_> = match self.whole.get() {
             Some(whole) => vec![Arc::clone(whole)],
@@ -181,7 +181,8 @@ impl Stack {
 
     /// The stack that replaces this one after a compaction pass has left `records`.
     pub(crate) fn reloaded(&self, records: RecordReader) -> Result<Self, Error> {
-        // Use no memory budget. It has admitted these ids already, and must not refuse them now that the files have changed.
+        // Use no memory budget. It has admitted these ids already, and must not refuse them now that the files have
+        // changed.
         let layer = self.replay(records, None)?;
         layer.remember_unfinished();
         // The checkpoint is kept only for its status: the new layer starts with the log.
@@ -241,7 +242,8 @@ impl Stack {
         }
     }
 
-    /// Looks up an id from the top layer down. The two cursors keep the files of the upper layers and of the bottom open.
+    /// Looks up an id from the top layer down. The two cursors keep the files of the upper layers and of the bottom
+    /// open.
     fn get_layered(
         &self,
         id: &[u8],
@@ -398,8 +400,8 @@ impl Stack {
     }
 }
 
-/// Unfinished transactions in log order. They come either straight from a checkpoint's records, which are copied one at a time,
-/// or from a list that combines all layers.
+/// Unfinished transactions in log order. They come either straight from a checkpoint's records, which are copied one at
+/// a time, or from a list that combines all layers.
 #[derive(Debug, Default)]
 pub(crate) struct UnfinishedEntries {
     stored: StoredRecords,

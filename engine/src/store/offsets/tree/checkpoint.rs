@@ -1,7 +1,8 @@
-//! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset, so that a restart need not replay it.
+//! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset, so that a restart need not
+//! replay it.
 //!
-//! The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks of the tree and a new *linked header*.
-//! The file is replaced once most of its blocks are outdated.
+//! The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks of the tree and a new
+//! *linked header*. The file is replaced once most of its blocks are outdated.
 //!
 //! ```text
 //! first header   "RDRVOFFS" │ version u32 │ 0 u32 │ 0 u32
@@ -10,12 +11,12 @@
 //! pending        producer id i64 │ group │ topic │ partition i32 │ log offset i64 │ value
 //! ```
 //!
-//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads only the headers.
-//! Each block of the [tree](super::tree) is checked when it is first read.
+//! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads only the
+//! headers. Each block of the [tree](super::tree) is checked when it is first read.
 //!
-//! The file has the values themselves, and no positions in the log. So compaction does not outdate it, and only the segment of its
-//! last batch, its [`Anchor`], must be unchanged. But compaction may have removed tombstones and markers after the checkpoint's end,
-//! so the caller must check that no offset is missing there.
+//! The file has the values themselves, and no positions in the log. So compaction does not outdate it, and only the
+//! segment of its last batch, its [`Anchor`], must be unchanged. But compaction may have removed tombstones and markers
+//! after the checkpoint's end, so the caller must check that no offset is missing there.
 
 use std::sync::Arc;
 
@@ -93,13 +94,16 @@ impl OffsetsCheckpoint {
         Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending })
     }
 
-    /// Updates or replaces a log's checkpoint. Returns the tree with its blocks' new positions, the file, and whether all blocks or
-    /// only the unwritten ones were written. The caller must keep the log's directory from being moved or deleted.
+    /// Updates or replaces a log's checkpoint. Returns the tree with its blocks' new positions, the file, and whether
+    /// all blocks or only the unwritten ones were written. The caller must keep the log's directory from being moved or
+    /// deleted.
     ///
-    /// The log need not be durable. If a power loss takes its last records, the anchor no longer matches, and the file is rejected.
+    /// The log need not be durable. If a power loss takes its last records, the anchor no longer matches, and the file
+    /// is rejected.
     ///
     /// # Errors
-    /// [`Error::Io`]. [`Error::Cancelled`] if `pace` breaks or the groups turn out to be damaged, which leaves the file as it was.
+    /// [`Error::Io`]. [`Error::Cancelled`] if `pace` breaks or the groups turn out to be damaged, which leaves the file
+    /// as it was.
     pub(crate) fn write(
         &self,
         log: &Log,
@@ -136,8 +140,8 @@ impl OffsetsCheckpoint {
 
     /// Whether to append to the file instead of replacing it.
     fn is_worth_updating(&self, file: &Updatable) -> bool {
-        // Allow the first write after a load to leave a larger file. A replacement may take longer than the process lives, and
-        // repeated crashes would then never shorten the tail.
+        // Allow the first write after a load to leave a larger file. A replacement may take longer than the process
+        // lives, and repeated crashes would then never shorten the tail.
         let is_first = self.groups.source.as_ref().is_some_and(|source| source.blocks.len() == file.len);
         let factor = FILE_FACTOR.get() + u64::from(is_first);
         // An update takes two syncs and a replacement only one, so a small tree is replaced.

@@ -1,5 +1,5 @@
-//! The keys by which a [tree](super::tree) of groups is sorted: by group id, then the group's metadata, then its offsets by topic and
-//! partition. A parent block finds a child by the child's first key, which it stores like this:
+//! The keys by which a [tree](super::tree) of groups is sorted: by group id, then the group's metadata, then its
+//! offsets by topic and partition. A parent block finds a child by the child's first key, which it stores like this:
 //!
 //! ```text
 //! key   group │ whether an offset's name follows u8 │ topic │ partition i32

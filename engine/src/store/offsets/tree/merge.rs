@@ -1,7 +1,7 @@
 //! Builds a [tree](super::tree) of groups, and merges changes into it.
 //!
-//! The tree is copy-on-write. A merge reads and replaces only the blocks with a changed key, and shares the others with the old tree.
-//! The new blocks are *unwritten* until a checkpoint stores them.
+//! The tree is copy-on-write. A merge reads and replaces only the blocks with a changed key, and shares the others with
+//! the old tree. The new blocks are *unwritten* until a checkpoint stores them.
 
 use std::sync::Arc;
 
@@ -70,7 +70,8 @@ impl Mergeable for GroupTree {
 }
 
 impl GroupTree {
-    /// The tree after some changes. They must be sorted by group, and within a group have the metadata first and then the offsets by name.
+    /// The tree after some changes. They must be sorted by group, and within a group have the metadata first and then
+    /// the offsets by name.
     pub(crate) fn with_changes(
         &self,
         changes: &[GroupChange<'_>],
@@ -92,8 +93,8 @@ impl GroupTree {
         }
     }
 
-    /// Applies changes to some sibling blocks, and returns the blocks that take their place. Adds the size of the dropped blocks that
-    /// were in a checkpoint to `replaced_bytes`.
+    /// Applies changes to some sibling blocks, and returns the blocks that take their place. Adds the size of the
+    /// dropped blocks that were in a checkpoint to `replaced_bytes`.
     fn change_blocks(
         &self,
         blocks: &Blocks<PackedGroups>,
@@ -144,7 +145,8 @@ impl GroupTree {
     }
 }
 
-/// Whether all changes are of groups after those of a leaf, and are enough for a leaf of their own. The old leaf can then stay.
+/// Whether all changes are of groups after those of a leaf, and are enough for a leaf of their own. The old leaf can
+/// then stay.
 fn can_start_next_leaf(changes: &[GroupChange<'_>], leaf: &PackedGroups) -> bool {
     let (first_group, _) = changes[0].key();
     changes.len() * ENTRY_BYTES >= BLOCK_BYTES.get() / 2 && leaf.groups().all(|(id, ..)| id < first_group)
@@ -153,8 +155,8 @@ fn can_start_next_leaf(changes: &[GroupChange<'_>], leaf: &PackedGroups) -> bool
 /// Packs values that are given in order into unwritten leaves.
 struct LeafWriter<'a> {
     pace: Pacer<'a>,
-    /// A leaf ends between two groups once it has this size. It ends inside a group only at one and a half times the size. So a commit
-    /// of a whole group seldom changes the leaves of its neighbours.
+    /// A leaf ends between two groups once it has this size. It ends inside a group only at one and a half times the
+    /// size. So a commit of a whole group seldom changes the leaves of its neighbours.
     leaf_bytes: usize,
     leaves: Blocks<PackedGroups>,
     leaf: PackedWriter,
@@ -194,7 +196,8 @@ impl<'a> LeafWriter<'a> {
         changes.iter().try_for_each(|change| self.push_change(*change))
     }
 
-    /// Writes and removes the leading changes up to a key. Returns whether the last of them has that key, and so replaces its old value.
+    /// Writes and removes the leading changes up to a key. Returns whether the last of them has that key, and so
+    /// replaces its old value.
     fn push_changes_up_to(
         &mut self,
         key: TreeKey<'_>,
@@ -237,7 +240,8 @@ impl<'a> LeafWriter<'a> {
     }
 
     fn begin_group(&mut self, key @ (group, _): TreeKey<'_>, metadata: &[u8]) -> Result<(), Mismatch> {
-        // Count the metadata, so that large metadata starts a new leaf. Otherwise lookups of the earlier groups would read it too.
+        // Count the metadata, so that large metadata starts a new leaf. Otherwise lookups of the earlier groups would
+        // read it too.
         if self.leaf.len() + metadata.len() >= self.leaf_bytes {
             self.end_leaf()?;
         }
@@ -259,7 +263,8 @@ impl<'a> LeafWriter<'a> {
     fn finish(&mut self) -> Result<Blocks<PackedGroups>, Mismatch> {
         self.end_leaf()?;
         let mut leaves = std::mem::take(&mut self.leaves);
-        // A short last leaf joins the leaf before it. Otherwise each insertion into a full leaf would split off a tiny one.
+        // A short last leaf joins the leaf before it. Otherwise each insertion into a full leaf would split off a tiny
+        // one.
         if let [.., previous, last] = &leaves[..]
             && last.bytes() < self.leaf_bytes / 2
             && previous.bytes() < 2 * self.leaf_bytes

@@ -1,7 +1,9 @@
-//! The committed offsets and groups of one partition as an immutable, sorted tree, which is also the body of its checkpoint.
+//! The committed offsets and groups of one partition as an immutable, sorted tree, which is also the body of its
+//! checkpoint.
 //!
-//! Read `packed` first: it lays out the groups of one leaf. `key` defines their order, and `tree` finds a group among the leaves.
-//! `merge` applies changes by replacing only the blocks that they touch, and `checkpoint` writes those blocks to a file.
+//! Read `packed` first: it lays out the groups of one leaf. `key` defines their order, and `tree` finds a group among
+//! the leaves. `merge` applies changes by replacing only the blocks that they touch, and `checkpoint` writes those
+//! blocks to a file.
 
 mod checkpoint;
 mod key;

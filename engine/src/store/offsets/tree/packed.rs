@@ -1,4 +1,5 @@
-//! The format of one leaf of a [tree](super::tree) of groups: committed offsets and groups as sorted bytes, which are searched in place.
+//! The format of one leaf of a [tree](super::tree) of groups: committed offsets and groups as sorted bytes, which are
+//! searched in place.
 //!
 //! ```text
 //! │ n × group, by id │ n × position of a group u64 │ n u64 │
@@ -8,9 +9,9 @@
 //! shared   topic │ length of the head u8 │ rest of the value
 //! ```
 //!
-//! A field without a type is a u32 length and that many bytes. The *head* of a value is its first 24 bytes. The topic and the rest of
-//! the value are usually equal for neighbouring entries, which then point to one *shared* part. So an offset in a topic of ten
-//! partitions takes about 45 bytes.
+//! A field without a type is a u32 length and that many bytes. The *head* of a value is its first 24 bytes. The topic
+//! and the rest of the value are usually equal for neighbouring entries, which then point to one *shared* part. So an
+//! offset in a topic of ten partitions takes about 45 bytes.
 //!
 //! Every read checks its bounds. Detecting damage is left to the checkpoint's checksum.
 

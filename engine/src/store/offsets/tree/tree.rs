@@ -1,7 +1,9 @@
-//! The committed offsets and groups of a partition in a sorted [tree of blocks](crate::checkpoint), on the heap or in a checkpoint.
+//! The committed offsets and groups of a partition in a sorted [tree of blocks](crate::checkpoint), on the heap or in a
+//! checkpoint.
 //!
-//! A checkpoint's blocks are read only when a query needs them, so a store can serve a group without loading all others. Each leaf
-//! has consecutive [packed groups](super::packed). A large group continues in the next leaves, and only the first has its metadata.
+//! A checkpoint's blocks are read only when a query needs them, so a store can serve a group without loading all
+//! others. Each leaf has consecutive [packed groups](super::packed). A large group continues in the next leaves, and
+//! only the first has its metadata.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The header of an index checkpoint. It has the parameters of the hash table, the totals of the map, and the identity of each
-//! covered segment, so a load can accept or reject the file after reading only this.
+//! The header of an index checkpoint. It has the parameters of the hash table, the totals of the map, and the identity
+//! of each covered segment, so a load can accept or reject the file after reading only this.
 //!
 //! ```text
 //! prefix   "RDRVCKPT" │ version u32 │ body length u32 │ CRC-32C of the body u32

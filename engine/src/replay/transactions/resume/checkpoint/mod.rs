@@ -5,7 +5,8 @@
 //! ```
 //!
 //! Integers are big-endian, and every part has its own checksum, so a load reads only the parts that it needs. The file
-//! is a cache: every problem with it is a [`Mismatch`](crate::checkpoint::Mismatch), after which [`replay`](mod@crate::replay) reads the log.
+//! is a cache: every problem with it is a [`Mismatch`](crate::checkpoint::Mismatch), after which
+//! [`replay`](mod@crate::replay) reads the log.
 //!
 //! `header` and `table` define those two parts, `image` queries a file, and `writer` builds one.
 

@@ -5,8 +5,9 @@
 //! slot    │ tag │ ordinal │ address │ state, 3 bits │
 //! ```
 //!
-//! The *address* is the byte position of the record's batch, and the *ordinal* is its index in that batch. Both take only as many
-//! bits as the log needs, and the *tag* gets the rest. The table stores no ids, so a match must be confirmed in the log.
+//! The *address* is the byte position of the record's batch, and the *ordinal* is its index in that batch. Both take
+//! only as many bits as the log needs, and the *tag* gets the rest. The table stores no ids, so a match must be
+//! confirmed in the log.
 //!
 //! An id's SipHash-2-4 selects a block with its low 32 bits, and supplies the tag from its high bits. A full block
 //! overflows into the next. The hash is independent of replay's, so the format does not change when replay's is tuned.
@@ -170,8 +171,8 @@ impl Layout {
         Ok(())
     }
 
-    /// A first filter: a bit for each word of a block whose first four bytes match a tag. Comparing all words at once is faster
-    /// than a loop that ends at an unpredictable slot.
+    /// A first filter: a bit for each word of a block whose first four bytes match a tag. Comparing all words at once
+    /// is faster than a loop that ends at an unpredictable slot.
     #[inline(always)]
     #[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
     fn alike(&self, cpu: impl Cpu, block: &SlotBlock, tag: u64) -> u64 {

@@ -1,4 +1,5 @@
-//! Builds an index checkpoint in memory: its header, the copies of unfinished transactions' records, and its hash table.
+//! Builds an index checkpoint in memory: its header, the copies of unfinished transactions' records, and its hash
+//! table.
 
 use super::header::{IndexHeader, is_final};
 use super::image::StoredRecord;

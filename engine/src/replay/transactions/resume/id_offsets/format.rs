@@ -1,7 +1,7 @@
 //! The format of `redrive-id-offsets`, the file that maps each id's hash to the offset of its newest record.
 //!
-//! The file grows by [updates](crate::checkpoint::Updatable). Each appends a *run*, which is a tree of the entries for one range of
-//! the log, and a new *linked header* that lists all runs.
+//! The file grows by [updates](crate::checkpoint::Updatable). Each appends a *run*, which is a tree of the entries for
+//! one range of the log, and a new *linked header* that lists all runs.
 //!
 //! ```text
 //! first header   "RDRVIDOF" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ hash key 2 × u64

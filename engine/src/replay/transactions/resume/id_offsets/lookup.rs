@@ -1,7 +1,8 @@
 //! Answers lookups from the *id offsets*: the file that maps each id's hash to the offset of its newest record.
 //!
-//! The file has several *runs*, each for one range of the log. A lookup searches them from the newest on, and then reads the record
-//! to confirm its id. If the log has no such record, the file is a mismatch, and the caller replays the log instead.
+//! The file has several *runs*, each for one range of the log. A lookup searches them from the newest on, and then
+//! reads the record to confirm its id. If the log has no such record, the file is a mismatch, and the caller replays
+//! the log instead.
 
 use std::fmt::{self, Debug};
 
@@ -60,7 +61,8 @@ impl IdOffsets {
         Ok((Self { key, header, runs, source, covered_bytes, damage: Damage::default() }, end))
     }
 
-    /// Removes the file after a mismatch. Its writer would not notice the mismatch, and every later load would meet it again.
+    /// Removes the file after a mismatch. Its writer would not notice the mismatch, and every later load would meet it
+    /// again.
     pub(in crate::replay) fn discard(records: &RecordReader) {
         let _ = Checkpoint::IdOffsets.discard(&*records.storage, &records.listing.directory);
     }

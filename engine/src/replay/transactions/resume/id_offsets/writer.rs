@@ -1,8 +1,8 @@
 //! Extends the *id offsets* of an open log: the file that maps each id's hash to the offset of its newest record.
 //!
-//! Each *step* reads the records after the file's end, and appends their entries as a new sorted *run*. The newest runs are merged
-//! once they are much larger than the run before them, so there are logarithmically many. The old copies of merged runs stay in the
-//! file as dead bytes. Once it is mostly dead, it is replaced by a file with a single run.
+//! Each *step* reads the records after the file's end, and appends their entries as a new sorted *run*. The newest runs
+//! are merged once they are much larger than the run before them, so there are logarithmically many. The old copies of
+//! merged runs stay in the file as dead bytes. Once it is mostly dead, it is replaced by a file with a single run.
 
 use std::ops::ControlFlow;
 
@@ -81,7 +81,8 @@ impl IdOffsetsWriter {
         self.stored.as_ref().map(|(_, anchor)| anchor)
     }
 
-    /// The entries in the oldest run, as a lower bound for the ids in the file. It includes deleted ids: only a new file drops those.
+    /// The entries in the oldest run, as a lower bound for the ids in the file. It includes deleted ids: only a new
+    /// file drops those.
     pub(crate) fn oldest_run_entries(&self) -> u64 {
         self.header.runs.first().map_or(0, |run| run.entries)
     }
@@ -96,10 +97,11 @@ impl IdOffsetsWriter {
         log.change_since(&self.version, self.header.end_offset).keeps_state()
     }
 
-    /// Extends the file by some of the batches below `until`. A load must have accepted them, and have skipped none of their records.
+    /// Extends the file by some of the batches below `until`. A load must have accepted them, and have skipped none of
+    /// their records.
     ///
-    /// Returns the writer for the next step. Returns `None` if the log changed concurrently, or if the log or the file is damaged.
-    /// The caller must then open a new writer.
+    /// Returns the writer for the next step. Returns `None` if the log changed concurrently, or if the log or the file
+    /// is damaged. The caller must then open a new writer.
     pub(crate) fn step(mut self, log: &Log, until: Offset, pace: Pacer<'_>) -> Result<Option<Self>, Error> {
         let from = self.header.end_offset;
         let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT), pace)?;
@@ -111,14 +113,15 @@ impl IdOffsetsWriter {
         }
 
         let anchor = Anchor::new(log, self.header.end_offset, self.anchor(), pace)?;
-        // Check the log only after reading the anchor. A truncation in between could have put other records at its offsets.
+        // Check the log only after reading the anchor. A truncation in between could have put other records at its
+        // offsets.
         let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
         self.header.anchor = anchor.covered;
         Ok(self.write(log, entries, pace)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
     }
 
-    /// Reads whole batches from the file's end offset on, and advances the header past them. Returns `None` if a batch is damaged or
-    /// of an old format.
+    /// Reads whole batches from the file's end offset on, and advances the header past them. Returns `None` if a batch
+    /// is damaged or of an old format.
     fn read_entries(
         &mut self,
         view: &LogView,
@@ -165,7 +168,8 @@ impl IdOffsetsWriter {
     ) -> Option<()> {
         let IdOffsetsHeader { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
         let Frame::Batch(batch) = frame else { return None };
-        // Only the batch that contains the log start offset may begin before the end. A replay applies that whole batch too.
+        // Only the batch that contains the log start offset may begin before the end. A replay applies that whole batch
+        // too.
         if batch.base_offset() < *end_offset && *end_offset > *log_start_offset {
             return None;
         }
@@ -186,8 +190,8 @@ impl IdOffsetsWriter {
         Some(())
     }
 
-    /// Writes a run of `entries` and the new header. Runs that are due for a merge become part of the new run. Returns `None` if the
-    /// file is gone or damaged.
+    /// Writes a run of `entries` and the new header. Runs that are due for a merge become part of the new run. Returns
+    /// `None` if the file is gone or damaged.
     fn write(
         &mut self,
         log: &Log,
