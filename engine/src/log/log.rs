@@ -10,26 +10,18 @@ use super::config::LogConfig;
 use super::core::{Core, LogOwner};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
-use super::recovery::WrittenFile;
-use super::recovery::{
-    CheckpointFile, Extent, check_transaction_indexes, producers_at, remove_stray_snapshots,
-};
-use super::state_files::{list_snapshots, remove_snapshot};
-use super::writer::{
-    DeferredSnapshot, SEGMENT_DESCRIPTORS, Writer, can_rebuild_snapshot, jitter, load_indexes, segment_config,
-};
+use super::recovery::{Extent, WrittenFile, check_transaction_indexes, producers_at, remove_stray_snapshots};
+use super::state_files::list_snapshots;
+use super::writer::{DeferredSnapshot, SEGMENT_DESCRIPTORS, Writer, load_indexes, segment_config};
 use crate::batch::Limits;
 use crate::cold::ColdCollect;
 use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::journal::SyncedLog;
 use crate::machine::fork::Process;
 use crate::machine::sync::{Mutex, PoisoningMutex};
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
-use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
-use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// One partition's log, shared by all threads that use it.
@@ -55,8 +47,6 @@ pub struct Log {
 }
 
 impl Log {
-    // ---- durability ----
-
     /// Sets the durability of future appends. Switching to a synced mode first syncs the log. With a syncer, rolled
     /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
     /// shortens crash recovery.
@@ -464,184 +454,6 @@ impl Log {
         drop((syncing, deferred, writer, files));
         self.core.notify();
         Ok(())
-    }
-
-    // ---- high watermark and log start ----
-
-    /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
-    /// the log end offset, or [`durable_offset`](Self::durable_offset) in the synced modes.
-    ///
-    /// # Errors
-    /// [`Error::NegativeOffset`]
-    pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
-        check_offset(offset)?;
-        let mut writer = self.lock();
-        let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
-        self.store_high_watermark(&mut writer, offset);
-        Ok(offset)
-    }
-
-    /// Raises the high watermark as a leader does, and returns the old value if it changed
-    /// (`maybeIncrementHighWatermark`). In the synced modes it is limited to
-    /// [`durable_offset`](Self::durable_offset).
-    ///
-    /// # Errors
-    /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
-    pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
-        check_offset(offset)?;
-        let mut writer = self.lock();
-        if offset > self.log_end_offset() {
-            return Err(self.out_of_range(offset));
-        }
-        let before = self.high_watermark();
-        let offset = self.core.visible(offset);
-        if offset <= before {
-            return Ok(None);
-        }
-        self.store_high_watermark(&mut writer, offset);
-        Ok(Some(before))
-    }
-
-    pub(super) fn store_high_watermark(&self, writer: &mut Writer, offset: Offset) {
-        writer.producers.on_high_watermark_updated(offset);
-        self.change_offsets(writer, |offsets| offsets.high_watermark = offset);
-    }
-
-    pub(crate) fn out_of_range(&self, offset: Offset) -> Error {
-        Error::OffsetOutOfRange {
-            partition: self.core.topic_partition.clone(),
-            offset,
-            log_start: self.log_start_offset(),
-            log_end: self.log_end_offset(),
-        }
-    }
-
-    /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
-    /// become unreadable, and [`delete_old_segments`](Self::delete_old_segments) deletes their segments. The new
-    /// offset is persisted by the log directory's checkpoint, not by this call.
-    ///
-    /// # Errors
-    /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`], where leader epochs cannot be written.
-    pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
-        // It is tried again if the new start depends on it.
-        let _ = self.write_deferred_snapshot();
-        self.change(|writer| {
-            if offset > self.high_watermark() {
-                return Err(self.out_of_range(offset));
-            }
-            self.raise_log_start(writer, offset)
-        })
-    }
-
-    pub(super) fn raise_log_start(&self, writer: &mut Writer, offset: Offset) -> Result<bool, Error> {
-        if offset <= self.log_start_offset() {
-            return Ok(false);
-        }
-        let sealed = self.core.view.load().segments.iter().rev().nth(1).map(|sealed| sealed.base_offset());
-        if sealed.is_some_and(|sealed| !can_rebuild_snapshot(sealed, offset)) {
-            self.settle_snapshots()?;
-        }
-        writer.producers.on_log_start_raised(offset);
-        self.change_offsets(writer, |offsets| {
-            offsets.log_start_offset = offset;
-            offsets.high_watermark = offsets.high_watermark.max(offset);
-        });
-        if writer.epochs.truncate_from_start(offset) {
-            self.store_epochs(writer)?;
-        }
-        Ok(true)
-    }
-
-    // ---- rolling, flushing, closing ----
-
-    /// Starts a new segment at the log end offset unless the active one is empty, and returns whether it did.
-    ///
-    /// # Errors
-    /// [`Error::Io`]
-    pub fn roll(&self, now_ms: i64) -> Result<bool, Error> {
-        self.change(|writer| {
-            if writer.active().size() == 0 {
-                return Ok(false);
-            }
-            self.roll_at(writer, self.log_end_offset(), now_ms)?;
-            Ok(true)
-        })
-    }
-
-    /// Like [`roll`](Self::roll), but spares appends the syncs of the old segment's data and of the new one's name.
-    pub(crate) fn roll_in_background(&self, now_ms: i64) -> Result<(), Error> {
-        self.write_deferred_snapshot()?;
-        SyncedLog::sync_segments(&*self.core)?;
-        self.roll(now_ms)?;
-        self.with_segment_files(|| self.sync_names())
-    }
-
-    pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
-        self.settle_snapshots()?;
-        let newest_snapshot = writer.newest_snapshot;
-        let rolled = self.start_segment(writer, base_offset, now_ms);
-        if let Some(active) = &writer.active
-            && rolled.as_ref().is_err_and(Error::is_transient)
-        {
-            // The old segment stays active.
-            active.unseal()?;
-            writer.producers.set_map_end_offset(self.log_end_offset());
-            writer.newest_snapshot = newest_snapshot;
-            if base_offset > self.log_end_offset() {
-                remove_snapshot(&*self.core.storage, &writer.directory, base_offset)?;
-            }
-        }
-        rolled
-    }
-
-    fn start_segment(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
-        let mut segments = self.core.view.load().segments.clone();
-        let config = writer.active().config().clone();
-        let mut defers_snapshot = false;
-        let active = writer.active();
-        if active.base_offset() == base_offset {
-            // The active segment is empty, and its indexes have no capacity.
-            let empty = Arc::clone(active.segment());
-            writer.active = None;
-            segments.pop();
-            writer.delete_segments(&self.core.storage, &[empty], now_ms)?;
-        } else {
-            let sealed = active.seal_in_place()?;
-            if self.core.recovery_point() >= base_offset {
-                // Recovery will skip this segment, so its closing index entries must be durable.
-                let syncing = self.core.lock_syncs();
-                sealed.flush().inspect_err(|error| self.core.fail_unless_transient(error))?;
-                let view = self.core.view.load();
-                self.core.note_aborts(&syncing, &view, sealed.base_offset(), view.segments.len())?;
-            } else if self.core.is_synced() || self.core.durable_offset() >= base_offset {
-                // If the new segment became durable before this one, a power loss could leave a gap.
-                let _syncing = self.core.lock_syncs();
-                sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
-            }
-            self.vouch_for_aborts(&sealed)?;
-            writer.producers.set_map_end_offset(base_offset);
-            // A log with a recovery checkpoint will get another, which writes the snapshot.
-            defers_snapshot = matches!(writer.recovery_checkpoint, CheckpointFile::At(_))
-                && writer.producers.is_large()
-                && writer.producers.is_snapshot_due(writer.newest_snapshot)
-                && can_rebuild_snapshot(sealed.base_offset(), self.log_start_offset());
-            if !defers_snapshot {
-                writer.take_snapshot(&*self.core.storage)?;
-            }
-        }
-        let config = SegmentConfig { segment_jitter_ms: jitter(writer.config.segment_jitter_ms), ..config };
-        let active =
-            SegmentWriter::create(self.directory_storage(), &writer.directory, base_offset, config, now_ms)?;
-        if defers_snapshot {
-            *self.deferred_snapshot.lock() = Some(writer.producers.clone());
-            writer.newest_snapshot = Some(base_offset);
-        }
-        segments.push(Arc::clone(active.segment()));
-        writer.active = Some(active);
-        self.core.storage.require_sync();
-        self.publish(writer, segments);
-        self.core.rolled();
-        self.journal_segments()
     }
 
     /// Syncs the batches and indexes below `offset`, and advances the recovery point to it. Appends can run

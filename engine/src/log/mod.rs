@@ -82,6 +82,7 @@ mod records;
 mod recovery;
 mod replace;
 mod retention;
+mod roll;
 mod savepoints;
 mod state_files;
 #[cfg(test)]
@@ -91,6 +92,7 @@ mod upkeep;
 pub mod validate;
 mod view;
 mod vouch;
+mod watermarks;
 mod writer;
 
 pub(crate) use addresses::Addresses;

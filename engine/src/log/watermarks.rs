@@ -1,0 +1,92 @@
+//! Moves the two offsets that bound what consumers can read: the high watermark and the log start offset.
+
+use super::log::{Log, check_offset};
+use super::writer::{Writer, can_rebuild_snapshot};
+use crate::error::Error;
+use crate::types::Offset;
+
+impl Log {
+    /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
+    /// the log end offset, or [`durable_offset`](Self::durable_offset) in the synced modes.
+    ///
+    /// # Errors
+    /// [`Error::NegativeOffset`]
+    pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
+        check_offset(offset)?;
+        let mut writer = self.lock();
+        let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
+        self.store_high_watermark(&mut writer, offset);
+        Ok(offset)
+    }
+
+    /// Raises the high watermark as a leader does, and returns the old value if it changed
+    /// (`maybeIncrementHighWatermark`). In the synced modes it is limited to
+    /// [`durable_offset`](Self::durable_offset).
+    ///
+    /// # Errors
+    /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
+    pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
+        check_offset(offset)?;
+        let mut writer = self.lock();
+        if offset > self.log_end_offset() {
+            return Err(self.out_of_range(offset));
+        }
+        let before = self.high_watermark();
+        let offset = self.core.visible(offset);
+        if offset <= before {
+            return Ok(None);
+        }
+        self.store_high_watermark(&mut writer, offset);
+        Ok(Some(before))
+    }
+
+    pub(super) fn store_high_watermark(&self, writer: &mut Writer, offset: Offset) {
+        writer.producers.on_high_watermark_updated(offset);
+        self.change_offsets(writer, |offsets| offsets.high_watermark = offset);
+    }
+
+    pub(crate) fn out_of_range(&self, offset: Offset) -> Error {
+        Error::OffsetOutOfRange {
+            partition: self.core.topic_partition.clone(),
+            offset,
+            log_start: self.log_start_offset(),
+            log_end: self.log_end_offset(),
+        }
+    }
+
+    /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
+    /// become unreadable, and [`delete_old_segments`](Self::delete_old_segments) deletes their segments. The new
+    /// offset is persisted by the log directory's checkpoint, not by this call.
+    ///
+    /// # Errors
+    /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`], where leader epochs cannot be written.
+    pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
+        // It is tried again if the new start depends on it.
+        let _ = self.write_deferred_snapshot();
+        self.change(|writer| {
+            if offset > self.high_watermark() {
+                return Err(self.out_of_range(offset));
+            }
+            self.raise_log_start(writer, offset)
+        })
+    }
+
+    pub(super) fn raise_log_start(&self, writer: &mut Writer, offset: Offset) -> Result<bool, Error> {
+        if offset <= self.log_start_offset() {
+            return Ok(false);
+        }
+        let sealed = self.core.view.load().segments.iter().rev().nth(1).map(|sealed| sealed.base_offset());
+        if sealed.is_some_and(|sealed| !can_rebuild_snapshot(sealed, offset)) {
+            self.settle_snapshots()?;
+        }
+        writer.producers.on_log_start_raised(offset);
+        self.change_offsets(writer, |offsets| {
+            offsets.log_start_offset = offset;
+            offsets.high_watermark = offsets.high_watermark.max(offset);
+        });
+        if writer.epochs.truncate_from_start(offset) {
+            self.store_epochs(writer)?;
+        }
+        Ok(true)
+    }
+}
