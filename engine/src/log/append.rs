@@ -159,6 +159,16 @@ impl Log {
         buffer: &mut [u8],
         request: &LeaderRequest,
     ) -> Result<Option<Appended>, AppendError> {
+        self.refuse_in_store("append_as_leader", "Broker::produce, Partition::append or Topic::append")?;
+        self.append_as_leader_unguarded(buffer, request)
+    }
+
+    /// Like [`append_as_leader`](Self::append_as_leader), also on a store's log.
+    pub(crate) fn append_as_leader_unguarded(
+        &self,
+        buffer: &mut [u8],
+        request: &LeaderRequest,
+    ) -> Result<Option<Appended>, AppendError> {
         let LeaderRequest { origin, leader_epoch, now_ms, .. } = *request;
         self.append(|writer| {
             self.check_epoch(leader_epoch)?;
@@ -298,11 +308,13 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append_as_follower_up_to(None, bytes, leader_epoch, now_ms)
+        self.refuse_in_store("append_as_follower", "Partition::append_as_follower")?;
+        self.append_as_follower_unguarded(None, bytes, leader_epoch, now_ms)
     }
 
-    /// `bytes_max` replaces `segment.bytes` as the limit of the append's size.
-    pub(crate) fn append_as_follower_up_to(
+    /// Like [`append_as_follower`](Self::append_as_follower), also on a store's log. `bytes_max` replaces `segment.bytes` as
+    /// the limit of the append's size.
+    pub(crate) fn append_as_follower_unguarded(
         &self,
         bytes_max: Option<u32>,
         bytes: &[u8],
@@ -373,6 +385,7 @@ impl Log {
     /// # Errors
     /// [`AppendError::LeaderEpoch`]; [`AppendError::Log`]
     pub fn assign_leader_epoch(&self, epoch: i32) -> Result<bool, AppendError> {
+        self.refuse_in_store("assign_leader_epoch", "Partition::become_leader")?;
         self.change(|writer| {
             let is_new = writer.epochs.assign(epoch, self.log_end_offset())?;
             if is_new || writer.are_epochs_dirty {

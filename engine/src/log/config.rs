@@ -2,6 +2,8 @@
 
 mod compat;
 
+use std::fmt;
+
 use crate::batch::{Compression, TimestampType};
 
 #[doc(hidden)]
@@ -92,9 +94,13 @@ pub struct LogConfig {
     pub max_message_bytes: u32,
     /// `preallocate`: whether a new segment file is created at its full size. Default false.
     pub preallocate: bool,
-    /// `cleanup.policy`. Default `delete`.
+    /// `cleanup.policy`. The default is `delete` for every topic, whereas a [`Store`](crate::Store) compacts `__consumer_offsets`
+    /// and `__transaction_state`.
     pub cleanup_policy: CleanupPolicy,
-    /// `retention.ms`: how long a segment is kept after its newest record, or −1 for no limit. Default 7 days.
+    /// `retention.ms`: how long a segment is kept after its newest record, or −1 for no limit.
+    ///
+    /// **The default is 7 days, whereas a [`Store`](crate::Store) keeps records without limit.** The age comes from the records'
+    /// timestamps, so a record with the default timestamp of [`NewRecord`](crate::batch::NewRecord), 0, is expired at once.
     pub retention_ms: i64,
     /// `retention.bytes`: the log size above which old segments are deleted, or negative for no limit. Default −1.
     pub retention_bytes: i64,
@@ -157,25 +163,43 @@ impl Default for LogConfig {
     }
 }
 
-/// A setting out of its range.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{property} is {value}, which must be between {least} and {most}")]
+/// A setting is out of its range, or the log does not let the caller change its settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Kafka's name of the property.
+    /// Kafka's name of the property, or `*` if no property can be changed.
     pub property: &'static str,
-    /// Its value.
+    /// The property's value. For `*`, the reason.
     pub value: String,
-    /// Smallest value.
+    /// The smallest valid value. Empty for `*`.
     pub least: String,
-    /// Largest value.
+    /// The largest valid value. Empty for `*`.
     pub most: String,
 }
 
 impl ConfigError {
+    const ALL_PROPERTIES: &str = "*";
+
     fn new(property: &'static str, value: impl ToString, least: impl ToString, most: impl ToString) -> Self {
         Self { property, value: value.to_string(), least: least.to_string(), most: most.to_string() }
     }
+
+    /// No property can be changed, for the given reason.
+    pub(super) fn of_all(reason: impl ToString) -> Self {
+        Self::new(Self::ALL_PROPERTIES, reason, "", "")
+    }
 }
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { property, value, least, most } = self;
+        if *property == Self::ALL_PROPERTIES {
+            return f.write_str(value);
+        }
+        write!(f, "{property} is {value}, which must be between {least} and {most}")
+    }
+}
+
+impl std::error::Error for ConfigError {}
 
 impl LogConfig {
     /// Checks that every setting is in Kafka's range.

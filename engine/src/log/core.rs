@@ -158,6 +158,8 @@ pub(super) struct Core {
     is_lost: AtomicBool,
     /// Whether the partition was deleted. A flush that was still queued then fails, which is no failure of the log.
     is_deleted: AtomicBool,
+    /// Whether the log belongs to a store, and so [refuses](super::store_guard) the changes that would bypass the store.
+    pub(super) is_in_store: AtomicBool,
     /// The base offsets of the segments that retention has taken from the view, until their removal is durable.
     pub(super) leaving_segments: Mutex<BTreeSet<Offset>>,
     /// Leader epochs that are newer than their file. Locked last, and held while that file is written.
@@ -275,6 +277,7 @@ impl Core {
             poison: OnceLock::new(),
             is_lost: AtomicBool::new(false),
             is_deleted: AtomicBool::new(false),
+            is_in_store: AtomicBool::new(false),
             leaving_segments: Mutex::default(),
             deferred_epochs: Arc::default(),
             owner: Mutex::default(),

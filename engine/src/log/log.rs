@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::compaction_gate::CompactionGate;
-use super::config::LogConfig;
+use super::config::{ConfigError, LogConfig};
 use super::core::{Core, LogOwner};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
@@ -29,7 +29,10 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 /// Writes are serialized by a lock. Reads do not take that lock and are zero-copy: they use an immutable list of
 /// segments and return bytes of mapped files.
 ///
-/// [`set_durability`](Self::set_durability) sets the guarantee that an append gives.
+/// [`set_durability`](Self::set_durability) sets the guarantee that an append gives. **By default an append is not synced, and
+/// retention deletes records after seven days;** see [Defaults](crate::log#defaults).
+///
+/// The log of a [`Store`](crate::Store) refuses most writes. [`Partition::log`](crate::Partition::log) lists them.
 ///
 /// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays readable.
 /// The [module documentation](crate::log#failures) covers failures and resources.
@@ -51,9 +54,12 @@ impl Log {
     /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
     /// shortens crash recovery.
     ///
+    /// The default is [`Durability::PageCache`], in which a power loss can lose appends. A [`Store`](crate::Store) syncs by default.
+    ///
     /// # Errors
     /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
     pub fn set_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
+        self.refuse_in_store("set_durability", "StoreOptions::durability")?;
         if matches!(durability, Durability::Group(_)) && syncer.is_none() {
             return Err(Error::Config {
                 reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
@@ -218,7 +224,8 @@ impl Log {
     }
 
     /// Sets whether a client batch that starts a transaction needs a verification guard
-    /// (`transaction.partition.verification.enable`). Default false.
+    /// (`transaction.partition.verification.enable`). The default is false, unlike in Kafka and in a [`Store`](crate::Store).
+    /// A client can then leave a hanging transaction.
     pub fn set_transaction_verification(&self, is_on: bool) {
         self.lock().producers.set_transaction_verification(is_on);
     }
@@ -300,8 +307,14 @@ impl Log {
     /// Changes the settings, starting with the next append. The index capacity of the active segment is unchanged.
     ///
     /// # Errors
-    /// [`ConfigError`](super::config::ConfigError) for one that is out of range; nothing changes then.
-    pub fn set_config(&self, config: LogConfig) -> Result<(), super::config::ConfigError> {
+    /// [`ConfigError`] for a setting that is out of range, and for the log of a [`Store`](crate::Store). Nothing changes then.
+    pub fn set_config(&self, config: LogConfig) -> Result<(), ConfigError> {
+        self.refuse_in_store("set_config", "Store::topic").map_err(ConfigError::of_all)?;
+        self.set_config_unguarded(config)
+    }
+
+    /// Like [`set_config`](Self::set_config), also on a store's log.
+    pub(crate) fn set_config_unguarded(&self, config: LogConfig) -> Result<(), ConfigError> {
         config.check()?;
         let mut writer = self.lock();
         if let Some(active) = &mut writer.active {
@@ -413,6 +426,12 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]
     pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
+        self.refuse_in_store("rename_directory", "Store::delete_topic")?;
+        self.rename_directory_unguarded(to)
+    }
+
+    /// Like [`rename_directory`](Self::rename_directory), also on a store's log.
+    pub(crate) fn rename_directory_unguarded(&self, to: &Path) -> Result<(), Error> {
         self.close_unflushed(Some(to))
     }
 
@@ -477,6 +496,12 @@ impl Log {
     /// # Errors
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
     pub fn close(&self) -> Result<(), Error> {
+        self.refuse_in_store("close", "Store::close")?;
+        self.close_unguarded()
+    }
+
+    /// Like [`close`](Self::close), also on a store's log.
+    pub(crate) fn close_unguarded(&self) -> Result<(), Error> {
         let result = self.change_segments(|writer| {
             let end = self.log_end_offset();
             self.settle_snapshots()?;

@@ -72,7 +72,18 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
-        let appended = self.write_markers(markers, leader_epoch, now_ms)?;
+        self.refuse_in_store("append_markers", "Broker::write_markers")?;
+        self.append_markers_unguarded(markers, leader_epoch, now_ms)
+    }
+
+    /// Like [`append_markers`](Self::append_markers), also on a store's log.
+    pub(crate) fn append_markers_unguarded(
+        &self,
+        markers: &[MarkerRequest],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<MarkersAppended, AppendError> {
+        let appended = self.write_markers_unguarded(markers, leader_epoch, now_ms)?;
         if let Some(ticket) = &appended.ticket {
             self.sync_each_append(ticket)?;
         }
@@ -81,6 +92,16 @@ impl Log {
 
     /// Like [`append_markers`](Self::append_markers), but the caller must sync in `EachAppend` mode.
     pub(crate) fn write_markers(
+        &self,
+        markers: &[MarkerRequest],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<MarkersAppended, AppendError> {
+        self.refuse_in_store("append_markers", "Broker::write_markers")?;
+        self.write_markers_unguarded(markers, leader_epoch, now_ms)
+    }
+
+    fn write_markers_unguarded(
         &self,
         markers: &[MarkerRequest],
         leader_epoch: i32,

@@ -21,7 +21,7 @@
 //! let (log, _) = Log::open(storage, directory, partition.clone(), LogConfig::default(), &LogState::default())?;
 //! let mut batch = BatchBuilder::new(Offset(0));
 //! batch.producer(producer_id, 0, 0).transactional();
-//! batch.push(&NewRecord { value: Some(b"12 apples"), ..NewRecord::default() })?;
+//! batch.push(&NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() })?;
 //! log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, now_ms))?;
 //!
 //! let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
@@ -34,6 +34,24 @@
 //! assert_eq!(committed.next()?.unwrap().value, Some(&b"12 apples"[..]));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! # Defaults
+//!
+//! A log has Kafka's defaults, which rely on replicas and let old records go. A [`Store`](crate::Store) has safer ones:
+//!
+//! | subject | a `Log` | a `Store` |
+//! |---|---|---|
+//! | [retention](LogConfig::retention_ms) | **[`delete_old_segments`](Log::delete_old_segments) deletes records after 7 days** | unlimited |
+//! | a [timestamp](crate::batch::NewRecord::timestamp) of 0 | **1970, so retention deletes the record** | now |
+//! | [durability](Log::set_durability) | **appends are not synced** | group commit |
+//! | [cleanup policy](LogConfig::cleanup_policy) of `__consumer_offsets` | `delete` | `compact` |
+//! | [transaction verification](Log::set_transaction_verification) | off | on |
+//! | lost segments | not detected by [`Log::open`] | refused |
+//! | settings | not stored | stored |
+//! | the high watermark, retention and compaction | the caller's task | automatic |
+//!
+//! To free a prefix whatever its age, call [`Log::increment_log_start_offset`], [`Log::delete_segments_below_start`] and
+//! [`Log::remove_deleted`].
 //!
 //! # Failures
 //!
@@ -85,6 +103,7 @@ mod retention;
 mod roll;
 mod savepoints;
 mod state_files;
+mod store_guard;
 #[cfg(test)]
 mod tests;
 mod truncate;

@@ -48,9 +48,29 @@ struct Passes {
 }
 
 impl Log {
+    /// Deletes the segments whose records are all below the [log start offset](Self::increment_log_start_offset), and nothing
+    /// else. The active segment stays, so [roll](Self::roll) first to free it. Files, cost and errors are as for
+    /// [`delete_old_segments`](Self::delete_old_segments).
+    pub fn delete_segments_below_start(&self, now_ms: i64) -> Result<SegmentsSize, Error> {
+        // On a full disk, the segments that the snapshot does not depend on must still be deleted.
+        let _ = self.write_deferred_snapshot();
+        // A closed or poisoned log reports that, even if no segment is due.
+        self.change(|_| Ok::<_, Error>(()))?;
+
+        let mut deleted = SegmentsSize::default();
+        while let Some(segment) = self.with_segment_files(|| self.delete_first(now_ms))? {
+            deleted.count += 1;
+            deleted.bytes += segment.size();
+        }
+        Ok(deleted)
+    }
+
     /// Applies retention. Deletes the segments below the log start offset and, if the policy includes `delete`, those
     /// that exceed the size or age limit. The log start offset advances to the first remaining segment. Segments with
     /// records above the high watermark are kept, and the log end offset is unchanged.
+    ///
+    /// **With the default [`LogConfig`](super::LogConfig), this deletes every segment whose records are older than seven days,** and a
+    /// timestamp of 0 means 1970. To free only a prefix, use [`delete_segments_below_start`](Self::delete_segments_below_start).
     ///
     /// The files are durably renamed to `.deleted`, and [`remove_deleted`](Self::remove_deleted) removes them later.
     /// Readers are unaffected. Cost: one directory sync per segment, concurrent with appends.

@@ -17,8 +17,10 @@ use crate::types::Offset;
 
 impl Log {
     /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
-    /// anything was removed. The truncation is durable on return. Without a [`LogOwner`](super::core::LogOwner), a stored
-    /// recovery point may still be above it.
+    /// anything was removed. **A batch that contains `offset` is removed whole, with its records below `offset`.**
+    ///
+    /// The truncation is durable on return. If the log has no [`LogManager`](crate::log_dir::LogManager), the caller must lower
+    /// any recovery point that it has stored.
     ///
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
     /// map holds it, and otherwise truncated in place.
@@ -35,6 +37,12 @@ impl Log {
     /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
     /// The log is then truncated in part or not at all, and its start offset may be lower than before.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
+        self.refuse_in_store("truncate_to", "Partition::truncate_to on a follower")?;
+        self.truncate_to_unguarded(offset, now_ms)
+    }
+
+    /// Like [`truncate_to`](Self::truncate_to), also on a store's log.
+    pub(crate) fn truncate_to_unguarded(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
         check_offset(offset)?;
         self.change_segments(|writer| {
             let log_end = self.log_end_offset();
@@ -232,6 +240,17 @@ impl Log {
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::OffsetOutOfRange`] if `log_start` is above `offset`; [`Error::Io`]
     pub fn truncate_fully_and_start_at(
+        &self,
+        offset: Offset,
+        log_start: Option<Offset>,
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        self.refuse_in_store("truncate_fully_and_start_at", "Partition::reset on a follower")?;
+        self.truncate_fully_unguarded(offset, log_start, now_ms)
+    }
+
+    /// Like [`truncate_fully_and_start_at`](Self::truncate_fully_and_start_at), also on a store's log.
+    pub(crate) fn truncate_fully_unguarded(
         &self,
         offset: Offset,
         log_start: Option<Offset>,

@@ -3,6 +3,8 @@
 use super::log::{Log, check_offset};
 use super::writer::{Writer, can_rebuild_snapshot};
 use crate::error::Error;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 impl Log {
@@ -12,6 +14,7 @@ impl Log {
     /// # Errors
     /// [`Error::NegativeOffset`]
     pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
+        self.refuse_in_store("update_high_watermark", "Partition::set_high_watermark")?;
         check_offset(offset)?;
         let mut writer = self.lock();
         let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
@@ -26,6 +29,12 @@ impl Log {
     /// # Errors
     /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
     pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
+        self.refuse_in_store("increment_high_watermark", "Partition::set_high_watermark")?;
+        self.increment_high_watermark_unguarded(offset)
+    }
+
+    /// Like [`increment_high_watermark`](Self::increment_high_watermark), also on a store's log.
+    pub(crate) fn increment_high_watermark_unguarded(&self, offset: Offset) -> Result<Option<Offset>, Error> {
         check_offset(offset)?;
         let mut writer = self.lock();
         if offset > self.log_end_offset() {
@@ -55,13 +64,19 @@ impl Log {
     }
 
     /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
-    /// become unreadable, and [`delete_old_segments`](Self::delete_old_segments) deletes their segments. The new
+    /// become unreadable, and [`delete_segments_below_start`](Self::delete_segments_below_start) frees their segments. The new
     /// offset is persisted by the log directory's checkpoint, not by this call.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`], where leader epochs cannot be written.
+    /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`] if the leader epochs cannot be written;
+    /// [`Error::Config`] for an internal topic of a [`Store`](crate::Store).
     pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
-        // It is tried again if the new start depends on it.
+        // An old record of a coordinator's topic may be the only one of a live id or group.
+        if [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*self.topic_partition().topic) {
+            self.refuse_in_store("increment_log_start_offset", "Topic::compact")?;
+        }
+
+        // After a failure, `raise_log_start` tries again if the new start depends on the snapshot.
         let _ = self.write_deferred_snapshot();
         self.change(|writer| {
             if offset > self.high_watermark() {

@@ -255,7 +255,7 @@ fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<App
     let role = partition.role();
     let epoch = partition.check_writable()?;
     let appended =
-        partition.watch(partition.log().append_markers(markers, epoch, partition.0.context.now_ms()))?;
+        partition.watch(partition.log().append_markers_unguarded(markers, epoch, partition.0.context.now_ms()))?;
     if let Some(ticket) = appended.ticket {
         partition.announce();
         partition.advance_after(ticket);

@@ -289,7 +289,7 @@ impl Catalog {
         directory.end_change(context, name)?;
 
         for log in &logs {
-            log.set_config(log_config.clone())
+            log.set_config_unguarded(log_config.clone())
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
         directory.fill_reserve(context);

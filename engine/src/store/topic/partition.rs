@@ -127,7 +127,26 @@ impl Partition {
         self.log().offsets()
     }
 
-    /// The log, for timestamp lookups, producer state and replica reads. Do not write to it directly.
+    /// The log, for producer state and replica reads.
+    ///
+    /// A write that the store would not learn of changes nothing, and fails with an [`Error::Config`](crate::Error::Config) that
+    /// names the right call:
+    ///
+    /// | refused | use instead |
+    /// |---|---|
+    /// | `append_as_leader` | [`Broker::produce`](crate::Broker::produce), [`append`](Self::append) |
+    /// | `append_as_follower` | [`append_as_follower`](Self::append_as_follower) |
+    /// | `append_markers`, [`end_transactions`](crate::log_dir::end_transactions) | [`Broker::write_markers`](crate::Broker::write_markers) |
+    /// | `truncate_to`, `truncate_fully_and_start_at` | [`truncate_to`](Self::truncate_to), [`reset`](Self::reset) |
+    /// | `update_high_watermark`, `increment_high_watermark` | [`set_high_watermark`](Self::set_high_watermark) |
+    /// | `assign_leader_epoch` | [`become_leader`](Self::become_leader) |
+    /// | `increment_log_start_offset` on an internal topic | [`Topic::compact`](crate::Topic::compact) |
+    /// | `set_config`, `set_durability` | [`Store::topic`](crate::Store::topic), [`StoreOptions::durability`](crate::StoreOptions::durability) |
+    /// | `rename_directory`, `close` | [`Store::delete_topic`](crate::Store::delete_topic), [`Store::close`](crate::Store::close) |
+    ///
+    /// The other writes work, such as `roll`, `flush` and `delete_old_segments`. The other `set_` methods apply until the store is
+    /// closed. Prefer [`Topic::delete_records`](crate::Topic::delete_records) to `increment_log_start_offset`, because it is durable
+    /// on return.
     pub fn log(&self) -> &Arc<Log> {
         &self.0.log
     }
@@ -213,7 +232,7 @@ impl Partition {
             verification_guard: guard,
             ..LeaderRequest::new(epoch, context.now_ms())
         };
-        let Some(appended) = self.watch(self.log().append_as_leader(batch, &request))? else {
+        let Some(appended) = self.watch(self.log().append_as_leader_unguarded(batch, &request))? else {
             return Err(match BatchFrame::parse(batch) {
                 Err(fault) => AppendError::from(AppendRejection::Frame { position: 0, fault }).into(),
                 Ok(_) => CoordinatorError::InvalidRequest.into(),
@@ -291,7 +310,7 @@ impl Partition {
         context.stop_on(context.journal.as_ref().expect("the caller has checked it").flush())?;
         // Not `confirm`, which would run the user's `on_append` under the lock. Each append's own thread does that.
         self.log().confirm(log_end_offset);
-        self.log().increment_high_watermark(log_end_offset)?;
+        self.log().increment_high_watermark_unguarded(log_end_offset)?;
         self.notify();
         Ok(())
     }
@@ -313,7 +332,7 @@ impl Partition {
     pub(crate) fn confirm(&self, end: Offset) {
         self.announce();
         self.log().confirm(end);
-        let _ = self.log().increment_high_watermark(end);
+        let _ = self.log().increment_high_watermark_unguarded(end);
     }
 
     /// Starts leading, without I/O. On `__transaction_state` this elects the coordinator.
@@ -350,7 +369,7 @@ impl Partition {
     /// [`StoreError::NotFollower`], or those of [`Log::append_as_follower`].
     pub fn append_as_follower(&self, batches: &[u8]) -> Result<()> {
         if let Some(appended) = self.follow(|log, now_ms| {
-            log.append_as_follower_up_to(Some(i32::MAX as u32), batches, i32::MAX, now_ms)
+            log.append_as_follower_unguarded(Some(i32::MAX as u32), batches, i32::MAX, now_ms)
         })? {
             self.0.clock.observe(appended.max_timestamp);
             self.advance_after(appended.ticket);
@@ -365,7 +384,7 @@ impl Partition {
     pub fn truncate_to(&self, offset: Offset) -> Result<()> {
         self.follow(|log, now_ms| {
             self.limit_replicated(offset);
-            log.truncate_to(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
+            log.truncate_to_unguarded(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
         })?;
         // A waiting reader's offset may now be beyond the end.
         self.notify();
@@ -379,7 +398,7 @@ impl Partition {
     pub fn reset(&self, start: Offset) -> Result<()> {
         self.follow(|log, now_ms| {
             self.limit_replicated(start);
-            log.truncate_fully_and_start_at(start, None, now_ms)
+            log.truncate_fully_unguarded(start, None, now_ms)
         })?;
         self.notify();
         Ok(())
@@ -392,6 +411,7 @@ impl Partition {
         topic_serial: usize,
         clock: Arc<TopicClock>,
     ) -> Self {
+        log.guard_for_store();
         let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
         let partition = Self(Arc::new(Replica {
             serial: context.next_serial.fetch_add(1, Ordering::Relaxed),
@@ -599,7 +619,7 @@ impl Partition {
         }
         let replicated = self.0.replicated.lock();
         let target = end.min(*replicated);
-        if target > log.high_watermark() && matches!(log.increment_high_watermark(target), Ok(Some(_))) {
+        if target > log.high_watermark() && matches!(log.increment_high_watermark_unguarded(target), Ok(Some(_))) {
             drop(replicated);
             self.notify();
             if self.is_state()
