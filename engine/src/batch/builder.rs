@@ -10,7 +10,8 @@ use crate::types::{Offset, ProducerId};
 /// A record to be written. It borrows its key, value and headers.
 #[derive(Clone, Debug, Default)]
 pub struct NewRecord<'a> {
-    /// Unix time in ms, or −1 for none.
+    /// Unix time in ms, or −1 for none. A [`Store`](crate::Store) replaces the default, 0, with the current time. **In a
+    /// [`BatchBuilder`] it means 1970,** so retention by age deletes the record.
     pub timestamp: i64,
     /// `None` is a null key.
     pub key: Option<&'a [u8]>,

@@ -10,7 +10,8 @@ use crate::batch::BatchFrame;
 use crate::compaction::{Cleaner, CleaningReport};
 use crate::error::Error;
 use crate::io::crash::CrashStorage;
-use crate::log::Log;
+use crate::log::config::ConfigError;
+use crate::log::{Log, LogConfig};
 use crate::producer_state::{ProducerRejection, ProducerStateEntry, ProducerStateManager, VerificationGuard};
 use crate::store::StoreOptions;
 use crate::types::{Offset, ProducerId};
@@ -49,6 +50,10 @@ impl StoreOptions {
 impl Log {
     pub fn keep_active_producers(&self, count: usize) {
         self.set_active_producers_min(count);
+    }
+
+    pub fn override_config(&self, config: LogConfig) -> Result<(), ConfigError> {
+        self.set_config_unguarded(config)
     }
 }
 

@@ -119,7 +119,7 @@ impl Action<'_> {
         } else {
             config.retention_bytes = config.retention_bytes.min(300);
         }
-        partition.log().set_config(config).expect("valid settings");
+        partition.log().override_config(config).expect("valid settings");
     }
 
     pub(super) fn delete_topic(&mut self) -> Checked {

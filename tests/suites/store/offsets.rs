@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::ProducerIdAndEpoch;
 use redrive::coordinator::TransactionVersion::{self, V0, V2};
-use redrive::log::LeaderRequest;
+use redrive::internals::CoordinatorRecord;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, OffsetCommit};
 use redrive::store::{Broker, FetchedOffset, Store, StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
@@ -311,16 +311,10 @@ fn an_undecodable_record_fails_offset_requests_but_not_the_store() -> Outcome {
     let (topic, mut batch) =
         (store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?, BatchBuilder::new(Offset(0)));
     assert!(matches!(topic.append(0, "key", "v"), Err(StoreError::InvalidName { .. })));
-    batch.push(&NewRecord {
-        timestamp: 1,
-        key: Some(b"\0\x01\0\x09short"),
-        value: Some(b"v"),
-        headers: &[],
-    })?;
     // The store would refuse it, but an older release did not.
-    topic.partition(0)?.log().append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 1))?;
+    let malformed = CoordinatorRecord { timestamp_ms: 1, key: b"\0\x01\0\x09short", value: Some(b"v") };
+    topic.partition(0)?.log().append_coordinator_records([malformed], 0, 1)?;
     // This raises the high watermark over both records.
-    batch = BatchBuilder::new(Offset(0));
     batch.push(&NewRecord { timestamp: 1, key: Some(b"key"), ..NewRecord::default() })?;
     block_on(topic.partition(0)?.append(&mut batch.build()?, None)?)?;
     check(store)?;

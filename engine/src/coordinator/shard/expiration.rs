@@ -304,7 +304,7 @@ impl Shard {
         if self.has_resigned() {
             return Ok(0);
         }
-        let Some(appended) = self.log.append_as_leader(&mut batch, &request)? else { return Ok(0) };
+        let Some(appended) = self.log.append_as_leader_unguarded(&mut batch, &request)? else { return Ok(0) };
 
         self.yield_to_requests();
         let mut inner = self.inner.lock();

@@ -617,7 +617,7 @@ impl LogManager {
     }
 
     fn close_logs(&self) -> Result<(), Error> {
-        map_on_threads(&self.logs(), self.threads, |log| log.close()).into_iter().collect()
+        map_on_threads(&self.logs(), self.threads, |log| log.close_unguarded()).into_iter().collect()
     }
 
     /// Writes the checkpoints, and the marker if the logs were `closed` without an error.

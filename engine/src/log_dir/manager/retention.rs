@@ -86,7 +86,7 @@ impl LogManager {
         // `deleted` is locked before the rename, because `remove_deleted` removes an unknown `-delete` directory immediately.
         let mut deleted = self.deleted.lock();
         // The lock on `logs` keeps the name from being reused. If the rename fails, the log stays open.
-        match log.rename_directory(&renamed) {
+        match log.rename_directory_unguarded(&renamed) {
             Ok(()) => _ = deleted.insert(name.clone(), (now_ms.saturating_add(delay_ms), delay_ms)),
             Err(error) if is_immovable(&error) => {
                 log.close_for_deletion()?;
