@@ -1,13 +1,16 @@
-//! Kafka's error codes, and the API keys whose responses change them.
+//! Kafka's error codes, and the rules by which a request's API and version change them.
 
-pub(crate) const OFFSET_COMMIT: i16 = 8;
-pub(crate) const OFFSET_FETCH: i16 = 9;
-pub(crate) const INIT_PRODUCER_ID: i16 = 22;
-pub(crate) const ADD_PARTITIONS_TO_TXN: i16 = 24;
-pub(crate) const ADD_OFFSETS_TO_TXN: i16 = 25;
-pub(crate) const END_TXN: i16 = 26;
-pub(crate) const TXN_OFFSET_COMMIT: i16 = 28;
-pub(crate) const DESCRIBE_TRANSACTIONS: i16 = 65;
+// API keys.
+const PRODUCE: i16 = 0;
+const FETCH: i16 = 1;
+const OFFSET_COMMIT: i16 = 8;
+const OFFSET_FETCH: i16 = 9;
+const INIT_PRODUCER_ID: i16 = 22;
+const ADD_PARTITIONS_TO_TXN: i16 = 24;
+const ADD_OFFSETS_TO_TXN: i16 = 25;
+const END_TXN: i16 = 26;
+const TXN_OFFSET_COMMIT: i16 = 28;
+const DESCRIBE_TRANSACTIONS: i16 = 65;
 
 macro_rules! error_codes {
     ($($name:ident = $code:literal,)*) => {
@@ -25,6 +28,7 @@ error_codes! {
     NOT_LEADER_OR_FOLLOWER = 6,
     REQUEST_TIMED_OUT = 7,
     MESSAGE_TOO_LARGE = 10,
+    OFFSET_METADATA_TOO_LARGE = 12,
     COORDINATOR_LOAD_IN_PROGRESS = 14,
     COORDINATOR_NOT_AVAILABLE = 15,
     NOT_COORDINATOR = 16,
@@ -32,6 +36,8 @@ error_codes! {
     RECORD_LIST_TOO_LARGE = 18,
     NOT_ENOUGH_REPLICAS = 19,
     NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20,
+    INVALID_REQUIRED_ACKS = 21,
+    ILLEGAL_GENERATION = 22,
     INVALID_COMMIT_OFFSET_SIZE = 28,
     INVALID_TIMESTAMP = 32,
     UNSUPPORTED_VERSION = 35,
@@ -39,6 +45,7 @@ error_codes! {
     INVALID_CONFIG = 40,
     INVALID_REQUEST = 42,
     UNSUPPORTED_FOR_MESSAGE_FORMAT = 43,
+    POLICY_VIOLATION = 44,
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45,
     INVALID_PRODUCER_EPOCH = 47,
     INVALID_TXN_STATE = 48,
@@ -47,7 +54,11 @@ error_codes! {
     CONCURRENT_TRANSACTIONS = 51,
     TRANSACTION_COORDINATOR_FENCED = 52,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53,
+    OPERATION_NOT_ATTEMPTED = 55,
     KAFKA_STORAGE_ERROR = 56,
+    GROUP_ID_NOT_FOUND = 69,
+    FENCED_LEADER_EPOCH = 74,
+    UNKNOWN_LEADER_EPOCH = 75,
     UNSUPPORTED_COMPRESSION_TYPE = 76,
     INVALID_RECORD = 87,
     PRODUCER_FENCED = 90,
@@ -65,4 +76,82 @@ pub fn error_code(name: &str) -> i16 {
 /// The inverse of [`error_code`].
 pub(crate) fn error_name(code: i16) -> &'static str {
     NAMES.iter().find(|(known, _)| *known == code).unwrap_or(&NAMES[0]).1
+}
+
+/// Replaces an error code that a client does not expect in response to this API key and version.
+///
+/// [`StoreError::error_code_for`](crate::StoreError::error_code_for) applies these rules. Call this function for the codes of your
+/// own errors, such as a group coordinator's.
+///
+/// | request | code | replacement |
+/// |---|---|---|
+/// | Produce | 14 and 15; 51 before version 12 | NOT_ENOUGH_REPLICAS (19), which every producer retries |
+/// | Produce | 16, because the coordinator is in the same store | NOT_LEADER_OR_FOLLOWER (6) |
+/// | Produce before 4, Fetch before 6 | KAFKA_STORAGE_ERROR (56) | NOT_LEADER_OR_FOLLOWER (6) |
+/// | Produce before 11, TxnOffsetCommit before 4 | TRANSACTION_ABORTABLE (120) | INVALID_TXN_STATE (48) |
+/// | Produce, TxnOffsetCommit; InitProducerId before 4; AddPartitionsToTxn, AddOffsetsToTxn and EndTxn before 2 | PRODUCER_FENCED (90) | INVALID_PRODUCER_EPOCH (47) |
+/// | requests to a coordinator | 6 and 56 | NOT_COORDINATOR (16) |
+/// | OffsetCommit, OffsetFetch, TxnOffsetCommit | 3, for the coordinator's own topic | COORDINATOR_NOT_AVAILABLE (15) |
+/// | OffsetCommit, OffsetFetch, TxnOffsetCommit | 10 and 18 | INVALID_COMMIT_OFFSET_SIZE (28) |
+/// | OffsetCommit before 9, TxnOffsetCommit | GROUP_ID_NOT_FOUND (69) | ILLEGAL_GENERATION (22) |
+/// | TxnOffsetCommit | 51; 14 before version 2 | COORDINATOR_NOT_AVAILABLE (15) |
+pub fn error_code_for(code: i16, api_key: i16, version: i16) -> i16 {
+    match api_key {
+        PRODUCE => for_produce(code, version),
+        FETCH if code == KAFKA_STORAGE_ERROR && version < 6 => NOT_LEADER_OR_FOLLOWER,
+        INIT_PRODUCER_ID if code == PRODUCER_FENCED && version < 4 => INVALID_PRODUCER_EPOCH,
+        ADD_PARTITIONS_TO_TXN | ADD_OFFSETS_TO_TXN | END_TXN if code == PRODUCER_FENCED && version < 2 => {
+            INVALID_PRODUCER_EPOCH
+        }
+        INIT_PRODUCER_ID | ADD_PARTITIONS_TO_TXN | ADD_OFFSETS_TO_TXN | END_TXN | DESCRIBE_TRANSACTIONS => {
+            for_coordinator(code)
+        }
+        OFFSET_COMMIT if code == GROUP_ID_NOT_FOUND && version < 9 => ILLEGAL_GENERATION,
+        OFFSET_COMMIT | OFFSET_FETCH => for_offsets(code),
+        TXN_OFFSET_COMMIT => for_txn_offset_commit(code, version),
+        _ => code,
+    }
+}
+
+fn for_produce(code: i16, version: i16) -> i16 {
+    match code {
+        // The coordinator and the partition's leader are the same broker, so the client must look for a new leader.
+        NOT_COORDINATOR => NOT_LEADER_OR_FOLLOWER,
+        KAFKA_STORAGE_ERROR if version < 4 => NOT_LEADER_OR_FOLLOWER,
+        // Producers do not retry a coordinator's errors.
+        COORDINATOR_LOAD_IN_PROGRESS | COORDINATOR_NOT_AVAILABLE => NOT_ENOUGH_REPLICAS,
+        CONCURRENT_TRANSACTIONS if version < 12 => NOT_ENOUGH_REPLICAS,
+        TRANSACTION_ABORTABLE if version < 11 => INVALID_TXN_STATE,
+        PRODUCER_FENCED => INVALID_PRODUCER_EPOCH,
+        code => code,
+    }
+}
+
+/// A coordinator whose log has stopped sends its clients to another coordinator.
+fn for_coordinator(code: i16) -> i16 {
+    match code {
+        NOT_LEADER_OR_FOLLOWER | KAFKA_STORAGE_ERROR => NOT_COORDINATOR,
+        code => code,
+    }
+}
+
+/// Translates the errors of `__consumer_offsets`, which the client does not know about.
+fn for_offsets(code: i16) -> i16 {
+    match code {
+        UNKNOWN_TOPIC_OR_PARTITION => COORDINATOR_NOT_AVAILABLE,
+        MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE => INVALID_COMMIT_OFFSET_SIZE,
+        code => for_coordinator(code),
+    }
+}
+
+fn for_txn_offset_commit(code: i16, version: i16) -> i16 {
+    match code {
+        GROUP_ID_NOT_FOUND => ILLEGAL_GENERATION,
+        PRODUCER_FENCED => INVALID_PRODUCER_EPOCH,
+        TRANSACTION_ABORTABLE if version < 4 => INVALID_TXN_STATE,
+        CONCURRENT_TRANSACTIONS => COORDINATOR_NOT_AVAILABLE,
+        // Old clients do not retry during a load (KAFKA-7296).
+        COORDINATOR_LOAD_IN_PROGRESS if version < 2 => COORDINATOR_NOT_AVAILABLE,
+        code => for_offsets(code),
+    }
 }

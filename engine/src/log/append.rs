@@ -1,5 +1,6 @@
 //! Appending to a log, as its leader and as a follower.
 
+use std::io::{self, ErrorKind};
 use std::ops::Deref;
 
 use super::epochs::NegativeEpoch;
@@ -132,6 +133,29 @@ impl AppendError {
             Self::Log(_) | Self::NotDurable(_) => Some(kafka::KAFKA_STORAGE_ERROR),
             Self::Record(_) | Self::LeaderEpoch(_) => None,
         }
+    }
+
+    /// The closest kind of [`io::Error`].
+    pub(crate) fn io_kind(&self) -> ErrorKind {
+        match self {
+            Self::Rejected(_) | Self::Producer(_) | Self::Record(_) | Self::LeaderEpoch(_) => ErrorKind::InvalidInput,
+            Self::Log(error) => error.io_kind(),
+            Self::NotDurable(_) => ErrorKind::Other,
+        }
+    }
+}
+
+/// A rejected batch is `InvalidInput`. [`io::Error::downcast`] returns the original.
+impl From<AppendError> for io::Error {
+    fn from(error: AppendError) -> Self {
+        Self::new(error.io_kind(), error)
+    }
+}
+
+/// The kind is `Other`.
+impl From<NotDurable> for io::Error {
+    fn from(error: NotDurable) -> Self {
+        Self::other(error)
     }
 }
 

@@ -1,5 +1,6 @@
-//! The errors of a store.
+//! The errors of a store, with their Kafka error codes and their kinds of [`io::Error`].
 
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -7,6 +8,9 @@ use crate::coordinator::CoordinatorError;
 use crate::error::{Error, kafka};
 use crate::log::{AppendError, Log};
 use crate::types::TopicPartition;
+
+/// An error keeps this much of a name, which is more than any valid topic name has.
+pub(crate) const NAME_CHARS_MAX: usize = 256;
 
 /// The result of a call to a [`Store`](super::Store) or one of its handles.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
@@ -119,6 +123,28 @@ pub enum StoreError {
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
+    /// A client's request breaks a rule of Kafka's protocol. Nothing was changed.
+    #[error("{reason}")]
+    Protocol {
+        /// Kafka's error code, which is the same in every version of the request.
+        code: i16,
+        /// The rule.
+        reason: &'static str,
+    },
+    /// A [replicated](super::StoreOptions::replicated) store has held a request for its whole timeout, because the previous step of the
+    /// transactional id waits for a high watermark that has not moved. A Kafka client gets CONCURRENT_TRANSACTIONS, and retries.
+    #[error(
+        "the transactional id waits for the high watermark of {partition}, which stays at {high_watermark} while the log ends at {end}; \
+         replicate the records and call Partition::set_high_watermark"
+    )]
+    NotReplicated {
+        /// The partition.
+        partition: TopicPartition,
+        /// Its high watermark.
+        high_watermark: i64,
+        /// Its log end offset.
+        end: i64,
+    },
 }
 
 impl StoreError {
@@ -132,7 +158,7 @@ impl StoreError {
         matches!(self, Self::Conflict { .. } | Self::OffsetConflict { .. })
     }
 
-    /// Returns Kafka's protocol error code.
+    /// Returns Kafka's protocol error code. For a response, use [`error_code_for`](Self::error_code_for).
     pub fn error_code(&self) -> i16 {
         match self {
             Self::Storage(error) if matches!(**error, Error::OffsetOutOfRange { .. }) => {
@@ -156,30 +182,45 @@ impl StoreError {
             }
             Self::Rejected(error) => error.code().unwrap_or(kafka::UNKNOWN_SERVER_ERROR),
             Self::Coordinator(error) => error.error_code(),
+            Self::Protocol { code, .. } => *code,
+            Self::NotReplicated { .. } => kafka::CONCURRENT_TRANSACTIONS,
         }
     }
 
     /// Returns the error code that a client expects for a request's API key and version.
+    /// [`error::error_code_for`](crate::error::error_code_for) lists how it differs from [`error_code`](Self::error_code).
     pub fn error_code_for(&self, api_key: i16, version: i16) -> i16 {
-        match (self, api_key, self.error_code()) {
-            (Self::Coordinator(error), ..) => error.error_code_for(api_key, version),
-            // Coordinator requests report a stopped broker as NOT_COORDINATOR.
-            (
-                _,
-                kafka::INIT_PRODUCER_ID
-                | kafka::ADD_PARTITIONS_TO_TXN
-                | kafka::ADD_OFFSETS_TO_TXN
-                | kafka::END_TXN
-                | kafka::DESCRIBE_TRANSACTIONS,
-                kafka::NOT_LEADER_OR_FOLLOWER | kafka::KAFKA_STORAGE_ERROR,
-            ) => kafka::NOT_COORDINATOR,
-            (_, kafka::OFFSET_COMMIT | kafka::OFFSET_FETCH | kafka::TXN_OFFSET_COMMIT, code) => match code {
-                kafka::NOT_LEADER_OR_FOLLOWER | kafka::KAFKA_STORAGE_ERROR => kafka::NOT_COORDINATOR,
-                kafka::UNKNOWN_TOPIC_OR_PARTITION => kafka::COORDINATOR_NOT_AVAILABLE,
-                kafka::MESSAGE_TOO_LARGE | kafka::RECORD_LIST_TOO_LARGE => kafka::INVALID_COMMIT_OFFSET_SIZE,
-                code => code,
-            },
-            (.., code) => code,
+        match self {
+            Self::Protocol { code, .. } => *code,
+            _ => kafka::error_code_for(self.error_code(), api_key, version),
+        }
+    }
+
+    /// The closest kind of [`io::Error`].
+    fn io_kind(&self) -> ErrorKind {
+        match self {
+            Self::InvalidName { .. }
+            | Self::InvalidConfig(_)
+            | Self::OffsetBeyondEnd { .. }
+            | Self::TooLarge { .. }
+            | Self::NotFollower(_)
+            | Self::Protocol { .. } => ErrorKind::InvalidInput,
+            Self::TopicExists(_) => ErrorKind::AlreadyExists,
+            Self::UnknownPartition(_) => ErrorKind::NotFound,
+            Self::Locked(_) => ErrorKind::ResourceBusy,
+            Self::DiskFull(_) => ErrorKind::StorageFull,
+            Self::ReadOnly => ErrorKind::ReadOnlyFilesystem,
+            Self::NotReplicated { .. } => ErrorKind::TimedOut,
+            Self::Storage(error) => error.io_kind(),
+            Self::Rejected(error) => error.io_kind(),
+            Self::Coordinator(error) => coordinator_io_kind(error),
+            Self::Conflict { .. }
+            | Self::OffsetConflict { .. }
+            | Self::Unavailable(_)
+            | Self::NotLeader(_)
+            | Self::Background { .. }
+            | Self::Forked
+            | Self::Closed => ErrorKind::Other,
         }
     }
 
@@ -199,7 +240,7 @@ impl StoreError {
     }
 
     pub(crate) fn invalid_name(name: &str, reason: &'static str) -> Self {
-        Self::InvalidName { name: name.chars().take(256).collect(), reason }
+        Self::InvalidName { name: name.chars().take(NAME_CHARS_MAX).collect(), reason }
     }
 }
 
@@ -220,6 +261,39 @@ impl From<AppendError> for StoreError {
             AppendError::Log(error) => error.into(),
             error => Self::Rejected(Arc::new(error)),
         }
+    }
+}
+
+/// The kind is the closest one, such as `NotFound`, `StorageFull` or, for damage, `InvalidData`.
+/// [`io::Error::downcast`] returns the original.
+impl From<StoreError> for io::Error {
+    fn from(error: StoreError) -> Self {
+        Self::new(error.io_kind(), error)
+    }
+}
+
+/// The kind is `ResourceBusy` if the same request can succeed later.
+impl From<CoordinatorError> for io::Error {
+    fn from(error: CoordinatorError) -> Self {
+        Self::new(coordinator_io_kind(&error), error)
+    }
+}
+
+fn coordinator_io_kind(error: &CoordinatorError) -> ErrorKind {
+    use CoordinatorError::*;
+    match error {
+        CoordinatorLoadInProgress | ConcurrentTransactions => ErrorKind::ResourceBusy,
+        TransactionalIdAuthorizationFailed | ProducerFenced => ErrorKind::PermissionDenied,
+        TransactionalIdNotFound => ErrorKind::NotFound,
+        UnsupportedVersion => ErrorKind::Unsupported,
+        InvalidRequest
+        | InvalidTxnState
+        | InvalidProducerIdMapping
+        | InvalidTransactionTimeout
+        | InvalidRegularExpression
+        | TransactionAbortable
+        | RecordTooLarge => ErrorKind::InvalidInput,
+        CoordinatorNotAvailable | NotCoordinator | IllegalTransition(_) | Append(_) => ErrorKind::Other,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The interface for broker authors.
+//! The interface for broker authors, with the requests that go to the transaction coordinator.
 
 use std::fmt;
 use std::future::ready;
@@ -20,11 +20,25 @@ use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Ack, Partition};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
-/// Kafka's requests on a [`Store`](crate::store::Store), without the wire format. `examples/broker.rs` shows its use.
+/// Kafka's requests on a [`Store`](crate::store::Store), without the wire format. Open the store with
+/// [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), because its clients survive a restart.
+///
+/// | request | call |
+/// |---|---|
+/// | Produce, Fetch, ListOffsets | [`produce`](Self::produce), [`fetch`](Self::fetch), [`list_offsets`](Self::list_offsets) |
+/// | InitProducerId, AddPartitionsToTxn, EndTxn | [`init_producer_id`](Self::init_producer_id), [`add_partitions_to_txn`](Self::add_partitions_to_txn), [`end_transaction`](Self::end_transaction) |
+/// | WriteTxnMarkers | [`write_markers`](Self::write_markers) |
+/// | DescribeTransactions, ListTransactions | [`describe_transaction`](Self::describe_transaction), [`list_transactions`](Self::list_transactions) |
+/// | OffsetCommit, OffsetFetch | [`commit_offsets`](Self::commit_offsets), [`fetch_offsets`](Self::fetch_offsets) |
+/// | AddOffsetsToTxn, TxnOffsetCommit | [`add_offsets`](Self::add_offsets), [`verify_offsets`](Self::verify_offsets) |
+/// | OffsetForLeaderEpoch, DeleteRecords | [`Partition::epoch_end`], [`Partition::check_delete_records`] |
+///
+/// **Answer every error with [`StoreError::error_code_for`],** because the code depends on the request's version.
+/// `tools/server/examples/mini_broker.rs` in the repository is a whole broker on these calls.
 ///
 /// A coordinator request waits up to `redrive.hold.max.ms` while its partition loads or the id's previous transaction
 /// completes, so that clients need not back off. Dropping a future is like a client disconnecting: the request may
-/// still take effect. [`StoreError::error_code_for`](crate::store::StoreError::error_code_for) maps errors for the client.
+/// still take effect.
 #[derive(Clone)]
 pub struct Broker {
     engine: SharedEngine,
@@ -94,8 +108,9 @@ impl Broker {
         Ok(ProducerIdAndEpoch::first(fresh))
     }
 
-    /// Handles AddPartitionsToTxn. The partitions must be in this store, unless it has its own
-    /// [marker transport](crate::store::StoreOptions::markers).
+    /// Adds partitions to a transaction, with one result for all. The partitions must be in this store, unless it has its own
+    /// [marker transport](crate::store::StoreOptions::markers). For a client's request, use
+    /// [`add_partitions_to_txn`](Self::add_partitions_to_txn).
     pub async fn add_partitions(
         &self,
         id: &[u8],
@@ -127,8 +142,8 @@ impl Broker {
         self.requests.retry(id, |shard| ready(shard.verify_partitions(id, producer, partitions))).await
     }
 
-    /// Handles EndTxn. It returns once the decision is final, and the markers follow. As in Kafka, the client must
-    /// wait for the [`Ack`] of every batch before it commits.
+    /// Handles EndTxn, whose `version` is [`TransactionVersion::of_end_txn`]. It returns the producer's next id and epoch once the
+    /// decision is final, and the markers follow. As in Kafka, the client must wait for the [`Ack`] of every batch before it commits.
     pub async fn end_transaction(
         &self,
         id: &[u8],
@@ -152,13 +167,15 @@ impl Broker {
         }
     }
 
-    /// Handles ListTransactions. It blocks while it reads the matching ids, and fails during a load.
+    /// Handles ListTransactions. It blocks while it reads the matching ids, and fails during a load. Kafka's response cannot say
+    /// that it is incomplete, so answer COORDINATOR_NOT_AVAILABLE (15) if the listing has [`missing`](Listing::missing) partitions.
     pub fn list_transactions(&self, filter: &TransactionFilter) -> Result<Listing> {
         self.engine.context().check_process()?;
         Ok(self.coordinator().list(&self.requests.principal, filter)?)
     }
 
-    /// Handles Produce for one partition, and returns once the batch is written.
+    /// Appends a batch to one partition, and returns once it is written. For a client's request, use [`produce`](Self::produce):
+    /// this call also accepts `__consumer_offsets`, for a group coordinator.
     ///
     /// `transaction` is the request's transactional id and version. Version 2 adds the partition to the transaction.
     /// Older versions get TransactionAbortable unless the client has added it (KIP-890).

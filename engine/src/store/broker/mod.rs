@@ -1,7 +1,18 @@
-//! The coordinator of a store: its requests, its connection to the partitions, and the interface for broker authors.
+//! The interface for broker authors, and the coordinator of a store.
+//!
+//! Read `broker` first: it has [`Broker`] and the coordinator's requests. `produce`, `fetch`, `list_offsets` and `checks` add Kafka's
+//! rules for the other requests. Below them, `requests` makes the coordinator's calls awaitable, for brokers and for the store's
+//! own producers, and `services` connects the coordinator to the store's partitions.
 
 mod broker;
+mod checks;
+mod fetch;
+mod list_offsets;
+mod produce;
 pub(super) mod requests;
 pub(super) mod services;
 
 pub use broker::Broker;
+pub use fetch::{FetchParams, FetchPartition, FetchedPartition};
+pub use list_offsets::{ListOffsetsParams, ListOffsetsPartition};
+pub use produce::{ProduceParams, ProducePartition};

@@ -102,6 +102,10 @@ impl Requests {
             match result {
                 Err(ConcurrentTransactions | CoordinatorLoadInProgress)
                     if started.elapsed() < self.retry_timeout => {}
+                Err(ConcurrentTransactions) if !self.retry_timeout.is_zero() => {
+                    self.check_replicating(id, number, started)?;
+                    return Err(ConcurrentTransactions.into());
+                }
                 result => return result.map_err(|error| self.explain(number, error)),
             }
             if let Some(progress) = progress.take() {
@@ -111,6 +115,24 @@ impl Requests {
             }
             progress = Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, number)?.0.changed.listen());
         }
+    }
+
+    /// Fails if a busy id waits for a high watermark that has not moved since `since`: that of its partition of
+    /// `__transaction_state`, which has this `number`, or that of a partition with one of its markers.
+    fn check_replicating(&self, id: &[u8], number: i32, since: Instant) -> Result<()> {
+        let check = |topic: &str, number| match self.catalog.partition(topic, number) {
+            Ok(partition) => partition.check_replicating(since),
+            // The partition is in another store, or was deleted.
+            Err(_) => Ok(()),
+        };
+        check(TRANSACTION_STATE_TOPIC, number)?;
+
+        let described = self.coordinator.states().shard(Some(id)).and_then(|shard| shard.describe(id));
+        let Ok(Some(transaction)) = described else { return Ok(()) };
+        for (topic, number) in transaction.partitions().iter() {
+            check(&String::from_utf8_lossy(topic), number)?;
+        }
+        Ok(())
     }
 
     /// Fails if the id's partition is refused, and so writes no markers.

@@ -24,7 +24,7 @@ use crate::store::commit::gate::CommitGate;
 use crate::store::config::TopicConfig;
 use crate::store::config::file::ConfigFile;
 use crate::store::context::Context;
-use crate::store::error::{Result, StoreError};
+use crate::store::error::{NAME_CHARS_MAX, Result, StoreError};
 use crate::store::job::{Job, Work};
 use crate::store::recovery::{policies, reserve};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -495,5 +495,7 @@ fn random_id() -> Uuid {
 }
 
 fn unknown(topic: &str, number: i32) -> StoreError {
-    StoreError::UnknownPartition(TopicPartition::new(topic, number))
+    // A request can name thousands of partitions of one topic, and each error has a copy of the name.
+    let name = topic.char_indices().nth(NAME_CHARS_MAX).map_or(topic, |(end, _)| &topic[..end]);
+    StoreError::UnknownPartition(TopicPartition::new(name, number))
 }

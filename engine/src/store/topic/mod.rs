@@ -12,6 +12,6 @@ pub(super) mod record;
 pub(super) mod records;
 pub(super) mod recovered_commits;
 mod topic;
-mod wait;
+pub(super) mod wait;
 
 pub use topic::Topic;

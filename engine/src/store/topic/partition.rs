@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use super::clock::TopicClock;
 use crate::batch::{BatchFrame, TimestampType};
@@ -46,8 +47,7 @@ pub(crate) struct Replica {
     opened_at: Offset,
     pub(crate) clock: Arc<TopicClock>,
     role: Mutex<Role>,
-    /// The offset that the high watermark advances to, as far as the log is durable.
-    replicated: Mutex<Offset>,
+    replicated: Mutex<Replicated>,
     /// Notified when the high watermark or role changes, when a coordinator is refused, and when the store stops.
     pub(crate) changed: Event,
     /// The log end offset at the last `on_append` call.
@@ -64,6 +64,14 @@ pub(crate) struct Replica {
     pub(crate) batch_bytes_max: AtomicUsize,
     /// The same for all settings.
     pub(crate) config: ArcSwap<LogConfig>,
+}
+
+/// How far the caller has replicated a log.
+struct Replicated {
+    /// The high watermark advances to this offset, as far as the log is durable.
+    offset: Offset,
+    /// When the caller last raised the offset.
+    raised_at: Option<Instant>,
 }
 
 /// Where a commit's records start.
@@ -356,7 +364,10 @@ impl Partition {
     pub fn set_high_watermark(&self, offset: Offset) -> Result<()> {
         self.check_replicated()?;
         let mut replicated = self.0.replicated.lock();
-        *replicated = offset.min(self.log().log_end_offset()).max(*replicated);
+        let offset = offset.min(self.log().log_end_offset());
+        if offset > replicated.offset {
+            *replicated = Replicated { offset, raised_at: Some(Instant::now()) };
+        }
         drop(replicated);
         self.advance();
         Ok(())
@@ -424,7 +435,7 @@ impl Partition {
             log,
             clock,
             role: Mutex::default(),
-            replicated: Mutex::new(replicated),
+            replicated: Mutex::new(Replicated { offset: replicated, raised_at: None }),
             changed: Event::new(),
             announced: AtomicI64::new(0),
             committing: Mutex::default(),
@@ -585,7 +596,21 @@ impl Partition {
 
     fn limit_replicated(&self, offset: Offset) {
         let mut replicated = self.0.replicated.lock();
-        *replicated = offset.min(*replicated);
+        replicated.offset = offset.min(replicated.offset);
+    }
+
+    /// Fails with [`StoreError::NotReplicated`] if this leader has records that wait for replication, and the caller has not raised
+    /// the high watermark since `since`.
+    pub(crate) fn check_replicating(&self, since: Instant) -> Result<()> {
+        let LogOffsets { high_watermark, log_end_offset, .. } = self.offsets();
+        let is_leader = self.leader_epoch().is_some();
+        let replicated = self.0.replicated.lock();
+        let is_waiting = replicated.offset.max(high_watermark) < log_end_offset;
+        if is_leader && is_waiting && replicated.raised_at.is_none_or(|raised_at| raised_at < since) {
+            let partition = self.topic_partition().clone();
+            return Err(StoreError::NotReplicated { partition, high_watermark: high_watermark.0, end: log_end_offset.0 });
+        }
+        Ok(())
     }
 
     pub(crate) fn watch<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
@@ -618,7 +643,7 @@ impl Partition {
             return;
         }
         let replicated = self.0.replicated.lock();
-        let target = end.min(*replicated);
+        let target = end.min(replicated.offset);
         if target > log.high_watermark() && matches!(log.increment_high_watermark_unguarded(target), Ok(Some(_))) {
             drop(replicated);
             self.notify();

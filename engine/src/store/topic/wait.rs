@@ -72,7 +72,7 @@ fn has_record(partition: &Partition, offset: Offset) -> bool {
 }
 
 /// Returns the indexes of the waits that succeed first. Each has its own waker, so only those that were woken are polled.
-async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
+pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
     let woken = Arc::new(Mutex::new(Woken { indexes: (0..waits.len()).collect(), task: None }));
     let waker = |index| Waker::from(Arc::new(WakeOne { index, woken: Arc::clone(&woken) }));
     let mut waits =

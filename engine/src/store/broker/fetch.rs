@@ -1,0 +1,225 @@
+//! Kafka's rules for a consumer's Fetch request (ReplicaManager.fetchMessages and DelayedFetch).
+
+use std::pin::pin;
+
+use super::broker::Broker;
+use super::checks::isolation_of;
+use crate::cold::ColdSort;
+use crate::error::kafka;
+use crate::io::Region;
+use crate::log::epochs::EpochEndOffset;
+use crate::log::{FetchLimits, LogOffsets};
+use crate::producer_state::{AbortedTransaction, Isolation};
+use crate::store::error::{Result, StoreError};
+use crate::store::task::unless;
+use crate::store::topic::partition::Partition;
+use crate::store::topic::wait::first_ready;
+use crate::types::Offset;
+
+/// The fields of a Fetch request that apply to all of its partitions.
+#[derive(Clone, Copy, Debug)]
+pub struct FetchParams {
+    /// 0 for `read_uncommitted`, or 1 for `read_committed`.
+    pub isolation_level: i8,
+    /// The bytes of records to wait for.
+    pub min_bytes: i32,
+    /// The most bytes of records for all partitions together. The first batch is returned whole even if it is larger. The client
+    /// chooses this value, so lower it to the size of the largest response that you want to encode.
+    pub max_bytes: i32,
+}
+
+/// One partition of a Fetch request.
+#[derive(Clone, Copy, Debug)]
+pub struct FetchPartition<'a> {
+    /// The topic's name.
+    pub topic: &'a str,
+    /// The partition's index.
+    pub partition: i32,
+    /// The leader epoch that the client knows, or −1 (KIP-320).
+    pub current_leader_epoch: i32,
+    /// The first offset to return.
+    pub fetch_offset: i64,
+    /// The leader epoch of the last batch that the client has read, or −1 (KIP-595).
+    pub last_fetched_epoch: i32,
+    /// The most bytes of records for this partition.
+    pub partition_max_bytes: i32,
+}
+
+/// One partition of a Fetch response.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FetchedPartition {
+    /// The high watermark, last stable offset and log start offset for the response.
+    pub offsets: LogOffsets,
+    /// The batches as stored, of which the last may be incomplete. `bytes::Bytes::from_owner` takes them without a copy.
+    pub records: Region,
+    /// The transactions whose records the client must skip, by ascending first offset. `None` for `read_uncommitted`.
+    pub aborted_transactions: Option<Vec<AbortedTransaction>>,
+    /// Where the client must truncate, if it has read records that this log does not have. There are no records then.
+    pub diverging_epoch: Option<EpochEndOffset>,
+}
+
+impl Broker {
+    /// Handles a consumer's Fetch, and returns a result for each partition, in order.
+    ///
+    /// It waits for `min_bytes` until `max_wait` is ready: pass your runtime's sleep for the request's `max_wait_ms`. It returns
+    /// sooner if a partition has an error or a diverging epoch, or if a read has stopped at the end of an older segment.
+    ///
+    /// For a partition with an error, respond with [its code](StoreError::error_code_for) and with −1 for every offset. There are no
+    /// fetch sessions (KIP-227). Respond with session id 0, and fail a request that continues a session (`session_id != 0` and
+    /// `session_epoch > 0`) with FETCH_SESSION_ID_NOT_FOUND (70).
+    ///
+    /// ```
+    /// use redrive::store::{FetchParams, FetchPartition};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// let store = redrive::Store::options().keep_open_transactions().open(&dir)?;
+    /// store.topic("orders", redrive::TopicConfig::partitions(1))?.append(0, "order-1", "12 apples")?;
+    ///
+    /// let params = FetchParams { isolation_level: 1, min_bytes: 1, max_bytes: 1 << 20 };
+    /// let orders = FetchPartition {
+    ///     topic: "orders",
+    ///     partition: 0,
+    ///     current_leader_epoch: -1,
+    ///     fetch_offset: 0,
+    ///     last_fetched_epoch: -1,
+    ///     partition_max_bytes: 1 << 20,
+    /// };
+    /// let no_wait = std::future::ready(());
+    /// let fetched = redrive::block_on(store.broker().fetch(&params, &[orders], no_wait)).remove(0)?;
+    /// assert_eq!(fetched.offsets.last_stable_offset.0, 1);
+    /// assert!(!fetched.records.is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// Cost: that of [`Log::fetch`](crate::log::Log::fetch) for each partition, again whenever one of them grows during the wait.
+    ///
+    /// # Errors
+    /// Those of [`leader_partition`](Self::leader_partition) and [`Partition::fetch`]; [`StoreError::Protocol`] for an unknown
+    /// isolation level or `last_fetched_epoch`.
+    pub async fn fetch(
+        &self,
+        params: &FetchParams,
+        partitions: &[FetchPartition<'_>],
+        max_wait: impl Future<Output = ()>,
+    ) -> Vec<Result<FetchedPartition>> {
+        let mut max_wait = pin!(max_wait);
+        let mut may_wait = true;
+        loop {
+            let mut pass = FetchPass::new(params);
+            let results = pass.read_all(self, partitions);
+            if !may_wait || pass.is_enough() {
+                return results;
+            }
+
+            // The results pin their segments, which retention may want to free during the wait.
+            drop(results);
+            // After the timeout, and after an error such as a change of leader, one more pass gives the response.
+            may_wait = unless(&mut max_wait, pass.wait_for_growth()).await.is_some_and(|grown| grown.is_ok());
+        }
+    }
+}
+
+/// One read of all partitions of a request.
+struct FetchPass {
+    params: FetchParams,
+    /// The bytes of records so far.
+    bytes: usize,
+    /// Whether to respond even with less than `min_bytes`.
+    is_final: bool,
+    /// For each partition, the first offset that was not yet readable.
+    ends: Vec<(Partition, Offset, Isolation)>,
+}
+
+impl FetchPass {
+    fn new(params: &FetchParams) -> Self {
+        Self { params: *params, bytes: 0, is_final: false, ends: Vec::new() }
+    }
+
+    fn read_all(&mut self, broker: &Broker, partitions: &[FetchPartition<'_>]) -> Vec<Result<FetchedPartition>> {
+        let mut results = Vec::with_capacity(partitions.len());
+        for wanted in partitions {
+            let result = self.read(broker, wanted);
+            self.is_final |= result.is_err();
+            results.push(result);
+        }
+        results
+    }
+
+    fn read(&mut self, broker: &Broker, wanted: &FetchPartition<'_>) -> Result<FetchedPartition> {
+        let partition = broker.leader_partition(wanted.topic, wanted.partition, wanted.current_leader_epoch)?;
+        let isolation = isolation_of(self.params.isolation_level)?;
+        let without_records = |offsets, diverging_epoch| FetchedPartition {
+            offsets,
+            records: Region::from(Vec::new()),
+            aborted_transactions: (isolation == Isolation::ReadCommitted).then(Vec::new),
+            diverging_epoch,
+        };
+        if let Some(diverging) = diverging_epoch(&partition, wanted)? {
+            self.is_final = true;
+            return Ok(without_records(partition.offsets(), Some(diverging)));
+        }
+
+        let bytes_left = (self.params.max_bytes.max(0) as usize).saturating_sub(self.bytes);
+        let bytes_max = (wanted.partition_max_bytes.max(0) as u32).min(bytes_left as u32);
+        let limits = FetchLimits { bytes_max, at_least_one: self.bytes == 0 };
+        let mut fetch = partition.fetch(Offset(wanted.fetch_offset), &limits, isolation)?;
+
+        // A read stops at the end of its segment, and waiting would not make an older segment grow.
+        if let Some((base_offset, _)) = fetch.position {
+            let view = partition.log().view();
+            self.is_final |= view.pinned_segments().last().is_some_and(|active| active.base_offset() > base_offset);
+        }
+        let end = match isolation {
+            Isolation::ReadCommitted => fetch.offsets.last_stable_offset,
+            Isolation::ReadUncommitted => fetch.offsets.high_watermark,
+        };
+        self.ends.push((partition, end, isolation));
+
+        // A client takes a partial first batch to mean that the batch can never be fetched.
+        if fetch.is_first_batch_incomplete {
+            return Ok(without_records(fetch.offsets, None));
+        }
+        self.bytes += fetch.bytes.len();
+        fetch.aborted_transactions.cold_sort_by_key(|aborted| aborted.first_offset);
+        Ok(FetchedPartition {
+            offsets: fetch.read.offsets,
+            records: fetch.read.bytes,
+            aborted_transactions: (isolation == Isolation::ReadCommitted).then_some(fetch.aborted_transactions),
+            diverging_epoch: None,
+        })
+    }
+
+    /// Whether the response need not wait.
+    fn is_enough(&self) -> bool {
+        // No wait could bring more than `max_bytes`, apart from the first batch.
+        let wanted_bytes = self.params.min_bytes.min(self.params.max_bytes.max(1)).max(0) as usize;
+        self.is_final || self.bytes >= wanted_bytes || self.ends.is_empty()
+    }
+
+    /// Waits until any partition has more to read than in this pass.
+    async fn wait_for_growth(&self) -> Result<()> {
+        let mut waits = Vec::with_capacity(self.ends.len());
+        for (partition, end, isolation) in &self.ends {
+            waits.push(partition.wait_for(*end, *isolation));
+        }
+        first_ready(waits).await.map(drop)
+    }
+}
+
+/// Returns the end of the client's last epoch in this log, if the client has read past it (KIP-595).
+fn diverging_epoch(partition: &Partition, wanted: &FetchPartition<'_>) -> Result<Option<EpochEndOffset>> {
+    if wanted.last_fetched_epoch < 0 {
+        return Ok(None);
+    }
+    let fetch_offset = Offset(wanted.fetch_offset);
+    let Some(end) = partition.epoch_end(wanted.last_fetched_epoch) else {
+        let reason = "the log does not have the last fetched epoch; reset the offset";
+        return Err(StoreError::Protocol { code: kafka::OFFSET_OUT_OF_RANGE, reason });
+    };
+    if fetch_offset < partition.offsets().log_start_offset {
+        return Err(partition.log().out_of_range(fetch_offset).into());
+    }
+    let has_diverged = end.epoch < wanted.last_fetched_epoch || end.end_offset < fetch_offset;
+    Ok(has_diverged.then_some(end))
+}
