@@ -48,7 +48,10 @@ mod topic;
 mod upkeep;
 
 pub use self::metrics::Metrics;
-pub use broker::Broker;
+pub use broker::{
+    Broker, FetchParams, FetchPartition, FetchedPartition, ListOffsetsParams, ListOffsetsPartition, ProduceParams,
+    ProducePartition,
+};
 pub use config::TopicConfig;
 pub use config::options::StoreOptions;
 pub use error::{Result, StoreError};

@@ -136,6 +136,7 @@ impl Action<'_> {
         use CoordinatorError::{ConcurrentTransactions, CoordinatorLoadInProgress};
         let has_own_reason = match error {
             StoreError::Coordinator(ConcurrentTransactions | CoordinatorLoadInProgress) => true,
+            StoreError::NotReplicated { .. } => true,
             // A partition forgets a sequence with time, and with its records.
             StoreError::Rejected(_) => {
                 self.world.model().topics.iter().any(Policy::may_delete)

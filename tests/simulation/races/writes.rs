@@ -249,6 +249,7 @@ fn repeat<T>(request: impl Fn() -> Result<T, StoreError>) -> Result<T, StoreErro
     loop {
         match request() {
             Err(StoreError::Coordinator(CoordinatorError::ConcurrentTransactions)) => {}
+            Err(StoreError::NotReplicated { .. }) => {}
             result => return result,
         }
     }

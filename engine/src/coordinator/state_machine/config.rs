@@ -29,6 +29,16 @@ impl TransactionVersion {
         self as i16
     }
 
+    /// Returns the client's transaction version for a Produce request version.
+    pub const fn of_produce(request_version: i16) -> Self {
+        if request_version < 12 { Self::V0 } else { Self::V2 }
+    }
+
+    /// Returns the client's transaction version for a TxnOffsetCommit request version.
+    pub const fn of_txn_offset_commit(request_version: i16) -> Self {
+        if request_version < 5 { Self::V0 } else { Self::V2 }
+    }
+
     /// Returns the client's transaction version for an EndTxn request version.
     pub const fn of_end_txn(request_version: i16) -> Self {
         if request_version < 5 { Self::V0 } else { Self::V2 }

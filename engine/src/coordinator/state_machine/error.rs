@@ -91,19 +91,10 @@ impl CoordinatorError {
         }
     }
 
-    /// Returns the error code for a request's API key and version. Versions that predate PRODUCER_FENCED get
-    /// INVALID_PRODUCER_EPOCH (KIP-588).
+    /// Returns the error code that a client expects for a request's API key and version, by the rules of
+    /// [`error_code_for`](crate::error::error_code_for).
     pub fn error_code_for(&self, api_key: i16, version: i16) -> i16 {
-        let fenced_since = match api_key {
-            kafka::INIT_PRODUCER_ID => 4,
-            kafka::ADD_PARTITIONS_TO_TXN | kafka::ADD_OFFSETS_TO_TXN | kafka::END_TXN => 2,
-            _ => 0,
-        };
-        if *self == Self::ProducerFenced && version < fenced_since {
-            kafka::INVALID_PRODUCER_EPOCH
-        } else {
-            self.error_code()
-        }
+        kafka::error_code_for(self.error_code(), api_key, version)
     }
 }
 

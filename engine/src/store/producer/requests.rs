@@ -32,8 +32,11 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
         let started = Instant::now();
         let result = request().await;
         timeouts += usize::from(started.elapsed() >= requests.retry_timeout);
-        let is_transient =
-            matches!(result, Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions)));
+        let is_transient = matches!(
+            result,
+            Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions)
+                | StoreError::NotReplicated { .. })
+        );
         if timeouts > 1 || !is_transient {
             return result;
         }
