@@ -138,7 +138,9 @@ impl AppendError {
     /// The closest kind of [`io::Error`].
     pub(crate) fn io_kind(&self) -> ErrorKind {
         match self {
-            Self::Rejected(_) | Self::Producer(_) | Self::Record(_) | Self::LeaderEpoch(_) => ErrorKind::InvalidInput,
+            Self::Rejected(_) | Self::Producer(_) | Self::Record(_) | Self::LeaderEpoch(_) => {
+                ErrorKind::InvalidInput
+            }
             Self::Log(error) => error.io_kind(),
             Self::NotDurable(_) => ErrorKind::Other,
         }

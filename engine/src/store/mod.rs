@@ -49,8 +49,8 @@ mod upkeep;
 
 pub use self::metrics::Metrics;
 pub use broker::{
-    Broker, FetchParams, FetchPartition, FetchedPartition, ListOffsetsParams, ListOffsetsPartition, ProduceParams,
-    ProducePartition,
+    Broker, FetchParams, FetchPartition, FetchedPartition, ListOffsetsParams, ListOffsetsPartition,
+    ProduceParams, ProducePartition,
 };
 pub use config::TopicConfig;
 pub use config::options::StoreOptions;

@@ -28,7 +28,12 @@ impl Broker {
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::NotLeader`]; [`StoreError::Protocol`] for another epoch.
-    pub fn leader_partition(&self, topic: &str, partition: i32, current_leader_epoch: i32) -> Result<Partition> {
+    pub fn leader_partition(
+        &self,
+        topic: &str,
+        partition: i32,
+        current_leader_epoch: i32,
+    ) -> Result<Partition> {
         let partition = self.partition(topic, partition)?;
         let Some(epoch) = partition.leader_epoch() else {
             return Err(StoreError::NotLeader(partition.topic_partition().clone()));
@@ -65,7 +70,13 @@ impl Broker {
 
         let added = if checks.iter().all(Result::is_ok) {
             let partitions = PartitionSet::from_iter(partitions.iter().copied());
-            self.add_partitions(id, producer, &partitions, TransactionVersion::of_add_partitions_to_txn(version)).await
+            self.add_partitions(
+                id,
+                producer,
+                &partitions,
+                TransactionVersion::of_add_partitions_to_txn(version),
+            )
+            .await
         } else {
             let reason = "another partition of the request is unknown";
             Err(StoreError::Protocol { code: kafka::OPERATION_NOT_ATTEMPTED, reason })
@@ -160,6 +171,9 @@ pub(super) fn isolation_of(level: i8) -> Result<Isolation> {
     match level {
         0 => Ok(Isolation::ReadUncommitted),
         1 => Ok(Isolation::ReadCommitted),
-        _ => Err(StoreError::Protocol { code: kafka::INVALID_REQUEST, reason: "the isolation level must be 0 or 1" }),
+        _ => Err(StoreError::Protocol {
+            code: kafka::INVALID_REQUEST,
+            reason: "the isolation level must be 0 or 1",
+        }),
     }
 }

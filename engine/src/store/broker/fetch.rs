@@ -136,7 +136,11 @@ impl FetchPass {
         Self { params: *params, bytes: 0, is_final: false, ends: Vec::new() }
     }
 
-    fn read_all(&mut self, broker: &Broker, partitions: &[FetchPartition<'_>]) -> Vec<Result<FetchedPartition>> {
+    fn read_all(
+        &mut self,
+        broker: &Broker,
+        partitions: &[FetchPartition<'_>],
+    ) -> Vec<Result<FetchedPartition>> {
         let mut results = Vec::with_capacity(partitions.len());
         for wanted in partitions {
             let result = self.read(broker, wanted);
@@ -147,7 +151,8 @@ impl FetchPass {
     }
 
     fn read(&mut self, broker: &Broker, wanted: &FetchPartition<'_>) -> Result<FetchedPartition> {
-        let partition = broker.leader_partition(wanted.topic, wanted.partition, wanted.current_leader_epoch)?;
+        let partition =
+            broker.leader_partition(wanted.topic, wanted.partition, wanted.current_leader_epoch)?;
         let isolation = isolation_of(self.params.isolation_level)?;
         let without_records = |offsets, diverging_epoch| FetchedPartition {
             offsets,
@@ -168,7 +173,8 @@ impl FetchPass {
         // A read stops at the end of its segment, and waiting would not make an older segment grow.
         if let Some((base_offset, _)) = fetch.position {
             let view = partition.log().view();
-            self.is_final |= view.pinned_segments().last().is_some_and(|active| active.base_offset() > base_offset);
+            self.is_final |=
+                view.pinned_segments().last().is_some_and(|active| active.base_offset() > base_offset);
         }
         let end = match isolation {
             Isolation::ReadCommitted => fetch.offsets.last_stable_offset,
@@ -185,7 +191,8 @@ impl FetchPass {
         Ok(FetchedPartition {
             offsets: fetch.read.offsets,
             records: fetch.read.bytes,
-            aborted_transactions: (isolation == Isolation::ReadCommitted).then_some(fetch.aborted_transactions),
+            aborted_transactions: (isolation == Isolation::ReadCommitted)
+                .then_some(fetch.aborted_transactions),
             diverging_epoch: None,
         })
     }

@@ -109,11 +109,14 @@ impl Broker {
             Isolation::ReadUncommitted => offsets.high_watermark,
         };
 
-        let boundary = |offset, leader_epoch| Ok(Some(TimestampedRecord { timestamp: -1, offset, leader_epoch }));
+        let boundary =
+            |offset, leader_epoch| Ok(Some(TimestampedRecord { timestamp: -1, offset, leader_epoch }));
         let found = match wanted.timestamp {
             LATEST => return boundary(end, partition.leader_epoch()),
             EARLIEST => return boundary(start, log.leader_epochs().epoch_for_offset(start)),
-            MAX_TIMESTAMP if params.version >= MAX_TIMESTAMP_VERSION => log.find_max_timestamp(&log.limits())?,
+            MAX_TIMESTAMP if params.version >= MAX_TIMESTAMP_VERSION => {
+                log.find_max_timestamp(&log.limits())?
+            }
             timestamp @ 0.. => log.find_by_timestamp(timestamp, ReadUpTo::HighWatermark, &log.limits())?,
             _ => {
                 let reason = "this version of ListOffsets has no such negative timestamp";

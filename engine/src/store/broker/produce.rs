@@ -91,7 +91,8 @@ impl Broker {
         };
         if params.transactional_id.is_none() && partitions.iter().any(is_transactional) {
             let code = kafka::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
-            let error = StoreError::Protocol { code, reason: "a transactional batch needs a transactional id" };
+            let error =
+                StoreError::Protocol { code, reason: "a transactional batch needs a transactional id" };
             return partitions.iter().map(|_| Err(error.clone())).collect();
         }
 
@@ -135,7 +136,9 @@ impl Broker {
             // The log reports what else is wrong with the batch.
             Err(_) => None,
         };
-        if params.version < ZSTD_VERSION && frame.is_some_and(|frame| frame.compression() == Ok(Compression::Zstd)) {
+        if params.version < ZSTD_VERSION
+            && frame.is_some_and(|frame| frame.compression() == Ok(Compression::Zstd))
+        {
             return refuse(kafka::UNSUPPORTED_COMPRESSION_TYPE, "zstd needs version 7 of Produce or higher");
         }
         if !(-1..=1).contains(&params.acks) {

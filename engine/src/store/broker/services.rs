@@ -254,8 +254,11 @@ impl AppendedMarkers {
 fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<AppendedMarkers> {
     let role = partition.role();
     let epoch = partition.check_writable()?;
-    let appended =
-        partition.watch(partition.log().append_markers_unguarded(markers, epoch, partition.0.context.now_ms()))?;
+    let appended = partition.watch(partition.log().append_markers_unguarded(
+        markers,
+        epoch,
+        partition.0.context.now_ms(),
+    ))?;
     if let Some(ticket) = appended.ticket {
         partition.announce();
         partition.advance_after(ticket);

@@ -608,7 +608,11 @@ impl Partition {
         let is_waiting = replicated.offset.max(high_watermark) < log_end_offset;
         if is_leader && is_waiting && replicated.raised_at.is_none_or(|raised_at| raised_at < since) {
             let partition = self.topic_partition().clone();
-            return Err(StoreError::NotReplicated { partition, high_watermark: high_watermark.0, end: log_end_offset.0 });
+            return Err(StoreError::NotReplicated {
+                partition,
+                high_watermark: high_watermark.0,
+                end: log_end_offset.0,
+            });
         }
         Ok(())
     }
@@ -644,7 +648,9 @@ impl Partition {
         }
         let replicated = self.0.replicated.lock();
         let target = end.min(replicated.offset);
-        if target > log.high_watermark() && matches!(log.increment_high_watermark_unguarded(target), Ok(Some(_))) {
+        if target > log.high_watermark()
+            && matches!(log.increment_high_watermark_unguarded(target), Ok(Some(_)))
+        {
             drop(replicated);
             self.notify();
             if self.is_state()
