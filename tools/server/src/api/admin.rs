@@ -126,7 +126,7 @@ fn producer_state(entry: ProducerStateEntry<'_>) -> ProducerState {
     ProducerState::default()
         .with_producer_id(entry.producer_id().0.into())
         .with_producer_epoch(entry.producer_epoch().into())
-        .with_last_sequence(entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence))
+        .with_last_sequence(entry.to_snapshot().last_batch.map_or(-1, |batch| batch.last_sequence))
         .with_last_timestamp(entry.last_timestamp())
         .with_coordinator_epoch(entry.coordinator_epoch())
         .with_current_txn_start_offset(entry.current_txn_first_offset().map_or(-1, |offset| offset.0))

@@ -14,8 +14,7 @@ use redrive::log::LogConfig;
 use redrive::store::Topic;
 use tokio::task::block_in_place;
 
-use super::context::{ApiError, Context, text};
-use super::topics::unknown_topic;
+use super::context::{ApiError, Context, text, unknown_topic};
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;

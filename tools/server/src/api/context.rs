@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
-use redrive::StoreError;
-use redrive::producer_state::Isolation;
-use redrive::store::{Broker, Partition};
+use redrive::{Broker, StoreError, TopicConfig};
 use tokio::sync::{Mutex, watch};
 
-use super::id_limits::IdCount;
+use super::id_count::IdCount;
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::groups::Coordinator;
@@ -86,25 +84,6 @@ impl Context {
         self.node.settled().await;
         Ok(())
     }
-
-    /// Returns a partition if this node leads it in `client_epoch`. A negative epoch matches any (KIP-320).
-    pub(super) fn led_partition(
-        &self,
-        topic: &str,
-        index: i32,
-        client_epoch: i32,
-    ) -> Result<Partition, ApiError> {
-        let partition = self
-            .broker
-            .partition(lookup_name(topic), index)
-            .map_err(|_| ResponseError::UnknownTopicOrPartition)?;
-        match partition.leader_epoch() {
-            None => Err(ResponseError::NotLeaderOrFollower.into()),
-            Some(epoch) if client_epoch > epoch => Err(ResponseError::UnknownLeaderEpoch.into()),
-            Some(epoch) if (0..epoch).contains(&client_epoch) => Err(ResponseError::FencedLeaderEpoch.into()),
-            Some(_) => Ok(partition),
-        }
-    }
 }
 
 /// An error for one entry of a response.
@@ -140,7 +119,11 @@ impl From<StoreError> for ApiError {
         if error.error_code() == ResponseError::KafkaStorageError.code() {
             tracing::error!(%error, "a request failed");
         }
-        Self::new(ResponseError::Unknown(error.error_code()), error)
+        match error {
+            // The message would repeat the topic's name for each partition, and so multiply the size of the response.
+            StoreError::UnknownPartition(_) => ResponseError::UnknownTopicOrPartition.into(),
+            error => Self::new(ResponseError::Unknown(error.error_code()), error),
+        }
     }
 }
 
@@ -159,11 +142,11 @@ pub(super) fn wait_limit(ms: i32) -> Duration {
     Duration::from_millis(ms.clamp(0, 30_000) as u64)
 }
 
-pub(super) fn isolation(level: i8) -> Result<Isolation, ResponseError> {
-    match level {
-        0 => Ok(Isolation::ReadUncommitted),
-        1 => Ok(Isolation::ReadCommitted),
-        _ => Err(ResponseError::InvalidRequest),
+/// The error for a topic that does not exist, which depends on whether the name is valid.
+pub(super) fn unknown_topic(name: &str) -> ApiError {
+    match TopicConfig::partitions(1).validate(name) {
+        Ok(()) => ResponseError::UnknownTopicOrPartition.into(),
+        Err(invalid) => invalid.into(),
     }
 }
 

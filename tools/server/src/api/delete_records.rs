@@ -1,7 +1,5 @@
 //! DeleteRecords. All partitions of a request share one Raft entry.
 
-use kafka_protocol::ResponseError::{InvalidTopicException, OffsetOutOfRange, PolicyViolation};
-use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
@@ -9,19 +7,25 @@ use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use redrive::store::Partition;
 
 use super::context::{ApiError, Context};
-use crate::replication::is_internal;
-
-const HIGH_WATERMARK: i64 = -1;
 
 pub(super) async fn delete(context: &Context, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let checked = request.topics.iter().flat_map(|topic| {
-        topic.partitions.iter().map(|wanted| check(context, &topic.name, wanted).map_err(|error| error.code))
-    });
-    let checked: Vec<_> = checked.collect();
+    // Each partition with its new log start offset, or its error code.
+    let mut checked = Vec::new();
+    for topic in &request.topics {
+        for wanted in &topic.partitions {
+            let result = context.broker.leader_partition(&topic.name, wanted.partition_index, -1).and_then(
+                |partition| partition.check_delete_records(wanted.offset).map(|start| (partition, start)),
+            );
+            checked.push(result.map_err(|error| error.error_code()));
+        }
+    }
+
     let is_higher = |(partition, start): &&(Partition, i64)| *start > partition.offsets().log_start_offset.0;
     let starts: Vec<_> = checked.iter().flatten().filter(is_higher).cloned().collect();
     let deleted = if starts.is_empty() { Ok(()) } else { context.node.delete_records(&starts).await };
-    let (deleted, mut checked) = (deleted.map_err(|error| ApiError::from(error).code), checked.into_iter());
+    let deleted = deleted.map_err(|error| ApiError::from(error).code);
+
+    let mut checked = checked.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut checked).map(|(wanted, checked)| {
             let result = DeleteRecordsPartitionResult::default().with_partition_index(wanted.partition_index);
@@ -33,22 +37,4 @@ pub(super) async fn delete(context: &Context, request: DeleteRecordsRequest) -> 
         DeleteRecordsTopicResult::default().with_partitions(partitions.collect()).with_name(topic.name)
     });
     DeleteRecordsResponse::default().with_topics(topics.collect())
-}
-
-/// Returns the partition and its new log start offset.
-fn check(
-    context: &Context,
-    topic: &str,
-    wanted: &DeleteRecordsPartition,
-) -> Result<(Partition, i64), ApiError> {
-    let partition = context.led_partition(topic, wanted.partition_index, -1)?;
-    let (policy, end) = (partition.log().config().cleanup_policy, partition.offsets().high_watermark.0);
-    match wanted.offset {
-        _ if is_internal(topic) => Err(InvalidTopicException.into()),
-        // An adopted topic has no policy, and may have been compacted.
-        _ if !policy.delete => Err(PolicyViolation.into()),
-        HIGH_WATERMARK => Ok((partition, end)),
-        start if (0..=end).contains(&start) => Ok((partition, start)),
-        _ => Err(OffsetOutOfRange.into()),
-    }
 }

@@ -209,7 +209,7 @@ impl<'a> Call<'a> {
         if reservation.is_some() {
             request.max_wait_ms = 0;
         }
-        self.reply(fetch::fetch(self.context, request).await).await
+        self.reply(fetch::fetch(self.context, request, self.version).await).await
     }
 
     async fn produce(&self, request: ProduceRequest) -> io::Result<Response<'a>> {

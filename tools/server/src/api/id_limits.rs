@@ -1,51 +1,13 @@
 //! Limits the length and number of new transactional ids. Ids that already exist keep working, unless the disk is full.
 
-use std::time::{Duration, Instant};
-
 use kafka_protocol::ResponseError::{
     CoordinatorNotAvailable, TransactionalIdAuthorizationFailed, TransactionalIdNotFound,
 };
 use kafka_protocol::messages::ApiKey;
-use redrive::Store;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use tokio::sync::MutexGuard;
-use tokio::task::block_in_place;
 
 use super::context::Context;
-
-/// At the limit, expired ids are noticed within this time.
-const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The last count. Counting visits every recently used id, so it is done only when the limit may have been reached.
-#[derive(Default)]
-pub(super) struct IdCount {
-    ids: u64,
-    /// The records written before the count. Each later one may have added an id.
-    records: u64,
-    at: Option<Instant>,
-}
-
-impl IdCount {
-    fn may_reach(&self, limit: u64, store: &Store) -> bool {
-        self.ids + records(store).saturating_sub(self.records) >= limit
-    }
-
-    fn reaches(&mut self, limit: u64, store: &Store) -> bool {
-        let is_known = self.ids >= limit && self.at.is_some_and(|at| at.elapsed() < RECOUNT_INTERVAL);
-        if !is_known && self.may_reach(limit, store) {
-            self.records = records(store);
-            self.ids = block_in_place(|| store.metrics().ids);
-            self.at = Some(Instant::now());
-        }
-        self.ids >= limit
-    }
-}
-
-fn records(store: &Store) -> u64 {
-    let Some(topic) = store.get_topic(TRANSACTION_STATE_TOPIC) else { return 0 };
-    let partitions = (0..topic.partition_count()).flat_map(|index| topic.partition(index));
-    partitions.map(|partition| partition.offsets().high_watermark.0.unsigned_abs()).sum()
-}
+use super::id_count::IdCount;
 
 /// Returns the error code for an InitProducerId that must not proceed. Those in flight are not counted.
 pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i16> {

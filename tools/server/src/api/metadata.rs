@@ -18,13 +18,13 @@ use kafka_protocol::messages::{
     FindCoordinatorResponse, MetadataRequest, MetadataResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use redrive::store::Topic;
+use redrive::{Broker, Topic};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::context::{Context, text};
-use super::topics::{AUTO_CREATE_TIMEOUT, auto_create, id_of, unknown_topic};
-use crate::replication::{View, is_internal};
+use super::context::{Context, text, unknown_topic};
+use super::topics::{AUTO_CREATE_TIMEOUT, auto_create, id_of};
+use crate::replication::View;
 
 const BROKER_ENDPOINT: i8 = 1;
 const CONTROLLER_ENDPOINT: i8 = 2;
@@ -115,7 +115,7 @@ async fn by_name(
             None if view.leader.is_none() || view.unsettled_topics.contains(name.as_str()) => {
                 Err(LeaderNotAvailable.into())
             }
-            None if may_create && !is_internal(&name) => auto_create(context, &name, deadline).await,
+            None if may_create && !Broker::is_internal(&name) => auto_create(context, &name, deadline).await,
             None => Err(unknown_topic(&name)),
         };
         topics.push(match found {
@@ -133,7 +133,7 @@ fn describe(view: &View, topic: &Topic) -> MetadataResponseTopic {
     MetadataResponseTopic::default()
         .with_name(Some(text(topic.name()).into()))
         .with_topic_id(id_of(topic))
-        .with_is_internal(is_internal(topic.name()))
+        .with_is_internal(Broker::is_internal(topic.name()))
         .with_partitions((0..topic.partition_count()).map(|index| partition(view, index)).collect())
 }
 

@@ -8,6 +8,7 @@ mod dispatch;
 mod epochs;
 mod fetch;
 mod groups;
+mod id_count;
 mod id_limits;
 mod list_offsets;
 mod metadata;

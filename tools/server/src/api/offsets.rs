@@ -22,54 +22,35 @@ use kafka_protocol::messages::{
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, TopicName,
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
-use kafka_protocol::protocol::StrBytes;
-use redrive::coordinator::{ProducerIdAndEpoch, TransactionVersion};
+use redrive::error::error_code_for;
 use redrive::offsets_log::OffsetCommit;
 use redrive::store::FetchedOffset;
-use redrive::types::{ProducerId, TopicPartition};
+use redrive::{Clock, SystemClock, TopicPartition, TransactionVersion};
 
 use super::context::{Context, lookup_name, text};
 use super::groups::code;
-use crate::groups::{Group, Identity, group_error, now_ms};
+use super::transactions::producer;
+use crate::groups::{Group, Identity, group_error};
 
-/// Kafka's `offset.metadata.max.bytes`.
-const METADATA_BYTES_MAX: usize = 4096;
-/// From this version on, TxnOffsetCommit adds its partition to the transaction (KIP-890).
-const IMPLICIT_ADD_VERSION: i16 = 5;
-
-/// The valid offsets of a request, and the error of each of its partitions.
+/// The valid offsets of a request, and for each of its partitions the error code if it is not valid.
 #[derive(Default)]
 struct Commits {
     valid: Vec<(TopicPartition, OffsetCommit)>,
-    errors: Vec<Option<ResponseError>>,
+    errors: Vec<Option<i16>>,
 }
 
 impl Commits {
-    fn push(
-        &mut self,
-        context: &Context,
-        (topic, index): (&str, i32),
-        metadata: &Option<StrBytes>,
-        commit: OffsetCommit,
-    ) {
-        let metadata = metadata.as_deref().unwrap_or_default();
-        self.errors.push(if !exists(context, topic, index) {
-            Some(UnknownTopicOrPartition)
-        } else if metadata.len() > METADATA_BYTES_MAX {
-            Some(OffsetMetadataTooLarge)
-        } else {
-            self.valid.push((
-                TopicPartition::new(topic, index),
-                OffsetCommit { metadata: metadata.to_owned(), topic_id: topic_id(context, topic), ..commit },
-            ));
-            None
-        });
+    fn push(&mut self, context: &Context, topic: &str, index: i32, commit: OffsetCommit) {
+        let checked = context.broker.check_offset_commit(topic, index, commit);
+        self.errors.push(checked.as_ref().err().map(|error| error.error_code()));
+        self.valid.extend(checked);
     }
 
-    /// Returns a source of each partition's error code, in request order.
-    fn codes(self, result: Result<(), ResponseError>) -> impl FnMut() -> i16 {
+    /// Returns a source of each partition's error code, in request order. The valid partitions share the `result` of the commit.
+    fn codes(self, result: Result<(), ResponseError>, api: ApiKey, version: i16) -> impl FnMut() -> i16 {
+        let shared_code = error_code_for(code(result), api as i16, version);
         let mut errors = self.errors.into_iter();
-        move || code(errors.next().flatten().map_or(result, Err))
+        move || errors.next().flatten().unwrap_or(shared_code)
     }
 }
 
@@ -78,17 +59,22 @@ pub(super) async fn commit(
     request: OffsetCommitRequest,
     version: i16,
 ) -> OffsetCommitResponse {
-    let (mut commits, now_ms) = (Commits::default(), now_ms());
+    let now_ms = SystemClock.now_ms();
     let expire_timestamp_ms =
         (request.retention_time_ms != -1).then(|| now_ms.saturating_add(request.retention_time_ms));
+    let mut commits = Commits::default();
     for topic in &request.topics {
         for entry in &topic.partitions {
-            let (leader_epoch, commit) =
-                (entry.committed_leader_epoch, OffsetCommit::new(entry.committed_offset, now_ms));
-            let commit = OffsetCommit { leader_epoch, expire_timestamp_ms, ..commit };
-            commits.push(context, (&topic.name, entry.partition_index), &entry.committed_metadata, commit);
+            let commit = OffsetCommit {
+                leader_epoch: entry.committed_leader_epoch,
+                metadata: entry.committed_metadata.as_deref().unwrap_or_default().to_owned(),
+                expire_timestamp_ms,
+                ..OffsetCommit::new(entry.committed_offset, now_ms)
+            };
+            commits.push(context, &topic.name, entry.partition_index, commit);
         }
     }
+
     let member = (
         Identity::new(&request.member_id, &request.group_instance_id),
         request.generation_id_or_member_epoch,
@@ -97,10 +83,8 @@ pub(super) async fn commit(
         true => Ok(()),
         false => context.groups.commit(&request.group_id, member, &commits.valid, None).await,
     };
-    let mut code = commits.codes(result.map_err(|error| match error {
-        GroupIdNotFound if version < 9 => IllegalGeneration,
-        error => error,
-    }));
+
+    let mut code = commits.codes(result, ApiKey::OffsetCommit, version);
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|entry| {
             OffsetCommitResponsePartition::default()
@@ -117,11 +101,9 @@ pub(super) async fn add_to_transaction(
     request: AddOffsetsToTxnRequest,
     version: i16,
 ) -> AddOffsetsToTxnResponse {
-    let (id, group) = (request.transactional_id.as_bytes(), request.group_id.as_str());
-    let producer = ProducerIdAndEpoch {
-        producer_id: ProducerId(request.producer_id.0),
-        producer_epoch: request.producer_epoch,
-    };
+    let id = request.transactional_id.as_bytes();
+    let group = request.group_id.as_str();
+    let producer = producer(request.producer_id.0, request.producer_epoch);
     let code = match context.groups.create(group).await {
         Ok(_) => {
             let added = context.broker.add_offsets(id, producer, group, TransactionVersion::V0).await;
@@ -137,22 +119,23 @@ pub(super) async fn commit_in_transaction(
     request: TxnOffsetCommitRequest,
     version: i16,
 ) -> TxnOffsetCommitResponse {
-    let (mut commits, now_ms) = (Commits::default(), now_ms());
+    let now_ms = SystemClock.now_ms();
+    let mut commits = Commits::default();
     for topic in &request.topics {
         for entry in &topic.partitions {
-            let (leader_epoch, commit) =
-                (entry.committed_leader_epoch, OffsetCommit::new(entry.committed_offset, now_ms));
-            let commit = OffsetCommit { leader_epoch, ..commit };
-            commits.push(context, (&topic.name, entry.partition_index), &entry.committed_metadata, commit);
+            let commit = OffsetCommit {
+                leader_epoch: entry.committed_leader_epoch,
+                metadata: entry.committed_metadata.as_deref().unwrap_or_default().to_owned(),
+                ..OffsetCommit::new(entry.committed_offset, now_ms)
+            };
+            commits.push(context, &topic.name, entry.partition_index, commit);
         }
     }
-    let (id, group) = (request.transactional_id.as_bytes(), request.group_id.as_str());
-    let producer = ProducerIdAndEpoch {
-        producer_id: ProducerId(request.producer_id.0),
-        producer_epoch: request.producer_epoch,
-    };
-    let protocol =
-        if version >= IMPLICIT_ADD_VERSION { TransactionVersion::V2 } else { TransactionVersion::V0 };
+
+    let id = request.transactional_id.as_bytes();
+    let group = request.group_id.as_str();
+    let producer = producer(request.producer_id.0, request.producer_epoch);
+    let protocol = TransactionVersion::of_txn_offset_commit(version);
     let commit = async {
         if commits.valid.is_empty() {
             return Ok(());
@@ -164,15 +147,8 @@ pub(super) async fn commit_in_transaction(
         context.groups.commit(group, member, &commits.valid, Some(transaction)).await
     };
     let result = commit.await;
-    let mut code = commits.codes(result.map_err(|error| match error {
-        GroupIdNotFound => IllegalGeneration,
-        ProducerFenced => InvalidProducerEpoch,
-        TransactionAbortable if version < 4 => InvalidTxnState,
-        // Clients do not expect it here, and old ones do not retry a load (KAFKA-7296).
-        ConcurrentTransactions => CoordinatorNotAvailable,
-        CoordinatorLoadInProgress if version < 2 => CoordinatorNotAvailable,
-        error => error,
-    }));
+
+    let mut code = commits.codes(result, ApiKey::TxnOffsetCommit, version);
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|entry| {
             TxnOffsetCommitResponsePartition::default()
@@ -264,13 +240,8 @@ async fn fetch_group(
         Some(storage) => storage.fetch(group, names.as_deref(), require_stable).await.map_err(group_error)?,
         None => Vec::new(),
     };
-    // A topic can be deleted through a follower or just before a failover, which leaves its offsets.
-    for (name, offset) in &mut offsets {
-        if matches!(offset, FetchedOffset::Committed(it) if it.topic_id.is_some() && it.topic_id != topic_id(context, &name.topic))
-        {
-            *offset = FetchedOffset::None;
-        }
-    }
+    context.broker.hide_stale_offsets(&mut offsets);
+
     let topics = topics.unwrap_or_else(|| {
         offsets.retain(|(_, offset)| *offset != FetchedOffset::None);
         let topics = offsets.chunk_by(|a, b| a.0.topic == b.0.topic);
@@ -312,7 +283,9 @@ pub(super) async fn delete(context: &Context, request: OffsetDeleteRequest) -> O
         let topics = request.topics.iter().map(|topic| {
             let partitions = topic.partitions.iter().map(|entry| {
                 let result = match entry.partition_index {
-                    index if !exists(context, &topic.name, index) => Err(UnknownTopicOrPartition),
+                    index if context.broker.partition(&topic.name, index).is_err() => {
+                        Err(UnknownTopicOrPartition)
+                    }
                     _ if subscribed.contains(topic.name.as_bytes()) => Err(GroupSubscribedToTopic),
                     index => Ok(deleted.insert(TopicPartition::new(topic.name.as_str(), index))),
                 };
@@ -340,12 +313,4 @@ pub(super) async fn delete(context: &Context, request: OffsetDeleteRequest) -> O
         Ok(response)
     };
     deleted.await.unwrap_or_else(|error| OffsetDeleteResponse::default().with_error_code(error.code()))
-}
-
-fn exists(context: &Context, topic: &str, index: i32) -> bool {
-    context.broker.partition(lookup_name(topic), index).is_ok()
-}
-
-fn topic_id(context: &Context, topic: &str) -> Option<[u8; 16]> {
-    Some(context.node.store().get_topic(topic)?.id()?.0)
 }

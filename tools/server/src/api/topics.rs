@@ -21,14 +21,14 @@ use kafka_protocol::messages::{
 use redrive::log_dir::files;
 use redrive::store::Topic;
 use redrive::types::TopicPartition;
-use redrive::{StoreError, TopicConfig};
+use redrive::{Broker, StoreError, TopicConfig};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use super::configs;
 use super::context::{ApiError, Context, text};
-use crate::replication::{self, is_internal};
+use crate::replication;
 
 /// Below every client's default request timeout.
 pub(super) const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -157,11 +157,6 @@ fn find(context: &Context, name: Option<TopicName>, id: Uuid) -> Result<Topic, A
     }
 }
 
-/// The error for a topic that does not exist, which depends on whether it could.
-pub(super) fn unknown_topic(name: &str) -> ApiError {
-    TopicConfig::partitions(1).validate(name).map_or_else(ApiError::from, |()| UnknownTopicOrPartition.into())
-}
-
 /// Returns the nil id for a topic that has none.
 pub(super) fn id_of(topic: &Topic) -> Uuid {
     topic.id().map_or(Uuid::nil(), |id| Uuid::from_bytes(id.0))
@@ -188,7 +183,7 @@ fn check_not_timed_out(previous_code: Option<i16>) -> Result<(), ApiError> {
 }
 
 fn check_not_internal(name: &str) -> Result<(), ApiError> {
-    if is_internal(name) {
+    if Broker::is_internal(name) {
         return Err(ApiError::new(InvalidTopicException, format!("only its coordinator can change {name}")));
     }
     Ok(())

@@ -1,6 +1,5 @@
 //! InitProducerId, AddPartitionsToTxn and EndTxn. The store holds them while the coordinator loads.
 
-use kafka_protocol::ResponseError::{OperationNotAttempted, UnknownTopicOrPartition};
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
@@ -9,10 +8,10 @@ use kafka_protocol::messages::{
     InitProducerIdRequest, InitProducerIdResponse,
 };
 use redrive::StoreError;
-use redrive::coordinator::{self, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use redrive::coordinator::{self, ProducerIdAndEpoch, TransactionVersion};
 use redrive::types::ProducerId;
 
-use super::context::{Context, lookup_name};
+use super::context::Context;
 use super::id_limits;
 
 pub(super) async fn init(
@@ -42,23 +41,20 @@ pub(super) async fn add_partitions(
     request: AddPartitionsToTxnRequest,
     version: i16,
 ) -> AddPartitionsToTxnResponse {
-    let (id, topics) = (request.v3_and_below_transactional_id.as_bytes(), &request.v3_and_below_topics);
+    let id = request.v3_and_below_transactional_id.as_bytes();
     let producer = producer(request.v3_and_below_producer_id.0, request.v3_and_below_producer_epoch);
-    let names =
-        || topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.name.as_str(), *index)));
-    let exists = |(topic, index): (&str, i32)| context.broker.partition(lookup_name(topic), index).is_ok();
-    let partitions: Option<PartitionSet> = names().all(exists).then(|| names().collect());
-    let code = match partitions {
-        Some(partitions) => {
-            let protocol = TransactionVersion::of_add_partitions_to_txn(version);
-            let added = context.broker.add_partitions(id, producer, &partitions, protocol).await;
-            added.err().map_or(0, |error| error.error_code_for(ApiKey::AddPartitionsToTxn as i16, version))
-        }
-        None => OperationNotAttempted.code(),
-    };
-    let results = topics.iter().map(|topic| {
-        let results = topic.partitions.iter().map(|&index| {
-            let code = if exists((&topic.name, index)) { code } else { UnknownTopicOrPartition.code() };
+    let mut partitions = Vec::new();
+    for topic in &request.v3_and_below_topics {
+        partitions.extend(topic.partitions.iter().map(|index| (topic.name.as_str(), *index)));
+    }
+    let mut added =
+        context.broker.add_partitions_to_txn(id, producer, &partitions, version).await.into_iter();
+
+    let results = request.v3_and_below_topics.iter().map(|topic| {
+        let results = topic.partitions.iter().zip(&mut added).map(|(&index, added)| {
+            let code = added
+                .err()
+                .map_or(0, |error| error.error_code_for(ApiKey::AddPartitionsToTxn as i16, version));
             AddPartitionsToTxnPartitionResult::default()
                 .with_partition_index(index)
                 .with_partition_error_code(code)
@@ -71,7 +67,8 @@ pub(super) async fn add_partitions(
 }
 
 pub(super) async fn end(context: &Context, request: EndTxnRequest, version: i16) -> EndTxnResponse {
-    let (id, protocol) = (request.transactional_id.as_bytes(), TransactionVersion::of_end_txn(version));
+    let id = request.transactional_id.as_bytes();
+    let protocol = TransactionVersion::of_end_txn(version);
     let producer = producer(request.producer_id.0, request.producer_epoch);
     let ended = context.broker.end_transaction(id, producer, request.committed, protocol).await;
     let (code, next) = outcome(ended, ApiKey::EndTxn, version);
@@ -81,7 +78,7 @@ pub(super) async fn end(context: &Context, request: EndTxnRequest, version: i16)
         .with_producer_epoch(next.producer_epoch)
 }
 
-fn producer(id: i64, producer_epoch: i16) -> ProducerIdAndEpoch {
+pub(super) fn producer(id: i64, producer_epoch: i16) -> ProducerIdAndEpoch {
     ProducerIdAndEpoch { producer_id: ProducerId(id), producer_epoch }
 }
 

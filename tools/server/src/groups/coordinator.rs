@@ -9,11 +9,8 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError::{self, *};
-use kafka_protocol::messages::{
-    ApiKey, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
-};
+use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse};
 use parking_lot::{Mutex, MutexGuard};
-use redrive::coordinator::{Clock, SystemClock};
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, OffsetCommit};
 use redrive::store::{Broker, FetchedOffset, GroupPartition, OffsetsTransaction};
 use redrive::types::TopicPartition;
@@ -22,6 +19,7 @@ use tokio::sync::oneshot::{self, Receiver};
 use tokio::task::{block_in_place, yield_now};
 use tokio::time::{sleep, timeout};
 
+use super::error::group_error;
 use super::group::{Group, State};
 use super::member::{Client, Identity, Member};
 use super::options::Options;
@@ -420,14 +418,4 @@ impl Coordinator {
     fn lock(&self, storage: &GroupPartition) -> Result<MutexGuard<'_, Table>> {
         Some(self.table.lock()).filter(|_| storage.is_current()).ok_or(NotCoordinator)
     }
-}
-
-/// Replaces a storage error with the one that a group's client expects.
-pub(crate) fn group_error(error: StoreError) -> ResponseError {
-    ResponseError::try_from_code(error.error_code_for(ApiKey::OffsetCommit as i16, 0))
-        .unwrap_or(UnknownServerError)
-}
-
-pub(crate) fn now_ms() -> i64 {
-    SystemClock.now_ms()
 }

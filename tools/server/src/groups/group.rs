@@ -18,12 +18,12 @@ use kafka_protocol::messages::describe_groups_response::{DescribedGroup, Describ
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::{JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse};
 use kafka_protocol::protocol::StrBytes;
-use redrive::StoreError;
 use redrive::offsets_log::{ClassicGroup, OffsetCommit};
 use redrive::store::GroupPartition;
 use redrive::types::TopicPartition;
+use redrive::{Clock, StoreError, SystemClock};
 
-use super::coordinator::{group_error, now_ms};
+use super::error::group_error;
 use super::member::{ENTRY_BYTES, Identity, Member, Reply};
 
 /// The longest that an empty group's rebalance waits for pending members: Kafka's `group.initial.rebalance.delay.ms`.
@@ -289,7 +289,7 @@ impl Group {
             (State::Stable, Some(topics)) => (topics, -1),
             _ => return Ok(false),
         };
-        let now_ms = now_ms();
+        let now_ms = SystemClock.now_ms();
         let is_expired = |partition: &TopicPartition, commit: &OffsetCommit| {
             // Unlike Kafka, a commit to an empty group counts: it is how an operator resets offsets.
             let since_ms = commit.commit_timestamp_ms.max(empty_since_ms);
@@ -401,7 +401,8 @@ impl Group {
     }
 
     fn enter(&mut self, state: State) {
-        (self.state, self.state_timestamp_ms) = (state, now_ms());
+        self.state = state;
+        self.state_timestamp_ms = SystemClock.now_ms();
         self.deadline = self.members.values().map(|member| Instant::now() + member.rebalance_timeout()).max();
     }
 

@@ -6,11 +6,13 @@
 //! therefore either refused, or in the log before the next owner of its partitions asks for their offsets (KIP-447).
 
 mod coordinator;
+mod error;
 mod group;
 mod member;
 mod options;
 
-pub(crate) use coordinator::{Coordinator, Waiting, group_error, now_ms};
+pub(crate) use coordinator::{Coordinator, Waiting};
+pub(crate) use error::group_error;
 pub(crate) use group::Group;
 pub(crate) use member::{Client, Identity};
 pub(crate) use options::Options;

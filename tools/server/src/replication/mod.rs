@@ -31,4 +31,3 @@ mod types;
 pub(crate) use error::Error;
 pub(crate) use node::{Node, View};
 pub(crate) use options::Options;
-pub(crate) use types::is_internal;

@@ -5,12 +5,12 @@
 //! the store [catches up](super::state_machine::StateMachine::settle) in the background.
 
 use openraft::{EntryPayload, StoredMembership};
-use redrive::store::Partition;
+use redrive::store::{Broker, Partition};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
 use super::error::{Error, Result};
-use super::types::{Chunk, Command, Entry, PRODUCER_ID_BLOCK, Reply, SlotId, State, TopicSpec, is_internal};
+use super::types::{Chunk, Command, Entry, PRODUCER_ID_BLOCK, Reply, SlotId, State, TopicSpec};
 use super::{batches, topics};
 
 pub(super) struct Replica {
@@ -169,7 +169,7 @@ impl Replica {
 
     fn client_topic(&self, id: SlotId) -> Option<TopicSpec> {
         let name = &self.state.slots.get(&id)?.topic;
-        self.state.topics.get(name).filter(|_| !is_internal(name)).cloned()
+        self.state.topics.get(name).filter(|_| !Broker::is_internal(name)).cloned()
     }
 
     fn put_topic(&mut self, topic: TopicSpec) -> Reply {

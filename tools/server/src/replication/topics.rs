@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use redrive::log_dir::files::Uuid;
 use redrive::store::{Partition, Topic};
-use redrive::{Store, TopicConfig};
+use redrive::{Broker, Store, TopicConfig};
 
 use super::error::Result;
-use super::types::{SlotId, State, TopicSpec, is_internal};
+use super::types::{SlotId, State, TopicSpec};
 
 pub(super) fn config(spec: &TopicSpec) -> TopicConfig {
     let config = TopicConfig::partitions(spec.partitions);
@@ -53,7 +53,7 @@ pub(super) fn delete(store: &Store, name: &str) -> Result {
 
 /// Deletes the topics whose deletion this node missed.
 pub(super) fn delete_others(store: &Store, state: &State) -> Result {
-    for topic in store.topics().iter().filter(|topic| !is_internal(topic.name())) {
+    for topic in store.topics().iter().filter(|topic| !Broker::is_internal(topic.name())) {
         let is_same = |spec: &TopicSpec| spec.id.is_none_or(|id| topic.id() == Some(Uuid(id)));
         if !state.topics.get(topic.name()).is_some_and(is_same) {
             store.delete_topic(topic.name())?;

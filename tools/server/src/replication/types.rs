@@ -5,9 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
-use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::store::Partition;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
@@ -30,11 +28,6 @@ pub(super) type Vote = VoteOf<Types>;
 pub(super) type SlotId = usize;
 
 pub(super) const PRODUCER_ID_BLOCK: i32 = 10_000;
-
-/// Whether only a coordinator may create, change or write to a topic.
-pub(crate) fn is_internal(topic: &str) -> bool {
-    [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&topic)
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Command {
