@@ -3,11 +3,13 @@
 mod clients;
 mod differential;
 mod disk_faults;
+mod error_codes;
 mod failover;
 mod groups;
 mod harness;
 mod limits;
 mod loading;
+mod mini_broker;
 mod program;
 mod programs;
 mod protocol;

@@ -5,10 +5,10 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use redrive_kafka::{Kafka, Process};
+use redrive_kafka::{Kafka, Process, Signal};
 use tempfile::NamedTempFile;
 
-use crate::harness::eventually;
+use crate::harness::{eventually, send_signal};
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_redrive-server");
 
@@ -46,6 +46,10 @@ impl Program {
 
     pub(crate) fn end_input(&mut self) {
         self.process.0.stdin = None;
+    }
+
+    pub(crate) fn terminate(&self) {
+        send_signal(&self.process, Signal::SIGTERM);
     }
 
     pub(crate) fn printed(&self) -> String {
