@@ -65,6 +65,22 @@ fn assert_retains(config: &LogConfig, age: i64, expected: &[i64]) {
 }
 
 #[test]
+fn freeing_a_prefix_keeps_the_later_records_however_old_they_are() {
+    let config = retention(CleanupPolicy::DELETE, Some(RETENTION_MS), Some(1));
+    for (log_start, expected) in [(1, &[0, 5, 10][..]), (5, &[5, 10]), (9, &[5, 10]), (15, &[10])] {
+        for dir in places() {
+            let log = filled(&dir, &config, EXPIRED);
+            let size = log.size();
+            raise_log_start(&log, log_start);
+            let deleted = log.delete_segments_below_start(NOW).expect("a deletion");
+            assert_eq!(bases(&log), expected);
+            assert_eq!(log.log_start_offset(), Offset(log_start));
+            assert_eq!(deleted, SegmentsSize { count: 3 - expected.len(), bytes: size - log.size() });
+        }
+    }
+}
+
+#[test]
 fn a_log_over_its_size_limit_loses_its_oldest_segment() {
     assert_retains(&retention(CleanupPolicy::DELETE, None, Some(10)), 0, &[5, 10]);
 }
