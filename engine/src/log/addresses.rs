@@ -15,7 +15,7 @@ pub(crate) struct Addresses {
     blocks: Vec<u32>,
 }
 
-/// Long enough that there are few, short enough that few segments begin inside one.
+/// Blocks of 4 MiB keep the table of blocks small, and few segments begin inside one block.
 const BLOCK_BITS: u32 = 22;
 
 impl Addresses {
@@ -49,7 +49,7 @@ impl Addresses {
     pub(crate) fn locate(&self, address: u64) -> (usize, u64) {
         let mut segment = self.blocks.get((address >> BLOCK_BITS) as usize).copied().unwrap_or(0) as usize;
         let mut start = self.start(segment);
-        // Of segments that begin at the same address all but the last are empty.
+        // If several segments begin at the same address, all but the last are empty.
         while let Some(&next) = self.starts.get(segment + 1)
             && next <= address
         {

@@ -179,7 +179,7 @@ impl Log {
     /// Cost in the usual case: the checks, one write, no allocation.
     ///
     /// # Errors
-    /// [`AppendError`]
+    /// [`AppendError`], also for the log of a [`Store`](crate::Store).
     pub fn append_as_leader(
         &self,
         buffer: &mut [u8],
@@ -205,6 +205,8 @@ impl Log {
             let bytes = batch.bytes(buffer);
             let frame =
                 BatchFrame::new(bytes).map_err(|fault| AppendRejection::Frame { position: 0, fault })?;
+
+            // Check the batch against its producer's state. A retry gets the answer of the original.
             let origin = match origin {
                 AppendOrigin::Client => ProducerAppendOrigin::Client,
                 AppendOrigin::Coordinator => ProducerAppendOrigin::Coordinator,
@@ -228,6 +230,7 @@ impl Log {
                     is_duplicate: true,
                 }));
             }
+
             writer.facts.clear();
             writer.facts.push(BatchFacts::of(&frame));
             writer.set_append_epoch(leader_epoch);
@@ -271,13 +274,14 @@ impl Log {
     ) -> Result<Option<AppendInfo>, AppendError> {
         self.check_epoch(leader_epoch)?;
         let first_offset = self.log_end_offset();
-        // Taken out while the bytes are borrowed; an error loses no more than its memory.
+        // The buffer leaves the writer, which `write` borrows too. After an error it is only allocated again.
         let mut batches = std::mem::replace(
             &mut writer.batches,
             crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
         );
         batches.restart(first_offset, leader_epoch);
         writer.facts.clear();
+
         let mut max_timestamp = -1;
         for record in records {
             if record.timestamp_ms < -1 {
@@ -295,6 +299,7 @@ impl Log {
             let max_timestamp = record.timestamp_ms;
             writer.facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
         }
+
         writer.set_append_epoch(leader_epoch);
         let bytes = batches.bytes();
         if bytes.is_empty() {
@@ -305,6 +310,7 @@ impl Log {
             let most = writer.config.segment_bytes;
             return Err(AppendRejection::AppendTooLarge { size: bytes.len(), most }.into());
         }
+
         let analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Coordinator);
         self.write(writer, bytes, Bypass::Never, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
@@ -357,7 +363,8 @@ impl Log {
             Err(error) if restart_offset(&error).is_some() => {}
             result => return result,
         }
-        // A restart needs a lock that precedes the writer's. The log may change in between, so the append is tried again.
+        // Restarting the log needs `segment_files`, which is locked before the writer. The log may change while neither lock is
+        // held, so the append is tried again first.
         let appended = self.change_segments(|writer| {
             let mut result = append(writer);
             if let Some(offset) = result.as_ref().err().and_then(restart_offset) {
@@ -378,7 +385,8 @@ impl Log {
         self.finish_append(appended)
     }
 
-    /// Call it under the writer lock, before the log can be truncated. A duplicate is as durable as what it repeats.
+    /// Adds the ticket. The caller holds the writer lock, so that no truncation comes first. A duplicate's ticket covers the
+    /// original batch.
     fn with_ticket(&self, info: Option<AppendInfo>) -> Option<Appended> {
         info.map(|info| Appended { info, ticket: self.core.ticket(info.last_offset.next(), info.bytes) })
     }
@@ -396,7 +404,7 @@ impl Log {
     /// [`AppendError::Log`] if that fails; [`AppendError::NotDurable`] if the log was truncated since.
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
         if self.core.syncs_each_append() {
-            // The caller takes the append for failed, so no later sync may make it durable.
+            // After an error the caller treats the append as failed, so no later sync may make the append durable.
             let synced = self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error));
             self.core.notify();
             synced?;
@@ -455,6 +463,8 @@ impl Log {
         let (Some(first), Some(last)) = (stored.first().copied(), stored.last().copied()) else {
             return Ok(None);
         };
+
+        // Analyse all batches before any is written, so that a rejection leaves the log unchanged.
         facts.clear();
         let mut analysis = producers.begin_analysis(ProducerAppendOrigin::Replication);
         for batch in &*stored {
@@ -469,6 +479,7 @@ impl Log {
                 producers.analyze_batch(&mut analysis, &frame, None, 0)?;
             }
         }
+
         let max_timestamp = stored.iter().map(|batch| batch.max_timestamp).max().unwrap_or(-1);
         self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
@@ -490,7 +501,7 @@ impl Log {
         if epoch < 0 { Err(NegativeEpoch { epoch, start_offset }) } else { Ok(()) }
     }
 
-    /// Writes validated batches. `facts` describes all of them, and `stored` those whose epochs may be new. `apply`
+    /// Writes validated batches. `writer.facts` describes all of them, and `writer.stored` those whose epochs may be new. `apply`
     /// updates the producer state after the write.
     pub(super) fn write(
         &self,
@@ -503,7 +514,7 @@ impl Log {
         self.write_run(writer, bytes, None, bypass, now_ms, apply)
     }
 
-    /// Like [`write`](Self::write). With `batch_size`, `facts` has one entry for all batches, which are markers of that size.
+    /// Like [`write`](Self::write). With `batch_size`, `writer.facts` has one entry for all batches, which are markers of that size.
     pub(super) fn write_run(
         &self,
         writer: &mut Writer,
@@ -531,12 +542,14 @@ impl Log {
             // The sync that this append starts has to open the directory.
             self.core.check_descriptors(1)?;
         }
+
+        // A new leader epoch is stored before its first batch, unless recovery can rebuild the entry.
         let mut is_epoch_new = writer.are_epochs_dirty;
         let may_defer = writer.may_defer_epochs();
         for batch in &writer.stored {
             is_epoch_new |= match batch.leader_epoch {
                 Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
-                // A format that knows no epochs.
+                // Message formats 0 and 1 have no leader epochs.
                 None => writer.epochs.clear(),
             };
         }
@@ -546,6 +559,7 @@ impl Log {
             self.store_epochs(writer)
                 .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
         }
+
         let Some(active) = &mut writer.active else { return Ok(()) };
         if let Some(size) = batch_size {
             active.split_run(&mut writer.facts, size);
@@ -585,6 +599,7 @@ impl Log {
         debug_assert!(log_end >= self.log_end_offset(), "an append lowers the log end offset to {log_end}");
         let completed = apply(&mut writer.producers, log_end);
         debug_assert_eq!(writer.producers.map_end_offset(), log_end, "the producer state lacks an append");
+
         let aborted: Vec<_> = completed.iter().filter_map(CompletedTransaction::aborted).collect();
         let result = if aborted.is_empty() {
             Ok(())
@@ -602,6 +617,7 @@ impl Log {
             Ok(()) => writer.producers.complete_all(&completed),
             Err(_) => writer.producers.leave_undecided(&completed),
         }
+
         // If the index write failed, the marker is still in the log, but readers see its transaction as undecided
         // until recovery rebuilds the index.
         self.change_offsets(writer, |offsets| offsets.log_end_offset = log_end);

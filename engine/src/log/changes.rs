@@ -1,4 +1,5 @@
-//! Tells a follower of a log what has happened to the records since it last looked.
+//! Tells a follower of a log what has happened to the records since it last looked. A *follower* here is code that keeps state
+//! derived from the log, such as a table's index, and not a replica.
 //!
 //! Each segment list has the [`History`] of the log up to that list. A follower keeps the [`LogVersion`] of the view that it
 //! has read, and asks a later view for the [`LogChange`] since then.
@@ -38,13 +39,13 @@ pub(crate) struct LogVersion {
 /// The edits of a log since it was opened. An edit is any change other than an append or a roll.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    /// Shared by the histories of one log.
+    /// Identifies the log: all its histories share this allocation.
     log: Arc<()>,
     /// The number of the latest edit.
     edits: u64,
     /// The offsets to which the log was truncated, ascending. A truncation supersedes the earlier ones to higher offsets.
     truncations: Vec<Edit>,
-    /// The offsets below which segments were replaced, descending. Likewise, each supersedes earlier and lower ones.
+    /// The offsets below which segments were replaced, descending. A rewrite supersedes the earlier ones below lower offsets.
     rewrites: Vec<Edit>,
 }
 

@@ -47,21 +47,25 @@ impl Log {
         self.check_writable(&writer)?;
         let segment = Arc::clone(writer.active().segment());
         let Some(point) = self.next_resume_point(&mut writer, min_bytes)? else { return Ok(false) };
+
+        // Copy the state under the writer lock, and write it without that lock.
         let is_file_intact = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
         let checkpoint = RecoveryCheckpoint { point, producers: writer.producers.clone() };
         let has_new_aborts = self.vouch_for_aborts(&segment)?;
         segment.write_buffered()?;
         writer.recovery_checkpoint = CheckpointFile::At(point);
-        // Keeps truncations out until the file is written.
+        // This lock keeps truncations out until the file is written.
         let mut deferred = self.deferred_snapshot.lock();
         let syncing = self.core.lock_syncs();
         drop(writer);
+
         let flushed = self.core.check().and_then(|()| match point.next_offset {
             end if end > self.recovery_point() => self.core.flush_locked(&syncing, end),
             // A resumed recovery leaves its index entries unflushed.
             _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
         });
         drop((segment, syncing));
+
         let mut file = self.written_checkpoint.lock();
         let earlier = file.take().filter(|_| is_file_intact);
         let written = flushed
@@ -72,6 +76,7 @@ impl Log {
             .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory(), earlier))
             .map(|written| *file = written);
         drop((file, deferred));
+
         // The checkpoint is a cache, but the directory also has the names of the segments.
         if let Err(error) = &written
             && self.core.storage.has_failed()
@@ -119,12 +124,14 @@ impl Log {
         recovery_tail_bytes(&mut writer)
     }
 
-    /// The end of the log, unless it is too close to the last checkpoint.
+    /// Returns the end of the log as the point for a new checkpoint, unless that is too close to the last checkpoint.
     fn next_resume_point(&self, writer: &mut Writer, min_bytes: u64) -> Result<Option<ResumePoint>, Error> {
         let covered = covered_bytes(writer);
         if recovery_tail_bytes(writer) >= min_bytes.max(1) {
             return writer.active().segment().resume_point().map(Some);
         }
+
+        // Right after a roll, a checkpoint still pays off for many producers, because it loads faster than their snapshot.
         let base_offset = writer.active().base_offset();
         let replaces_snapshot = min_bytes == 0
             && covered.is_none()
@@ -138,7 +145,8 @@ impl Log {
         Ok(None)
     }
 
-    /// Call it before a compaction swap, which would invalidate a checkpoint from before the last roll.
+    /// Writes a checkpoint if the last one is from before a roll. Call it before a compaction swap, which would invalidate that
+    /// older checkpoint.
     pub(super) fn checkpoint_after_roll(&self) -> Result<(), Error> {
         if self.deferred_snapshot.lock().is_some() {
             self.checkpoint_recovery(0)?;
@@ -155,8 +163,8 @@ impl Log {
         written
     }
 
-    /// Waits for a checkpoint or snapshot that is being written, and writes a deferred one. No other starts while the
-    /// caller holds the writer lock. It must not hold the sync lock.
+    /// Waits for a checkpoint or snapshot that is being written, and writes a deferred snapshot. No other write starts
+    /// while the caller holds the writer lock. The caller must not hold the sync lock.
     pub(super) fn settle_snapshots(&self) -> Result<(), Error> {
         self.write_deferred_locked(&mut self.deferred_snapshot.lock())
     }

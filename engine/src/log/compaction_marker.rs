@@ -29,7 +29,7 @@ impl Log {
     /// Creates or raises the marker before a pass that ends at `end`. The first swap syncs it.
     pub(crate) fn mark_compacting(&self, end: Offset) -> Result<(), Error> {
         self.check_process()?;
-        // Keeps the directory from being renamed.
+        // This guard keeps the directory from being renamed.
         let _running = self.compaction.enter()?;
         let storage = &*self.core.storage;
         let directory = self.directory();

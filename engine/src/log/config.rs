@@ -205,7 +205,7 @@ impl LogConfig {
     /// Checks that every setting is in Kafka's range.
     ///
     /// # Errors
-    /// [`ConfigError`] for the first that is not.
+    /// [`ConfigError`] for the first setting that is out of range.
     pub fn check(&self) -> Result<(), ConfigError> {
         const INT: i64 = i32::MAX as i64;
         const LONG: i64 = i64::MAX;
@@ -234,6 +234,7 @@ impl LogConfig {
                 return Err(ConfigError::new(property, value, least, most));
             }
         }
+
         let ratio = self.min_cleanable_dirty_ratio;
         if !(0.0..=1.0).contains(&ratio) {
             return Err(ConfigError::new("min.cleanable.dirty.ratio", ratio, 0, 1));

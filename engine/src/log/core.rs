@@ -126,7 +126,7 @@ impl SegmentList {
             .map(|number| &self.segments[*number])
     }
 
-    /// The segments that hold offsets at or above this one: the last one always counts.
+    /// The segments that hold offsets at or above `offset`. The active segment is always among them.
     fn from(&self, offset: Offset) -> &[Arc<Segment>] {
         let below =
             self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
@@ -143,7 +143,7 @@ pub(super) struct Core {
     pub(super) decompressed_bytes_max: AtomicUsize,
     /// Updated under the writer lock, after the bytes are written.
     pub(super) offsets: PublishedOffsets,
-    /// Below it everything is durable, indexes too.
+    /// Batches and index entries below this offset are durable.
     pub(super) recovery_point: AtomicI64,
     /// Batches below this offset are durable, and recovery will not truncate them.
     durable: AtomicI64,
@@ -154,7 +154,7 @@ pub(super) struct Core {
     pub(super) syncs: AtomicU64,
     /// The reason why the log no longer accepts writes.
     pub(super) poison: OnceLock<Poison>,
-    /// Whether syncs have stopped too.
+    /// Whether syncs have stopped as well as writes, so that the records that are not yet durable never will be.
     is_lost: AtomicBool,
     /// Whether the partition was deleted. A flush that was still queued then fails, which is no failure of the log.
     is_deleted: AtomicBool,
@@ -173,12 +173,12 @@ pub(super) struct Core {
     /// before the writer lock.
     pub(super) segment_files: Mutex<()>,
     pub(super) reclaim: Mutex<Reclaim>,
-    /// Changed while syncs are held.
+    /// Changed only under the sync lock.
     abort_counts: Mutex<AbortCounts>,
     progress: ArcSwap<Progress>,
     /// Notifications to deliver once no lock is held; see [`notify`](Self::notify).
     notifications: Mutex<Vec<Notification>>,
-    /// Whether there are any, so that an append need not lock them.
+    /// Whether `notifications` has any, so that an append need not take its lock.
     has_notifications: AtomicBool,
     schedule: Mutex<SyncSchedule>,
     pub(super) journal: OnceLock<JournaledLog>,
@@ -244,8 +244,9 @@ struct SyncSchedule {
 enum SyncState {
     #[default]
     Idle,
-    /// To be synced at a time.
+    /// The syncer will sync the log at a deadline.
     Scheduled,
+    /// The syncer will sync the log as soon as it can.
     Queued,
     Running,
 }
@@ -343,7 +344,7 @@ impl Core {
     }
 
     /// # Errors
-    /// [`Error::Poisoned`] if it is.
+    /// [`Error::Poisoned`] if the log is poisoned.
     pub(super) fn check(&self) -> Result<(), Error> {
         match self.poison.get() {
             None => Ok(()),
@@ -437,8 +438,8 @@ impl Core {
         if self.durable_offset() >= offset { Ok(()) } else { self.sync_locked(&syncing) }
     }
 
-    /// Makes all appends durable and returns true, if the journal has all that are not. That syncs no file of this log,
-    /// so it does not wait for a checkpoint that holds the sync lock.
+    /// Makes all appends durable and returns true, if every append that is not yet durable is in the journal. That syncs no
+    /// file of this log, so it does not wait for a checkpoint that holds the sync lock.
     fn sync_queued(&self) -> Result<bool, Error> {
         // Read first: a later append may bypass the journal.
         let end = self.log_end_offset();
@@ -455,7 +456,7 @@ impl Core {
         if let Some(log) = self.journal.get() {
             return self.sync_journaled(syncing, &log.journal);
         }
-        // Most of the buffer first, so that this sync also completes the appends that arrive during that write.
+        // The buffer is written before the end is read, so that this sync also completes the appends that arrive during that write.
         self.write_buffered(&self.view.load())?;
         // Read before the view, so that the view covers this offset.
         let end = self.log_end_offset();
@@ -465,6 +466,7 @@ impl Core {
         }
         let view = self.view.load_full();
         self.write_buffered(&view)?;
+
         let segments = view.from(durable);
         self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
         let synced = segments.iter().try_for_each(|segment| segment.sync_written());
@@ -491,6 +493,7 @@ impl Core {
         }
         let view = self.view.load_full();
         self.write_buffered(&view)?;
+
         let mut segments = view.from(from).iter().take_while(|segment| segment.base_offset() < end);
         let flushed = segments.try_for_each(|segment| segment.flush());
         let sealed = view.segments.len().saturating_sub(1);
@@ -505,7 +508,8 @@ impl Core {
         Ok(())
     }
 
-    /// Must precede each advance of the recovery point, because recovery rebuilds only the epochs after it.
+    /// Writes the deferred leader epochs. This must precede each advance of the recovery point, because recovery rebuilds only the
+    /// epochs after that point.
     pub(super) fn write_deferred_epochs(&self, _: &Syncing<'_>) -> Result<(), Error> {
         let mut deferred = self.deferred_epochs.lock();
         if let Some(epochs) = &*deferred {
@@ -575,14 +579,15 @@ impl Core {
         notifications.into_iter().for_each(Notification::notify);
     }
 
-    /// After everything was flushed and closed.
+    /// Records that the log was flushed up to `end` and closed.
     pub(super) fn closed(&self, _: &Syncing<'_>, end: Offset) {
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
         self.owner.lock().take();
     }
 
-    /// After a truncation: the log ends at `offset`, and what is left of it is durable.
+    /// Records a truncation: the log ends at `offset`, and the rest is durable. Pending tickets fail, except that those below
+    /// `offset` complete if the log `keeps` those records.
     pub(super) fn truncated(&self, _: &Syncing<'_>, offset: Offset, keeps: bool) {
         self.durable.store(offset.0, Ordering::Release);
         let before = self.progress.swap(Progress::new(self.topic_partition.clone(), offset));
@@ -629,7 +634,8 @@ impl Core {
         before
     }
 
-    /// An append reaches its segment only at a flush, so in `PageCache` mode each append flushes, without a sync.
+    /// Attaches the journal. An append then reaches its segment only when the journal is flushed, so in `PageCache` mode each
+    /// append flushes the journal, without a sync.
     pub(super) fn set_journal(&self, journal: JournaledLog) {
         if self.journal.set(journal).is_ok() && !self.is_synced() {
             self.syncs_each_append.store(true, Ordering::Release);
@@ -667,7 +673,7 @@ impl Core {
         ticket
     }
 
-    /// After a roll: the segments before the last one are to be flushed, as Kafka does in the background.
+    /// Schedules a background flush of the sealed segments after a roll, as Kafka does.
     pub(super) fn rolled(self: &Arc<Self>) {
         let mut schedule = self.schedule.lock();
         schedule.has_rolled = true;
@@ -686,7 +692,7 @@ impl Core {
         };
         match (schedule.state, interval) {
             (SyncState::Idle, Some(interval)) if !schedule.has_rolled => {
-                // A time too far off never comes.
+                // An interval that overflows the clock never ends.
                 let Some(deadline) = Instant::now().checked_add(interval) else { return };
                 schedule.state = SyncState::Scheduled;
                 syncer.sync_at(target(), deadline);

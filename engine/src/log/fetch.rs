@@ -78,7 +78,7 @@ impl Log {
 }
 
 impl LogView {
-    /// Like [`Log::fetch`], on this snapshot.
+    /// Like [`Log::fetch`], on this view.
     ///
     /// # Errors
     /// The same errors as the corresponding method of [`Log`], except that an offset outside the log returns no data.
@@ -106,7 +106,7 @@ impl LogView {
         let Some((segment, later)) = segments.get(first..).and_then(<[_]>::split_first) else {
             return Ok(Vec::new());
         };
-        // Too large is harmless; too small would let through what was aborted.
+        // An `end` that is too high only lists more transactions. One that is too low would expose aborted records.
         let end = match (segment.offset_after(position, bytes)?, later.first()) {
             (Some(end), _) => end,
             (None, Some(next)) => next.base_offset(),
@@ -130,7 +130,7 @@ impl LogView {
                 if aborted.first_offset < end {
                     found.push(aborted);
                 }
-                // Whatever began below the end was decided by then.
+                // Every transaction that began below `end` was decided before this marker.
                 if aborted.last_stable_offset >= end {
                     return Ok(found);
                 }

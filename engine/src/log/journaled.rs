@@ -132,7 +132,7 @@ impl Log {
         self.queue(|writer| Ok(self.write_marker_groups(writer, markers, leader_epoch, now_ms)?.0))
     }
 
-    /// Marks the records below `end` as durable. The last of them was queued, and the journal was flushed since.
+    /// Marks the records below `end` as durable. The caller has queued the last of them, and has flushed the journal since.
     pub(crate) fn confirm(&self, end: Offset) {
         self.core.set_durable(end);
         self.core.notify();
@@ -154,6 +154,8 @@ impl Log {
         now_ms: i64,
     ) -> Result<AppendInfo, AppendError> {
         let refused = |fault| AppendRejection::Frame { position: 0, fault };
+
+        // Assign the offsets, the leader epoch and any log append time in place.
         let is_append_time = writer.config.message_timestamp_type == TimestampType::LogAppendTime;
         let first_offset = self.log_end_offset();
         let mut next_offset = first_offset;
@@ -172,6 +174,8 @@ impl Log {
             position += facts.size as usize;
             writer.facts.push(facts);
         }
+
+        // Check the first batch against its producer's state. The later batches continue it.
         let (frame, mut rest) = BatchFrame::parse(batch).map_err(refused)?;
         let producer_id = frame.producer_id();
         let epoch = frame.producer_epoch();
@@ -184,7 +188,7 @@ impl Log {
             }
         };
         let mut analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Client);
-        // Such a batch is never retried, so one that looks the same belongs to another transaction.
+        // The store never retries its own batches, so an apparent duplicate belongs to another transaction.
         if writer.producers.analyze_batch(&mut analysis, &frame, guard, 0)?.is_some() {
             return Err(ProducerRejection::NotVerified { producer_id, offset: frame.base_offset() }.into());
         }
@@ -194,6 +198,7 @@ impl Log {
             writer.producers.analyze_batch(&mut analysis, &later, None, 0)?;
             rest = after;
         }
+
         writer.set_append_epoch(leader_epoch);
         self.write(writer, batch, bypass, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
@@ -224,11 +229,13 @@ impl Log {
             let route = if may_wait { Route::Coalesced } else { Route::Direct };
             return active.append_through(route, bytes, facts).map(drop);
         };
+
         // Recovery extends segments, but does not create them.
         if active.size() == 0 {
             let _syncing = self.core.lock_syncs();
             self.core.sync_names(&self.core.view.load())?;
         }
+
         if bypass == Bypass::IfLarge && bytes.len() >= BYPASS_BYTES_MIN.get() {
             return journal.bypass(|| {
                 active.append(bytes, facts)?;
@@ -239,6 +246,7 @@ impl Log {
                 })
             });
         }
+
         // The journal has only the bytes from here on, and recovery could not add them after a gap.
         if journal.has_bypassed() {
             self.core.sync_bypassed(&self.core.lock_syncs())?;
@@ -268,7 +276,7 @@ impl Log {
         }
     }
 
-    /// Tells the journal that the list of segments has changed, before any file of the old list goes.
+    /// Tells the journal that the list of segments has changed, before any file of the old list is deleted.
     pub(super) fn journal_segments(&self) -> Result<(), Error> {
         let Some(journal) = self.core.journal.get() else { return Ok(()) };
         let (first, sealed_bytes) = self.sealed_segments();
@@ -285,7 +293,7 @@ impl Log {
 }
 
 impl Core {
-    /// Makes all appends durable, with a sync of the journal instead of the segment where that has them.
+    /// Makes all appends durable, by a sync of the journal. The segment is synced only for appends that bypassed the journal.
     pub(super) fn sync_journaled(&self, syncing: &Syncing<'_>, journal: &Journal) -> Result<(), Error> {
         // Read first: the flush need not cover an append that arrives later.
         let end = self.log_end_offset();
@@ -299,7 +307,7 @@ impl Core {
         self.journal.get().map_or(Ok(()), |journal| journal.sync_bypassed(|| self.sync_active(syncing)))
     }
 
-    /// The other segments were synced when they were rolled.
+    /// Syncs the active segment. The other segments were synced when they were rolled.
     fn sync_active(&self, _: &Syncing<'_>) -> Result<(), Error> {
         self.check_not_lost()?;
         let view = self.view.load_full();

@@ -73,8 +73,8 @@ pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The fields of an entry line. Runs of blanks separate, trailing ones are dropped, a leading one makes an empty
-/// first field; `None` unless there are exactly `N`.
+/// Splits an entry line at runs of blanks, as Kafka does. Trailing blanks are dropped, and a leading blank makes the line invalid.
+/// Returns `None` unless there are exactly `N` fields.
 pub(crate) fn fields<const N: usize>(line: &str) -> Option<[&str; N]> {
     const BLANKS: [char; 6] = [' ', '\t', '\n', '\x0b', '\x0c', '\r'];
     let line = line.trim_end_matches(BLANKS);
@@ -176,8 +176,8 @@ impl LeaderEpochCheckpoint {
     }
 }
 
-/// Adds an entry and removes those at the end that are not below it in both numbers; returns how many. `None` if it
-/// says nothing new: its epoch is the last, and began no later.
+/// Adds an entry, removes the earlier entries whose epoch or start offset is not lower, and returns their number. Returns `None`
+/// and changes nothing if the last entry has the same epoch and starts no later.
 pub(crate) fn assign(entries: &mut Vec<LeaderEpochEntry>, entry: LeaderEpochEntry) -> Option<usize> {
     if let Some(last) = entries.last()
         && last.epoch == entry.epoch
@@ -186,7 +186,7 @@ pub(crate) fn assign(entries: &mut Vec<LeaderEpochEntry>, entry: LeaderEpochEntr
         return None;
     }
     let before = entries.len();
-    // Both numbers go up, so what is not below the new entry is at the end.
+    // Epochs and start offsets both ascend, so the entries to remove are at the end.
     while entries.pop_if(|e| e.epoch >= entry.epoch || e.start_offset >= entry.start_offset).is_some() {}
     let removed = before - entries.len();
     entries.push(entry);

@@ -1,3 +1,5 @@
+//! A listing of a partition's segments and checkpoints, for readers that do not open the log.
+
 use std::path::PathBuf;
 use std::time::Duration;
 

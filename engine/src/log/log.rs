@@ -40,9 +40,9 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 pub struct Log {
     pub(super) core: Arc<Core>,
     pub(super) writer: PoisoningMutex<Writer>,
-    /// Held while it or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
+    /// Locked while the deferred snapshot or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
     pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
-    /// The recovery checkpoint, if the next one can be an update of it. Taken after `deferred_snapshot`.
+    /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. Taken after `deferred_snapshot`.
     pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
     pub(crate) compaction: CompactionGate,
     /// The process that opened the log.
@@ -121,7 +121,7 @@ impl Log {
         self.core.owner.lock().get_or_insert(owner);
     }
 
-    /// Which partition it is.
+    /// The topic and partition number.
     pub fn topic_partition(&self) -> &TopicPartition {
         &self.core.topic_partition
     }
@@ -156,7 +156,7 @@ impl Log {
         self.offsets().log_start_offset
     }
 
-    /// Records below it are known to be replicated, and may be read by consumers.
+    /// Records below this offset are known to be replicated, and may be read by consumers.
     pub fn high_watermark(&self) -> Offset {
         self.offsets().high_watermark
     }
@@ -218,7 +218,7 @@ impl Log {
         self.lock().epochs.clone()
     }
 
-    /// Sets the number of producers that stay active in any case.
+    /// Sets the number of producers up to which none is made idle, that is, moved to the compact form.
     pub(crate) fn set_active_producers_min(&self, count: usize) {
         self.lock().producers.set_active_min(count);
     }
@@ -265,12 +265,15 @@ impl Log {
         let first = view.segments.partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
         let segments = &view.segments[first..];
         let end = segments.first().map_or(Offset(0), |segment| segment.base_offset());
+
+        // Rebuild the producer state at the start of the first segment.
         let mut producers = ProducerStateManager::new(writer.config.producer_id_expiration_ms);
         let log_start = self.log_start_offset();
         let extent = Extent { log_start, end, snapshot_max: end };
         let storage = &*self.core.storage;
         let snapshots = list_snapshots(storage, &writer.directory)?.into_iter().cold_collect();
         producers_at(storage, &writer.directory, &snapshots, &mut producers, &view.segments, extent, 0)?;
+
         let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
         let wrong = check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| {
             match &mut active {
@@ -445,12 +448,13 @@ impl Log {
         self.compaction.close();
         let files = self.core.segment_files.lock();
         let mut writer = self.lock();
-        // Waits for a recovery checkpoint, which is written under the old name.
+        // This lock waits for a recovery checkpoint that is being written under the old name.
         let mut deferred = self.deferred_snapshot.lock();
+
         self.leave_journal()?;
         let segments = self.core.view.load().segments.clone();
         segments.iter().for_each(|segment| load_indexes(segment));
-        // A flush either ends before the directory goes, or finds the log deleted.
+        // Under this lock, a concurrent flush either ends before the rename, or finds the log deleted.
         let syncing = self.core.lock_syncs();
         if let Some(to) = new_directory {
             self.core
@@ -463,6 +467,7 @@ impl Log {
                 segment.set_directory(to);
             }
         }
+
         writer.active = None;
         writer.checkpoint_status.abandon();
         *deferred = None;
@@ -510,6 +515,7 @@ impl Log {
             if writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
+
             // Sealed first, so that one flush also covers the closing index entry and the trimmed lengths.
             let active = writer.active();
             let last = active.seal_in_place().inspect_err(|error| self.core.fail(error))?;
@@ -518,10 +524,12 @@ impl Log {
                 return active.unseal().and(Err(error));
             }
             writer.active = None;
-            // That flush does nothing if the recovery point was at the end already.
+            // `flush_locked` does nothing if the recovery point was at the end already.
             last.flush()?;
             let view = self.core.view.load();
             self.core.note_aborts(&syncing, &view, last.base_offset(), view.segments.len())?;
+
+            // A producer snapshot at the end spares the next open a replay.
             let storage = &*self.core.storage;
             writer.producers.set_map_end_offset(end);
             let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
@@ -534,6 +542,7 @@ impl Log {
                 // The snapshot of the previous close is large, and no longer needed.
                 remove_stray_snapshots(storage, &writer.directory, &view.segments)?;
             }
+
             if storage.has_changed() {
                 storage.sync(&writer.directory)?;
             }
@@ -559,7 +568,7 @@ impl Log {
         *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
-        // Otherwise a reader of this log would write them into the reopened one.
+        // Otherwise a reader of this log would later write the buffered appends into the reopened log's file.
         let _ = writer.write_buffered();
         self.core.lose("the log was reopened");
         writer.active = None;
@@ -586,7 +595,7 @@ impl Drop for Log {
             // The core is leaked, because dropping it could wait for the parent's sync threads.
             return std::mem::forget(Arc::clone(&self.core));
         }
-        // A snapshot that outlives the log must have nothing left to write.
+        // A view can outlive the log, and must then have nothing left to write.
         let _ = self.lock().write_buffered();
         if self.core.is_poisoned() {
             // The syncer may keep the core alive, which must not block reopening the log.

@@ -28,7 +28,8 @@ pub struct MarkersAppended {
     pub ticket: Option<Ticket>,
 }
 
-/// Validates and encodes markers from the front, until one has to wait for the next group.
+/// Validates and encodes markers from the front into a *group*, which shares one write. It stops at a marker whose producer is
+/// already in the group, because that marker must be checked against the result of the earlier one.
 fn take(
     producers: &ProducerStateManager,
     mut markers: &[MarkerRequest],
@@ -126,14 +127,16 @@ impl Log {
         if writer.producers.has_unread() {
             markers.iter().try_for_each(|request| writer.producers.read_idle(request.marker.producer_id))?;
         }
+
         // No append is larger than a segment.
         let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
-        // Not kept per log: with many logs, the allocator's last block is more likely to be in the CPU cache.
+        // The buffer is not kept per log, because with many logs a fresh allocation is more likely to be in the CPU cache.
         let mut batches = MarkerBatches::with_capacity(self.log_end_offset(), leader_epoch, count_max);
-        // Taken out while the writer is borrowed; an error loses no more than its memory.
+        // The group leaves the writer, which `write_group` borrows too. After an error it is only allocated again.
         let mut group = std::mem::take(&mut writer.markers);
         let mut results = Vec::with_capacity(markers.len());
         let mut bytes = 0;
+
         while results.len() < markers.len() {
             batches.restart(self.log_end_offset(), leader_epoch);
             group.clear();
@@ -161,6 +164,7 @@ impl Log {
         if bytes.is_empty() {
             return Ok(0);
         }
+
         let first = batches.next_offset().0 - batches.len() as i64;
         writer.facts.clear();
         let base_offset = Offset(first);
@@ -171,6 +175,7 @@ impl Log {
             last_offset,
             max_timestamp: now_ms,
         });
+
         writer.set_append_epoch(leader_epoch);
         self.write_run(
             writer,

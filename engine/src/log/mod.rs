@@ -75,6 +75,10 @@
 //! first use and stay loaded. Each segment holds up to four file descriptors, unless the storage is a
 //! [`FileCache`](crate::io::FileCache).
 
+// To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared). Writes are in
+// `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and `replace` remove data.
+// `journaled`, `vouch`, `upkeep` and `store_guard` serve a `Store`, and `recovery` opens a log.
+
 mod abort_counts;
 mod addresses;
 pub(crate) mod append;

@@ -12,7 +12,7 @@ pub struct LogOffsets {
     pub log_start_offset: Offset,
     /// Every transaction below this offset is decided, and its marker is replicated.
     pub last_stable_offset: Offset,
-    /// Records below it are known to be replicated.
+    /// Records below this offset are known to be replicated.
     pub high_watermark: Offset,
     /// The offset that the next record gets.
     pub log_end_offset: Offset,
@@ -54,7 +54,7 @@ impl PublishedOffsets {
         let mut spins = 0_u32;
         loop {
             let stamp = self.stamp.load(Ordering::Acquire);
-            // Acquire: the second load of the stamp comes after these, and sees the change that one of them saw.
+            // With `Acquire`, the second load of the stamp comes after these loads, and sees any change that one of them saw.
             let offsets = LogOffsets {
                 log_start_offset: Offset(self.log_start.load(Ordering::Acquire)),
                 last_stable_offset: Offset(self.last_stable.load(Ordering::Acquire)),
@@ -84,12 +84,12 @@ impl PublishedOffsets {
         Offset(self.log_end.load(Ordering::Acquire))
     }
 
-    /// For one thread at a time.
+    /// Publishes new offsets. Only one thread may call this at a time.
     pub(super) fn write(&self, offsets: LogOffsets) {
         debug_assert!(offsets.are_ordered(), "{offsets:?}");
         let stamp = self.stamp.load(Ordering::Relaxed);
         self.stamp.store(stamp + 1, Ordering::Relaxed);
-        // Release: a reader that sees one of these sees the odd stamp as well.
+        // With `Release`, a reader that sees one of these stores sees the odd stamp as well.
         self.log_start.store(offsets.log_start_offset.0, Ordering::Release);
         self.last_stable.store(offsets.last_stable_offset.0, Ordering::Release);
         self.high_watermark.store(offsets.high_watermark.0, Ordering::Release);

@@ -19,7 +19,7 @@ use crate::types::Offset;
 const STEP_OFFSETS_MIN: Threshold<i64> = Threshold::new(256, &[1, 5]);
 const STEP_OFFSETS_MAX: Threshold<i64> = Threshold::new(1 << 16, &[2]);
 
-/// The records that a consumer would receive from a snapshot of a log, in offset order. Each is borrowed until the
+/// The records that a consumer would receive from a view of a log, in offset order. Each is borrowed until the
 /// next call.
 ///
 /// ```no_run
@@ -39,7 +39,7 @@ pub struct LogRecords {
     next_offset: Offset,
     /// The offset from which no batch is read.
     end: Offset,
-    /// The number of offsets in the next step.
+    /// The number of offsets in the next *step*: the range for which the aborted transactions are looked up together.
     step: i64,
     /// The number of the segment that is being read, or that is next.
     segment: usize,
@@ -56,7 +56,7 @@ impl Log {
 }
 
 impl LogView {
-    /// Like [`Log::records`], on this snapshot.
+    /// Like [`Log::records`], on this view.
     pub fn into_records(self, start: Offset, isolation: Isolation) -> LogRecords {
         let next_offset = start.max(self.offsets().log_start_offset);
         let options = ConsumeOptions { limits: self.limits.clone(), ..ConsumeOptions::default() };
@@ -75,7 +75,7 @@ impl LogRecords {
         self
     }
 
-    /// The snapshot that is being read.
+    /// The view that is being read.
     pub fn log(&self) -> &LogView {
         &self.log
     }
@@ -164,6 +164,8 @@ impl LogRecords {
                 self.reader = None;
                 self.segment += 1;
             }
+
+            // The new reader starts paused, so the next round of the loop gives it its first step.
             let Some(segment) = self.log.pinned_segments().get(self.segment) else { return Ok(false) };
             if self.next_offset.max(segment.base_offset()) >= self.end {
                 return Ok(false);

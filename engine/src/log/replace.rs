@@ -56,8 +56,8 @@ impl LastRecords {
 }
 
 impl Log {
-    /// Where each producer was seen last. The batches there must stay, if only as headers: after a restart they are all that
-    /// is known of their producers.
+    /// Returns each producer's last record. Compaction must keep those batches, if only as headers, because after a restart they
+    /// are all that is known of their producers.
     pub(crate) fn last_records(&self) -> Result<LastRecords, Error> {
         self.try_producer_state().map(LastRecords)
     }
@@ -71,7 +71,7 @@ impl Log {
         old: &[Arc<Segment>],
         base_offset: Offset,
     ) -> Result<Option<SegmentWriter>, Error> {
-        // Locked: no other thread may rename or remove segment files concurrently.
+        // No other thread may rename or remove segment files concurrently.
         self.with_segment_files(|| {
             // The previous process may have been killed between the last rename of a swap and its sync.
             self.sync_names()?;
@@ -177,6 +177,8 @@ impl Log {
         );
         let old = &view.segments[range];
         self.change_unnotified(|writer| self.publish_swap(writer, old, new))?;
+
+        // Step 3.
         for segment in old {
             self.rename_to_deleted(segment, now_ms)?;
             if segment.base_offset() >= new_end {
@@ -186,11 +188,13 @@ impl Log {
             }
         }
         self.sync_directory()?;
-        // One at a time, because recovery deletes a live segment that is between two `.swap` segments.
+
+        // Step 4. The segments are renamed one at a time, because recovery deletes a live segment that is between two `.swap` segments.
         for segment in new {
             segment.rename(SegmentFileState::Live)?;
             self.sync_directory()?;
         }
+
         let counts = new.iter().map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;
         self.with_syncs(|syncing| self.core.note_abort_counts(syncing, &self.core.view.load(), counts))

@@ -115,7 +115,7 @@ impl Log {
         Ok(stored.map_or(log_start, |stored| stored.clamp(first, log_start)))
     }
 
-    /// Raises the log start to the first segment that stays.
+    /// Raises the log start offset to the first segment that retention keeps.
     fn raise_to_kept(&self, writer: &mut Writer, now_ms: i64) -> Result<Passes, Error> {
         let view = self.core.view.load_full();
         let log_start = self.log_start_offset();
@@ -130,13 +130,15 @@ impl Log {
         if !writer.config.cleanup_policy.delete || self.topic_partition().topic == TRANSACTION_STATE_TOPIC {
             return Ok(passes(below));
         }
+
         // An empty active segment is never deleted.
         let is_last = |number: usize| number + 1 == view.segments.len();
         let may_go = |number: usize| {
             let segment = view.segments.get(number).filter(|_| end_of(number) <= high_watermark);
             segment.filter(|segment| !is_last(number) || segment.size() > 0)
         };
-        // Each pass begins where the one before it ended.
+
+        // The pass by size starts after the segments below the log start, and the pass by age starts where that pass ends.
         let mut kept = below;
         let size: u64 = view.segments[below..].iter().map(|segment| segment.size()).sum();
         let limit = u64::try_from(writer.config.retention_bytes).ok();
@@ -153,8 +155,9 @@ impl Log {
                 if u64::try_from(age).is_ok_and(|age| age > limit) { kept += 1 } else { break }
             }
         }
+
         if kept == view.segments.len() {
-            // There is always a last one.
+            // A log always has an active segment, so deleting all segments needs a new one.
             self.roll_at(writer, log_end, now_ms)?;
         }
         self.raise_log_start(writer, base_of(kept))?;
@@ -186,15 +189,17 @@ impl Log {
         if next.base_offset() > self.log_start_offset() {
             return Ok(None);
         }
-        // An earlier attempt may have failed to trim the leader epochs. One that starts before the first segment would
-        // pass for lost records.
+        // An earlier attempt may have failed to trim the leader epochs. An epoch that starts before the first segment would
+        // look like lost records.
         if writer.are_epochs_dirty {
             writer.write_epochs(&*self.core.storage)?;
         }
+
         // The directory entries of newer segments must be durable first. They usually are.
         let syncing = self.core.lock_syncs();
         self.core.sync_names(&view)?;
         drop(syncing);
+
         self.core.leaving_segments.lock().insert(first.base_offset());
         self.publish(writer, view.segments[1..].to_vec());
         self.forget_aborts(first);

@@ -35,6 +35,7 @@ impl Log {
         self.with_segment_files(|| self.sync_names())
     }
 
+    /// Starts a segment at `base_offset`. After a transient error, the log continues in the old segment.
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
         self.settle_snapshots()?;
         let newest_snapshot = writer.newest_snapshot;
@@ -59,7 +60,7 @@ impl Log {
         let mut defers_snapshot = false;
         let active = writer.active();
         if active.base_offset() == base_offset {
-            // The active segment is empty, and its indexes have no capacity.
+            // The active segment is empty, but its indexes have no capacity, so a new segment replaces it.
             let empty = Arc::clone(active.segment());
             writer.active = None;
             segments.pop();
@@ -77,9 +78,10 @@ impl Log {
                 let _syncing = self.core.lock_syncs();
                 sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
             }
+
             self.vouch_for_aborts(&sealed)?;
             writer.producers.set_map_end_offset(base_offset);
-            // A log with a recovery checkpoint will get another, which writes the snapshot.
+            // A log with a recovery checkpoint will get another checkpoint, and that call writes the snapshot.
             defers_snapshot = matches!(writer.recovery_checkpoint, CheckpointFile::At(_))
                 && writer.producers.is_large()
                 && writer.producers.is_snapshot_due(writer.newest_snapshot)
@@ -88,6 +90,7 @@ impl Log {
                 writer.take_snapshot(&*self.core.storage)?;
             }
         }
+
         let config = SegmentConfig { segment_jitter_ms: jitter(writer.config.segment_jitter_ms), ..config };
         let active =
             SegmentWriter::create(self.directory_storage(), &writer.directory, base_offset, config, now_ms)?;
@@ -95,6 +98,7 @@ impl Log {
             *self.deferred_snapshot.lock() = Some(writer.producers.clone());
             writer.newest_snapshot = Some(base_offset);
         }
+
         segments.push(Arc::clone(active.segment()));
         writer.active = Some(active);
         self.core.storage.require_sync();

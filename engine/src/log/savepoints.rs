@@ -14,7 +14,7 @@ use crate::types::Offset;
 const INTERVAL_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[100, 500]);
 /// The interval grows with the state, so that copying it stays a small part of the cost of appending.
 const INTERVAL_BYTES_PER_PRODUCER: Threshold<usize> = Threshold::new(16 << 10, &[1, 20, 50]);
-/// With two, one is always at least an interval before the log end.
+/// Of two savepoints, the older is always at least an interval before the log end.
 const KEPT: usize = 2;
 
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) struct Savepoints {
 }
 
 impl Savepoints {
-    /// Call it with the state before each append.
+    /// Takes a savepoint if one is due. Call it with the producer state before each append.
     #[inline]
     pub(super) fn before_append(&mut self, producers: &ProducerStateManager, bytes: usize) {
         if self.bytes_since >= INTERVAL_BYTES.get().max(producers.len() * INTERVAL_BYTES_PER_PRODUCER.get()) {

@@ -120,7 +120,7 @@ pub(super) fn replace_large_file(
 pub(super) fn snapshot_crc(storage: &dyn Storage, directory: &Path, offset: Offset) -> Option<u32> {
     let file = storage.open(&snapshot_path(directory, offset)).ok()?;
     let mut crc = [0; 4];
-    // It follows the version.
+    // The CRC follows the snapshot's 2-byte version.
     let read = read_full_at(&*file, 2, &mut crc).ok()?;
     (read == crc.len()).then_some(u32::from_be_bytes(crc))
 }

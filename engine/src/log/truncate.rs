@@ -63,6 +63,7 @@ impl Log {
         })
     }
 
+    /// Truncates to an `offset` below the log end offset. Each step leaves files that recovery can open after a crash.
     fn truncate_segments(
         &self,
         syncing: &Syncing<'_>,
@@ -78,18 +79,22 @@ impl Log {
         else {
             return self.restart_locked(syncing, writer, offset, offset, now_ms);
         };
+
+        // First lower the checkpoints and caches that could point beyond the new end.
         if loses_start(&view.segments[last], self.log_start_offset().min(offset), offset)? {
             self.lower_log_start(view.segments[0].base_offset())?;
         } else if offset < self.log_start_offset() {
             self.lower_log_start(offset)?;
         }
-        // Before any segment changes, because a malformed checkpoint does not poison the log.
+        // The checkpoint is read before any segment changes, because a malformed checkpoint does not poison the log.
         let owner = self.core.owner.lock().clone();
         let durable_start = self.durable_log_start(owner.as_deref())?.min(offset);
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
             writer.savepoints.before_truncation(&writer.producers, active, offset);
         }
+
+        // Delete the segments after the one that holds the offset.
         let mut segments = view.segments[..=last].to_vec();
         let gone = &view.segments[last + 1..];
         if !gone.is_empty() {
@@ -99,16 +104,18 @@ impl Log {
             let offsets = self.offsets();
             let last_stable_offset = offsets.log_start_offset;
             self.core.offsets.write(LogOffsets { last_stable_offset, ..offsets });
-            // Readers no longer find what is about to go.
+            // Readers must stop finding the segments before their files are deleted.
             writer.truncations += 1;
             self.publish(writer, segments.clone());
-            // A crash before the last segment is truncated must leave no gap: from the end.
+            // The newest segment is deleted first, so that a crash leaves no gap.
             let gone: Vec<_> = gone.iter().rev().cloned().collect();
             writer.active = None;
             writer.delete_in_order(&self.core.storage, &gone, now_ms)?;
             let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
             writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
         }
+
+        // Truncate the last remaining segment: its indexes, then the published offsets, then its file.
         self.lower_checkpoints(offset, segments[last].base_offset())?;
         drop(view);
         writer.active().truncate_indexes(offset, now_ms)?;
@@ -122,11 +129,12 @@ impl Log {
             high_watermark: self.high_watermark().min(offset),
             log_end_offset: offset,
         });
-        // Published first, so that no new reader can take the old segment.
+        // The list is published first, so that no new reader can take the old segment.
         self.publish(writer, segments.clone());
         writer.active().truncate_file()?;
         segments[last] = Arc::clone(writer.active().segment());
         self.publish(writer, segments);
+
         if data_end < log_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
             // that the log ends below its start.
@@ -136,12 +144,13 @@ impl Log {
         self.core.sync_locked(syncing)?;
         self.core.truncated(syncing, offset, true);
 
+        // Last, make the leader epochs and the producer state match the remaining records.
         if writer.epochs.truncate_from_end(offset) {
             writer.write_epochs(&*self.core.storage)?;
         }
         let view = self.core.view.load_full();
         let high_watermark = self.high_watermark();
-        // Markers above it are still not replicated.
+        // The markers above the high watermark are still not replicated, so no snapshot above it may be used.
         let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };
         rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
         writer.producers.on_log_start_raised(log_start);
@@ -150,7 +159,7 @@ impl Log {
         Ok(())
     }
 
-    /// Tells followers that the records from `offset` on are affected. It precedes every other step of a truncation.
+    /// Tells the [followers](super::changes) of the log that the records from `offset` on are affected. This precedes every other step of a truncation.
     fn record_truncation(&self, _: &Writer, offset: Offset) {
         let mut list = SegmentList::clone(&self.core.view.load());
         list.history = list.history.with_truncation(offset);
@@ -184,7 +193,7 @@ impl Log {
         let storage = &*self.core.storage;
         forget_cleaned_in_snapshots(storage, &writer.directory, segments, offset)?;
         writer.savepoints.iter_mut().try_for_each(|state| forget_cleaned(state, segments))?;
-        // It is only a cache, so it is removed instead.
+        // The recovery checkpoint is only a cache, so it is removed instead of corrected.
         writer.recovery_checkpoint.truncate(storage, &writer.directory, Offset(0))
     }
 
@@ -271,7 +280,7 @@ impl Log {
         self.change_segments(|writer| self.restart_at(writer, offset, log_start, now_ms))
     }
 
-    /// The caller holds `segment_files`.
+    /// Empties the log and restarts it at `offset`. The caller holds `segment_files`.
     pub(super) fn restart_at(
         &self,
         writer: &mut Writer,
@@ -297,8 +306,9 @@ impl Log {
         writer.truncations += 1;
         self.record_truncation(writer, Offset(0));
         self.lower_checkpoints(offset, offset)?;
+
         let recovery_point = self.recovery_point();
-        // The segments go from the end, so the log passes below its start.
+        // The newest segment is deleted first, so after a crash the log can end below its present start.
         let first = view.segments.first().map_or(offset, |segment| segment.base_offset());
         self.lower_log_start(first.min(offset))?;
         writer.checkpoint_status.abandon();
@@ -311,6 +321,7 @@ impl Log {
             self.core.storage.sync(directory)?;
             Ok::<_, Error>(active)
         };
+
         // Create the new segment first, so that the log does not restart at 0 after a crash, unless it would overlap
         // an old one.
         let is_inside = (first..self.log_end_offset()).contains(&offset)
@@ -318,6 +329,7 @@ impl Log {
         let early = if is_inside { None } else { Some(create(&writer.directory)?) };
         let gone: Vec<_> = view.segments.iter().rev().cloned().collect();
         writer.delete_in_order(&self.core.storage, &gone, now_ms)?;
+
         writer.producers.truncate_fully_and_start_at(offset);
         for snapshot in list_snapshots(&*self.core.storage, &writer.directory)? {
             remove_snapshot(&*self.core.storage, &writer.directory, snapshot)?;
@@ -327,13 +339,14 @@ impl Log {
         if writer.epochs.clear() {
             writer.write_epochs(&*self.core.storage)?;
         }
+
         let active = match early {
             Some(active) => active,
             None => create(&writer.directory)?,
         };
         let directory = &writer.directory;
         self.core.storage.sync(directory)?;
-        // A segment of the same name as a deleted one that waits for its removal has files of its own.
+        // The new segment may have the base offset of a deleted one, whose files are already renamed to `.deleted`.
         debug_assert!(gone.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];
         writer.active = Some(active);

@@ -50,13 +50,13 @@ impl Log {
         self.view().version().change_since(earlier, applied)
     }
 
-    /// Has `listener` called at the first change after each [`take_change`](Self::take_change). A change is that of an offset
-    /// or a segment, or a failure. The listener may run under the log's locks. Only the first call has an effect.
+    /// Has `listener` called at the first change after each [`take_change`](Self::take_change). A change is a new offset, a
+    /// new list of segments, or a failure. The listener may run under the log's locks. Only the first call has an effect.
     pub(crate) fn listen(&self, listener: impl Fn() + Send + Sync + 'static) {
         let _ = self.core.listener.set(Listener::new(listener));
     }
 
-    /// Call it before looking at the log, so that no change is missed.
+    /// Has the listener called again at the next change. Call it before looking at the log, so that no change is missed.
     pub(crate) fn take_change(&self) {
         if let Some(listener) = self.core.listener.get() {
             listener.rearm();

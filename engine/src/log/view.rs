@@ -19,7 +19,7 @@ use crate::types::Offset;
 pub enum ReadUpTo {
     /// The log end offset, for followers. In the synced modes, the durable offset.
     LogEnd,
-    /// The high watermark: for consumers.
+    /// The high watermark, for consumers.
     HighWatermark,
     /// The last stable offset, for `read_committed` consumers.
     LastStable,
@@ -66,7 +66,7 @@ pub struct LogView {
 pub(crate) struct OffsetsWatch(Arc<Core>);
 
 impl OffsetsWatch {
-    /// While it stays the same, so do the offsets that were read after it.
+    /// While this stamp stays the same, the offsets that were read after the stamp are still current.
     #[inline]
     pub(crate) fn stamp(&self) -> u64 {
         self.0.offsets.stamp()
@@ -152,7 +152,7 @@ impl Log {
 }
 
 impl LogView {
-    /// The log's offsets when the snapshot was taken.
+    /// The log's offsets when the view was taken.
     pub fn offsets(&self) -> LogOffsets {
         self.offsets
     }
@@ -173,7 +173,7 @@ impl LogView {
         self.view.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// Like [`Log::read`], on this snapshot.
+    /// Like [`Log::read`], on this view.
     ///
     /// # Errors
     /// [`Error::Io`] and [`Error::Corrupt`] if a segment cannot be read. An offset outside the log reads nothing.
@@ -191,6 +191,7 @@ impl LogView {
             is_first_batch_incomplete: false,
             offsets: self.offsets,
         };
+
         let limit = self.limit(up_to);
         let segments = &self.view.segments;
         let Some(first) = segments.partition_point(|segment| segment.base_offset() <= start).checked_sub(1)
@@ -200,7 +201,8 @@ impl LogView {
         if start < self.offsets.log_start_offset || start >= limit {
             return Ok(nothing);
         }
-        // The segment that holds the limit. All before it are read whole.
+
+        // `last` is the segment that holds the limit. The segments before it can be read to their ends.
         let last = segments.partition_point(|segment| segment.base_offset() <= limit).saturating_sub(1);
         for (number, segment) in segments.iter().enumerate().take(last + 1).skip(first) {
             let position_max =
@@ -224,7 +226,7 @@ impl LogView {
         }
     }
 
-    /// Like [`Log::find_by_timestamp`], on this snapshot.
+    /// Like [`Log::find_by_timestamp`], on this view.
     ///
     /// # Errors
     /// The same errors as the corresponding method of [`Log`].
@@ -259,7 +261,7 @@ impl LogView {
         Ok(None)
     }
 
-    /// Like [`Log::find_max_timestamp`], on this snapshot.
+    /// Like [`Log::find_max_timestamp`], on this view.
     ///
     /// # Errors
     /// The same errors as the corresponding method of [`Log`].
@@ -287,7 +289,7 @@ impl LogView {
     }
 }
 
-/// The largest timestamp of a segment's records from `start` on, or -1. `overall` is that of all its records.
+/// The largest timestamp of a segment's records from `start` on, or -1. `overall` is the largest timestamp of all its records.
 fn max_timestamp_from(segment: &Segment, overall: i64, start: Offset, limits: &Limits) -> Result<i64, Error> {
     if segment.find_by_timestamp(overall, start, limits)?.is_some() {
         return Ok(overall);

@@ -1,5 +1,7 @@
 //! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
 //!
+//! To *vouch* for a small file is to copy its content, or a digest of it, to the journal, so that recovery can check the file.
+//!
 //! Recovery prefers the journal to the files. So each fact must be durable there before anything depends on it:
 //!
 //! | fact | is durable |

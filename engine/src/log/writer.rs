@@ -69,9 +69,12 @@ pub(super) struct Writer {
     pub(super) defers_epochs: bool,
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     pub(super) validator: LogValidator,
+    /// This and the next three fields are buffers that appends reuse.
     pub(super) batches: CoordinatorBatches,
     pub(super) markers: MarkerGroup,
+    /// The batches of the current append whose leader epochs may be new.
     pub(super) stored: Vec<StoredBatch>,
+    /// The sizes, offsets and timestamps of the current append's batches.
     pub(super) facts: Vec<BatchFacts>,
     /// Segments renamed to `.deleted`, and when each may be removed.
     pub(super) deleted: Vec<(Arc<Segment>, i64)>,
@@ -91,7 +94,7 @@ pub(super) fn load_indexes(segment: &Segment) {
 }
 
 impl Writer {
-    /// The last segment. Every change makes sure that there is one.
+    /// The active segment. Every change first checks that the log is not closed, and so has one.
     pub(super) fn active(&mut self) -> &mut SegmentWriter {
         self.active.as_mut().expect("a log that is not closed has a last segment")
     }
@@ -213,7 +216,7 @@ pub(super) fn segment_config(config: &LogConfig, jitter_ms: i64) -> SegmentConfi
 /// A random number in `0..most`, or 0 if that is empty.
 pub(super) fn jitter(most: i64) -> i64 {
     use std::hash::BuildHasher as _;
-    // Each of these hashers has keys of its own.
+    // Each `RandomState` has new random keys.
     let random = std::hash::RandomState::new().hash_one(most);
     if most <= 0 { 0 } else { i64::try_from(random % most.unsigned_abs()).unwrap_or(0) }
 }

@@ -1,4 +1,4 @@
-//! Awaitable coordinator requests.
+//! The coordinator's requests as futures. A request is held, and repeated, while its id is busy or its partition loads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,6 +17,7 @@ use crate::store::offsets::Offsets;
 use crate::store::topic::catalog::Catalog;
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 
+/// Sends one principal's requests to the coordinator of a store.
 #[derive(Clone)]
 pub(crate) struct Requests {
     pub(crate) catalog: Arc<Catalog>,
@@ -62,6 +63,7 @@ impl Requests {
         .await
     }
 
+    /// Sends a request that appends to `__transaction_state`, and records how long the append took.
     async fn change(&self, id: &[u8], send: impl Fn(&Shard, i64, Reply)) -> Result<ProducerIdAndEpoch> {
         let context = &self.catalog.context;
         self.retry(id, |shard| {
@@ -99,6 +101,7 @@ impl Requests {
                 }
                 Err(error) => Err(error),
             };
+
             match result {
                 Err(ConcurrentTransactions | CoordinatorLoadInProgress)
                     if started.elapsed() < self.retry_timeout => {}
@@ -108,8 +111,10 @@ impl Requests {
                 }
                 result => return result.map_err(|error| self.explain(number, error)),
             }
+
+            // The first retry does not wait. It only starts listening, so that no progress during an attempt is missed.
             if let Some(progress) = progress.take() {
-                // Not every cause of an error ends with an event, and neither does the timeout.
+                // Not every cause of an error ends with an event, and the timeout has none, so a job wakes the request too.
                 context.scheduler.schedule(&Job::WakeRequests, context.next_tick());
                 progress.await;
             }

@@ -39,7 +39,7 @@ pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Resu
     ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)
 }
 
-/// The ids below `next_producer_id` are in use, whatever the file says.
+/// Builds the coordinator's services. The ids below `next_producer_id` are in use, whatever the file of producer ids says.
 pub(crate) fn services(
     catalog: &Arc<Catalog>,
     directory: &Path,
@@ -82,8 +82,10 @@ impl ProducerIds for LocalProducerIds {
     }
 }
 
+/// Writes the coordinator's markers to this store's partitions, and receives the coordinator's events.
 struct Local {
     catalog: Arc<Catalog>,
+    /// The marker requests so far, which selects the next channel.
     requests: AtomicU32,
 }
 
@@ -159,6 +161,8 @@ pub(crate) fn write_markers(
 ) -> impl Future<Output = Vec<Vec<i16>>> + use<> {
     let context = Arc::clone(&catalog.context);
     let started = Instant::now();
+
+    // Group the markers by partition. A cell is the row and column of a marker's code in the result.
     let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
     for (row, ended) in transactions.iter().enumerate() {
         for (column, name) in ended.partitions.iter().enumerate() {
@@ -168,7 +172,8 @@ pub(crate) fn write_markers(
                 .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
         }
     }
-    // Held once for all partitions, so that a snapshot finds all of a transaction's markers or none.
+
+    // `roles` is held once for all partitions, so that a snapshot finds all of a transaction's markers or none.
     let roles = context.check_process().is_ok().then(|| context.roles.read());
     let partitions =
         Vec::from_iter(by_partition.keys().map(|name| catalog.partition(&name.topic, name.partition)));
@@ -179,11 +184,13 @@ pub(crate) fn write_markers(
         appends.push((cells, partition.and_then(|partition| append_markers(partition, &markers))));
     }
     drop(roles);
+
     if !markings.is_empty() {
-        // On the store's thread, because the caller may drop the future while the markers become visible.
+        // The markings end on the store's thread, because the caller may drop the future while the markers become visible.
         let last_markers = appends.iter().map(|(_, appended)| appended.as_ref().ok()?.last());
         context.executor.spawn(end_markings(Arc::clone(&context), markings, last_markers.collect()));
     }
+
     let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
     async move {
         for (cells, appended) in appends {
@@ -250,7 +257,7 @@ impl AppendedMarkers {
     }
 }
 
-/// The caller holds `roles`.
+/// Appends one partition's markers. The caller holds `roles`.
 fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<AppendedMarkers> {
     let role = partition.role();
     let epoch = partition.check_writable()?;

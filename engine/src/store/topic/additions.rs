@@ -1,7 +1,7 @@
 //! Where a topic's logs ended each time that partitions were added.
 //!
-//! Keys move to other partitions then, and these offsets order their records without a clock. The first new partition has them
-//! in a file with the format of Kafka's offset checkpoints. It is durable before the settings file decides the change, and is
+//! Keys move to other partitions then, and these offsets order their records without a clock. The first new partition has the
+//! offsets in a file with the format of Kafka's offset checkpoints. The file is durable before the settings file decides the change, and is
 //! removed with its partition.
 
 use std::collections::BTreeMap;

@@ -90,7 +90,7 @@ impl Topic {
     /// Like [`append_async`](Self::append_async), with the record of [`append_record`](Self::append_record).
     pub fn append_record_async(&self, partition: i32, record: &NewRecord<'_>) -> Append {
         let engine = Arc::clone(&self.engine);
-        // Counted before the check in `write_of`, so that a close either waits for this append or refuses it.
+        // The append is counted before the check in `write_of`, so that a close either waits for this append or refuses it.
         let in_flight = InFlight::new(Arc::clone(&engine.commits));
         let (sender, receiver) = oneshot();
         let started = self.write_of(partition, record, engine.context().now_ms()).map(|write| {
@@ -111,7 +111,7 @@ impl Topic {
         let admission = &self.engine.commits.admission;
         context.admit()?;
         let roles = context.roles.read();
-        // Under the lock, so that an append without a claim is in its log before an exclusive claim flushes that.
+        // This is checked under the lock, so that an append without a claim is in its log before an exclusive claim flushes the log.
         if !admission.has_exclusive() {
             return Ok((None, roles));
         }

@@ -1,4 +1,4 @@
-//! The topics of a store.
+//! The catalog: finds the topics of a store, and creates, changes and deletes them so that a crash leaves each change whole or undone.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -30,7 +30,7 @@ use crate::store::recovery::{policies, reserve};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
-/// Its partitions would have the names of the journal's files.
+/// A topic with this name is refused, because its partitions would have the names of the journal's files.
 const JOURNAL_TOPIC: &str = "redrive-journal";
 /// A coordinator could not write its records to a topic with a lower limit on batches, and transactions would never end.
 const INTERNAL_BATCH_BYTES_MIN: usize = 256;
@@ -82,7 +82,7 @@ impl Directory {
         if changes.is_empty() {
             return Ok(());
         }
-        // On a full disk, a deletion is repeated.
+        // On a full disk a deletion is tried again, and must not be listed twice.
         self.changes.retain(|begun| !changes.contains(begun));
         self.changes.extend_from_slice(changes);
         self.store_changes(context)
@@ -186,6 +186,7 @@ impl Catalog {
         if must_be_new && !is_new {
             return Err(StoreError::TopicExists(name.to_owned()));
         }
+
         if let Some(id) = config.id.filter(|_| is_new)
             && let Some(owner) = self.topic_by_id(id).filter(|owner| owner.name != name)
         {
@@ -193,6 +194,7 @@ impl Catalog {
                 format!("topic {name}: id {id} belongs to topic {}; omit it to get a new one", owner.name);
             return Err(StoreError::InvalidConfig(reason));
         }
+
         let mut config = match known {
             Some(known) => {
                 let is_unused = || known.is_empty() && !known.is_count_fixed.load(Ordering::Relaxed);
@@ -232,7 +234,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// The settings file decides the change. Until it is replaced, the next open removes what was created.
+    /// Creates the missing partitions and stores the settings. The settings file decides the change: until that file is replaced,
+    /// the next open removes what was created.
     fn apply(
         &self,
         directory: &mut Directory,
@@ -244,9 +247,10 @@ impl Catalog {
         let storage = &context.options.storage;
         let root = Arc::clone(&directory.root);
         if name == JOURNAL_TOPIC && context.journal.is_none() {
-            // The files of an earlier run without replicas. Opening has made them obsolete.
+            // An earlier run without replicas may have left journal files with the partitions' names. Opening has made them obsolete.
             JournalFiles::list(storage, root.path())?.remove()?;
         }
+
         let change = |action| Change { topic: name.to_owned(), id: config.id, action };
         let numbers = new_partitions(directory, name, &config);
         let gets_id = self.topic(name).is_some_and(|known| known.config.read().id != config.id);
@@ -268,6 +272,7 @@ impl Catalog {
             };
             logs.push(log);
         }
+
         let mut has_grown = false;
         if let Some(known) = self.topic(name) {
             let count = known.config.read().partitions as usize;
@@ -277,6 +282,7 @@ impl Catalog {
                 has_grown = true;
             }
         }
+
         let first = Arc::clone(&logs[0]);
         let policy = Some(policies::checksum(&config));
         // A crash may leave either version of the settings file, so the journal must require neither.
@@ -328,12 +334,14 @@ impl Catalog {
                 is_count_fixed: AtomicBool::new(false),
             })
         });
-        // An unreadable file refuses only the topic's tables.
+
+        // An unreadable file of additions counts as an addition here. Only the topic's tables are refused for it.
         let has_moved_keys =
             |log: &Arc<Log>| log.config().cleanup_policy.compact && !matches!(additions::read(log), Ok(None));
         if logs.iter().skip(1).any(has_moved_keys) {
             topic.clock.make_monotonic(logs.iter().map(|log| &**log))?;
         }
+
         let topic_id = config.id.map_or([0; 16], |id| id.0);
         for log in logs {
             let number = log.topic_partition().partition;
@@ -343,12 +351,14 @@ impl Catalog {
                 partition.config_changed();
                 continue;
             }
+
+            // The log is new to the store, and gets the store's settings before it is guarded.
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
             if let Some(count) = self.context.options.active_producers_min {
                 log.set_active_producers_min(count);
             }
-            // Only for a replicated store in a synced mode: a journal combines writes itself.
+            // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
             log.set_write_coalescing(true);
             if self.context.options.is_replicated && !self.context.options.durability.is_synced() {
                 // Otherwise a failover would wait for two syncs per partition, one after the other.
@@ -358,6 +368,7 @@ impl Catalog {
                 log.attach(journal, topic_id)?;
                 additions::vouch(&log);
             }
+
             let partition =
                 Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));
             if partition.is_state() {
@@ -368,10 +379,12 @@ impl Catalog {
             if !self.context.options.is_replicated {
                 partition.lead(partition.latest_epoch())?;
             }
+
             let mut partitions = topic.partitions.write();
             partitions.insert(number, partition);
             topic.partitions_len.store(partitions.len(), Ordering::Release);
         }
+
         *topic.config.write() = config;
         self.topics.write().insert(name.to_owned(), Arc::clone(&topic));
         // Only now can jobs find the partitions. New settings may also make work due.
@@ -426,10 +439,12 @@ impl Catalog {
         // Freeing large files is slow, and a replica's caller also has a replication log to apply.
         let frees_now = !context.options.is_replicated;
         reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, frees_now, context.now_ms())?))?;
+
         // A failed journal still lists the partitions. A stopped store keeps the record that explains their absence.
         if let Some(Err(error)) = context.journal.as_ref().map(|journal| journal.check()) {
             context.stopped.set(error.into());
         }
+
         // Where every topic has settings, recovery knows the checkpoint entries of a deleted one by their absence.
         if directory.file.topics.len() < self.topics.read().len() {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;

@@ -20,12 +20,12 @@ const ATTEMPTS: Threshold<usize> = Threshold::new(4, &[1]);
 /// Dropping it does not [end](Self::end) it: a writer that fails or panics may leave only some of the markers visible.
 pub(crate) struct Marking {
     partition: Partition,
-    /// The marker is at or after it.
+    /// The marker is at or after this offset.
     from: Offset,
 }
 
 impl Marking {
-    /// Returns one for each of a transaction's partitions, if it has several.
+    /// Returns a marking for each of a transaction's partitions, or none if the transaction has only one partition.
     pub(crate) fn begin<'a>(partitions: impl Iterator<Item = &'a Partition>) -> Vec<Self> {
         let mut partitions = Vec::from_iter(partitions);
         if partitions.len() < 2 {
@@ -82,7 +82,7 @@ pub(crate) struct Moment {
 }
 
 impl Moment {
-    /// The store must have no replicas and no marker transport.
+    /// Takes the views. The store must have no replicas and no marker transport.
     pub(crate) fn of(partitions: &[&Partition]) -> Result<Self> {
         let views = match (0..ATTEMPTS.get()).find_map(|_| views_at_rest(partitions)) {
             Some(views) => views,
@@ -108,7 +108,7 @@ fn may_show_some_markers(partitions: &[&Partition], views: &[LogView]) -> bool {
     })
 }
 
-/// It waits for no writer and no sync, and returns `None` if records or markers were becoming visible.
+/// Takes the views without waiting for a writer or a sync. Returns `None` if records or markers were becoming visible.
 fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
     let views = views(partitions);
     are_of_one_moment(partitions, &views).then_some(views)
@@ -117,7 +117,7 @@ fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
 /// Whether nothing has become visible since the first of these views was taken.
 fn are_of_one_moment(partitions: &[&Partition], views: &[LogView]) -> bool {
     let is_marking = may_show_some_markers(partitions, views);
-    // Checked last: a marking that has ended since the views were taken has raised a high watermark.
+    // The offsets are checked last, because a marking that has ended since the views were taken has raised a high watermark.
     let has_moved = partitions.iter().zip(views).any(|(partition, view)| {
         let offsets = view.offsets();
         let now = partition.offsets();

@@ -34,14 +34,15 @@ use crate::types::{Offset, TopicPartition};
 #[derive(Clone)]
 pub struct Partition(pub(crate) Arc<Replica>);
 
+/// The state that the handles of one partition share.
 pub(crate) struct Replica {
     pub(crate) context: Arc<Context>,
     /// Unique in the store, unlike the name, which a later topic can have too. Commits order their writes by it.
     pub(crate) serial: usize,
-    /// The same for its topic.
+    /// The serial number of the partition's topic.
     pub(crate) topic_serial: usize,
     log: Arc<Log>,
-    /// The partition in the names of its jobs.
+    /// The partition's name, which its jobs share.
     name: Arc<TopicPartition>,
     /// The log end offset when the store opened or created the log.
     opened_at: Offset,
@@ -62,7 +63,7 @@ pub(crate) struct Replica {
     pub(super) failed_deletion: Mutex<Option<StoreError>>,
     /// A copy of the batch size limit, to read without the log's lock.
     pub(crate) batch_bytes_max: AtomicUsize,
-    /// The same for all settings.
+    /// A copy of all of the log's settings, to read without the log's lock.
     pub(crate) config: ArcSwap<LogConfig>,
 }
 
@@ -211,7 +212,7 @@ impl Partition {
     }
 
     /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) with another
-    /// broker's coordinator. With a local coordinator, use [`Broker::append`](crate::store::Broker::append).
+    /// broker's coordinator. With a local coordinator, use [`Broker::produce`](crate::store::Broker::produce).
     ///
     /// # Errors
     /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard;
@@ -257,7 +258,7 @@ impl Partition {
         self.append_admitted(batch, verified)
     }
 
-    /// The same for a caller that has waited for space in the journal, and holds `roles`.
+    /// Like [`append_built`](Self::append_built), for a caller that has waited for space in the journal, and holds `roles`.
     pub(super) fn append_admitted(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
         let role = self.role();
         let epoch = self.check_writable()?;
@@ -273,7 +274,7 @@ impl Partition {
         Ack { info, partition: self.clone(), role }
     }
 
-    /// Queues such a batch in the journal. The caller holds `roles`, and must flush the journal and then
+    /// Queues a batch that this store has built in the journal. The caller holds `roles`, and must flush the journal and then
     /// [`confirm`](Self::confirm).
     pub(crate) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
         let epoch = self.check_writable()?;
@@ -282,7 +283,7 @@ impl Partition {
         Ok(info)
     }
 
-    /// Appends such a batch without asking for a sync. It is durable after [`sync_bypassed`](Self::sync_bypassed) and the
+    /// Appends a batch that this store has built, without asking for a sync. The batch is durable after [`sync_bypassed`](Self::sync_bypassed) and the
     /// next flush of the journal.
     pub(crate) fn queue_or_bypass(&self, batch: &mut [u8]) -> Result<AppendInfo> {
         let context = &self.0.context;
@@ -298,7 +299,7 @@ impl Partition {
 
     /// Syncs the batches that have bypassed the journal, on this thread.
     pub(crate) fn sync_bypassed(&self) -> Result<()> {
-        // Outside `roles`, because every append would queue behind a thread that waits to write them.
+        // The sync runs outside `roles`. Otherwise a thread that wants that lock exclusively would wait, and every append after it.
         let synced = self.log().sync_bypassed();
         let _roles = self.0.context.roles.read();
         self.check_writable().and(self.watch(synced))
@@ -316,14 +317,15 @@ impl Partition {
         tracing::trace!("flushed appends for a reader");
         self.watch(self.log().sync_bypassed())?;
         context.stop_on(context.journal.as_ref().expect("the caller has checked it").flush())?;
-        // Not `confirm`, which would run the user's `on_append` under the lock. Each append's own thread does that.
+        // `Self::confirm` would run the user's `on_append` under the lock. Each append's own thread calls that instead.
         self.log().confirm(log_end_offset);
         self.log().increment_high_watermark_unguarded(log_end_offset)?;
         self.notify();
         Ok(())
     }
 
-    /// Fails if a crash could bring back records that `delete_records` has removed. The caller's claim keeps that call away.
+    /// Fails if a crash could bring back records that `delete_records` has removed. The caller's claim on the topic
+    /// keeps `delete_records` from running concurrently.
     pub(crate) fn check_deletions_are_durable(&self) -> Result<()> {
         self.0.failed_deletion.lock().clone().map_or(Ok(()), Err)
     }
@@ -443,13 +445,14 @@ impl Partition {
             failed_deletion: Mutex::default(),
             batch_bytes_max: AtomicUsize::new(0),
         }));
+
         partition.config_changed();
         partition.advance();
         partition.listen();
         partition
     }
 
-    /// Has each change of the log followed, once [`Work::Follow`] has run for the first time.
+    /// Schedules [`Work::Follow`], the upkeep after a change, at each change of the log. It starts once that work has first run.
     fn listen(&self) {
         let context = &self.0.context;
         // The log must not keep the context, which has the log's journal.
@@ -468,7 +471,7 @@ impl Partition {
         self.0.context.scheduler.schedule(&self.job(work), due);
     }
 
-    /// Has the partition followed as if its log had changed.
+    /// Schedules [`Work::Follow`] as if the log had changed.
     pub(crate) fn follow_soon(&self) {
         self.schedule(Work::Follow, self.0.context.next_tick());
     }
@@ -584,6 +587,7 @@ impl Partition {
         self.0.context.check()
     }
 
+    /// Runs a change that only a follower may make.
     fn follow<T, E: Into<StoreError>>(&self, change: impl FnOnce(&Log, i64) -> Result<T, E>) -> Result<T> {
         self.0.context.check_process()?;
         let _roles = self.0.context.roles.read();
@@ -617,6 +621,7 @@ impl Partition {
         Ok(())
     }
 
+    /// Converts the result of a write, and stops the store if the write has poisoned the log.
     pub(crate) fn watch<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
         self.0.context.watch(self.log());
         result.map_err(|error| StoreError::from_log(self.log(), error))
@@ -680,8 +685,10 @@ impl Partition {
         if self.log().last_stable_offset() > offset && self.role() == role {
             return Ok(());
         }
+
+        // The record is held if the last stable offset is at the start of one of this store's own commits.
         let is_held = || {
-            // Read under the lock: a commit leaves the list only after it has released the offset.
+            // The offsets are read under the lock, because a commit leaves the list only after it has released the last stable offset.
             let committing = self.0.committing.lock();
             let offsets = self.offsets();
             let stable = offsets.last_stable_offset;
@@ -692,6 +699,7 @@ impl Partition {
                     FirstOffset::At(first) => first.max(offsets.log_start_offset) == stable,
                 })
         };
+
         let mut checked = Ok(());
         let wait = self.wait_until(role, |_| {
             !is_held() || {
@@ -708,6 +716,7 @@ impl Partition {
         }
     }
 
+    /// Waits until the offsets satisfy `is_done`. Fails if the partition leaves `role`, or if the store stops first.
     pub(crate) async fn wait_until(
         &self,
         role: Role,
@@ -715,7 +724,7 @@ impl Partition {
     ) -> Result<()> {
         self.0.context.check_process()?;
         until(&self.0.changed, || {
-            // Read first: the offsets count only if the role is still the same afterwards.
+            // The offsets are read first, because they count only if the role is still the same afterwards.
             let is_done = is_done(self.offsets());
             let current = self.role();
             if let Err(deleted) = self.check_exists(current) {

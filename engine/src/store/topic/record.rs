@@ -129,15 +129,15 @@ impl Fields {
 /// The records that an iterator has decoded ahead, all from one segment.
 #[derive(Debug, Default)]
 pub(crate) struct DecodedRecords {
-    /// They get their reference to the segment when they are taken, because an atomic increment would stall the decoding loop.
+    /// A record gets its reference to the segment only when it is taken, because an atomic increment would stall the decoding loop.
     records: Vec<Fields>,
-    /// The bytes of those that are copies.
+    /// The bytes of the records that were copied out of compressed batches.
     copies: VecDeque<Arc<Region>>,
     /// The index of the next record.
     next: usize,
     /// The bytes of the segment, which its records share.
     segment: Option<Arc<Region>>,
-    /// The memory address of those bytes.
+    /// The memory address of the segment's bytes.
     segment_address: usize,
 }
 
@@ -155,7 +155,7 @@ impl DecodedRecords {
         self.records[self.next..].iter().map(|record| record.offset)
     }
 
-    /// Takes the next record. Without one, it stops pinning the segment.
+    /// Takes the next record. If none is left, the segment is released.
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<Record> {
         let Some(&fields) = self.records.get(self.next) else {

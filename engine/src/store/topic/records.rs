@@ -8,7 +8,7 @@ use crate::read_committed::RecordSink;
 use crate::store::error::{Result, StoreError};
 use crate::types::Offset;
 
-/// The records of a reader's first run: one to return, and one for [`Records::next_offset`].
+/// A *run* is a group of records that are decoded in one loop. The first run has one record to return, and one for [`Records::next_offset`].
 const FIRST_RUN: usize = 2;
 /// The bytes of log that a run may read ahead for each of its records.
 const RUN_BYTES_PER_RECORD: usize = 512;
@@ -17,9 +17,9 @@ const RUN_BYTES_PER_RECORD: usize = 512;
 #[derive(Debug)]
 pub struct Records {
     decoded: DecodedRecords,
-    /// The error that follows them.
+    /// The error that follows the decoded records.
     error: Option<StoreError>,
-    /// `None` once nothing follows them.
+    /// `None` once nothing follows the decoded records.
     source: Option<LogRecords>,
     /// The number of records that were decoded so far.
     count: usize,
@@ -73,12 +73,14 @@ impl Records {
         // Runs grow with what the caller has taken, so a reader that stops early wastes a small share.
         let count_max = (FIRST_RUN + self.count / 4).min(DecodedRecords::RUN_MAX.get());
         let mut taken = source.take_run(count_max, count_max * RUN_BYTES_PER_RECORD, &mut self.decoded);
+
         let past_end = self.decoded.offsets().rev().take_while(|offset| *offset >= self.end).count();
         if past_end > 0 {
             self.decoded.take_back(past_end);
             // A malformed record after the end of the range is not this reader's concern.
             taken = Ok(0);
         }
+
         if let Some(last) = self.decoded.offsets().next_back() {
             self.next_offset = last + 1;
         }
@@ -88,6 +90,7 @@ impl Records {
             Ok(_) => return,
             Err(error) => self.error = Some(error.into()),
         }
+
         // An iterator that has ended pins no segments.
         self.source = None;
         if self.decoded.is_empty() {

@@ -1,7 +1,7 @@
 //! Waits for the commits that a crash has interrupted between their markers.
 //!
 //! With [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), a store opens before its coordinator has completed
-//! those. They have no [`Marking`](super::moment::Marking), so a reader of several partitions could see half of one.
+//! such commits. They have no [`Marking`](super::moment::Marking), so a reader of several partitions could see half of one.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -31,6 +31,7 @@ pub(crate) fn wait_for<'a>(
     {
         return Ok(());
     }
+
     let coordinator = context.coordinator()?;
     let started = Instant::now();
     let pause = || {
@@ -45,6 +46,7 @@ pub(crate) fn wait_for<'a>(
     while coordinator.states().is_loading() {
         pause()?;
     }
+
     // Only the ids of the first listing count, so that new commits do not prolong the wait.
     let mut left = committing_ids(context, &coordinator)?;
     while !left.is_empty() {

@@ -84,7 +84,7 @@ impl Topic {
         }
         let log = Arc::clone(self.partition(partition)?.log());
         let Some(first) = log.view().first_at_time(timestamp)? else { return Ok(None) };
-        // That may be a marker or an aborted record.
+        // The first offset with that time may hold a marker or an aborted record.
         for record in self.read_committed(partition, first.0..)? {
             let record = record?;
             if record.timestamp() >= timestamp {
@@ -124,6 +124,7 @@ impl Topic {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => i64::MAX,
         };
+
         let removed = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
         let removed = (offsets.start_bound() != Bound::Unbounded && !removed.is_empty()).then_some(removed);
         let end = end.min(records.log().offsets().last_stable_offset.0);
@@ -196,6 +197,7 @@ impl Topic {
                 "a coordinator needs all records of its topic",
             ));
         }
+
         // Readers see the deletion before it is durable, so no commit that has read the topic may be checked in between.
         let topics = Topics::from([self.state.serial]);
         let _claim = block_on(self.engine.commits.admission.claim(Access::Large, topics));
@@ -206,6 +208,7 @@ impl Topic {
         if before < 0 {
             return Err(log.out_of_range(Offset(before)).into());
         }
+
         let mut failed_deletion = partition.0.failed_deletion.lock();
         partition.watch(log.increment_log_start_offset(Offset(before)))?;
         // A checkpoint stores the log start offset only as far as the log is flushed.

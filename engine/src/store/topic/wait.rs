@@ -65,7 +65,7 @@ impl Store {
     }
 }
 
-/// The wait reports a failed read.
+/// Whether a committed record is readable at or after `offset`. A failed read counts as none, and the wait then reports the error.
 fn has_record(partition: &Partition, offset: Offset) -> bool {
     let log = partition.log();
     log.last_stable_offset() > offset && matches!(log.records(offset, ReadCommitted).next(), Ok(Some(_)))
@@ -100,7 +100,7 @@ pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) ->
     .await
 }
 
-/// The waits to poll next, and the task that does it.
+/// The waits to poll next, and the task that polls them.
 struct Woken {
     indexes: BTreeSet<usize>,
     task: Option<Waker>,
