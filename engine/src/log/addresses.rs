@@ -21,15 +21,15 @@ const BLOCK_BITS: u32 = 22;
 impl Addresses {
     /// # Errors
     /// [`Error::LogTooLong`].
-    pub(crate) fn of(snapshot: &LogListing) -> Result<Self, Error> {
+    pub(crate) fn of(listing: &LogListing) -> Result<Self, Error> {
         let mut next = 0u64;
-        let mut starts = Vec::with_capacity(snapshot.segments.len());
-        for segment in &snapshot.segments {
+        let mut starts = Vec::with_capacity(listing.segments.len());
+        for segment in &listing.segments {
             starts.push(next);
             next = next.saturating_add(segment.len);
         }
         if next > LOG_BYTES_MAX {
-            let partition = snapshot.topic_partition.clone();
+            let partition = listing.topic_partition.clone();
             return Err(Error::LogTooLong { partition, bytes: next, most: LOG_BYTES_MAX });
         }
         let first_of =

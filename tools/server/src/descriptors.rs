@@ -25,8 +25,8 @@ pub(crate) fn max_connections(config: &Config) -> io::Result<u32> {
         .unwrap_or(FileCache::default_limit().get() as u64);
     // A store with few partitions does not use a high limit of its own, so clients always get some descriptors.
     let left = limit.saturating_sub(files).saturating_sub(RESERVED.min(limit / 4)).max(limit / 8);
-    let (wanted, remedy) =
-        (config.limits.max_connections, "raise `ulimit -n`, or lower redrive.max.open.files");
+    let wanted = config.limits.max_connections;
+    let remedy = "raise `ulimit -n`, or lower redrive.max.open.files";
     if left < wanted.into() {
         tracing::warn!("{limit} file descriptors allow only {left} of {wanted} connections; {remedy}");
     }

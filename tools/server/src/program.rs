@@ -39,7 +39,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 async fn serve(config: Config) -> io::Result<()> {
     // A signal during recovery takes effect once the store is open.
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let server = Server::start(config, Store::options()).await?;
     // A closed standard output is no reason to stop serving.
     let _ = writeln!(io::stdout(), "listening on {}", server.address());

@@ -63,7 +63,8 @@ impl Server {
         // Those of earlier runs still apply.
         config.properties = node.store().properties().map_err(io::Error::other)?.into_iter().collect();
         config.limits.max_connections = descriptors::max_connections(&config)?;
-        let (context, mut timers) = (Arc::new(Context::new(config, node)), JoinSet::new());
+        let context = Arc::new(Context::new(config, node));
+        let mut timers = JoinSet::new();
         let shared = Arc::clone(&context);
         timers.spawn(async move { shared.groups.run().await });
         Ok(Self { context, address, listener, metrics_listener, timers })

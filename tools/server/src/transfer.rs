@@ -27,7 +27,8 @@ pub(crate) async fn receive<'a>(
         return Ok((frame.into(), None));
     }
     let Context { receiving, requests, .. } = context;
-    let (mut frame, mut parts) = (Vec::new(), Vec::new());
+    let mut frame = Vec::new();
+    let mut parts = Vec::new();
     while frame.len() < size {
         let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
         // Half is kept for first parts, which by default fits one from each connection.

@@ -47,7 +47,7 @@ pub(crate) fn services(
 ) -> Result<Services> {
     let context = &catalog.context;
     let options = catalog.context.options.clone();
-    let local = Arc::new(Local { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
+    let local = Arc::new(LocalServices { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
     let producer_ids = match options.producer_ids {
         Some(producer_ids) => producer_ids,
         None => {
@@ -83,7 +83,7 @@ impl ProducerIds for LocalProducerIds {
 }
 
 /// Writes the coordinator's markers to this store's partitions, and receives the coordinator's events.
-struct Local {
+struct LocalServices {
     catalog: Arc<Catalog>,
     /// The marker requests so far, which selects the next channel.
     requests: AtomicU32,
@@ -109,7 +109,7 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
     Owner { appended, serve, load }
 }
 
-impl CoordinatorObserver for Local {
+impl CoordinatorObserver for LocalServices {
     fn served(&self, partition: i32, epoch: i32) {
         if let Ok(served) = self.catalog.partition(TRANSACTION_STATE_TOPIC, partition) {
             // Requests may be waiting for the load, and its ids may time out or expire.
@@ -135,7 +135,7 @@ impl CoordinatorObserver for Local {
     }
 }
 
-impl MarkerSender for Local {
+impl MarkerSender for LocalServices {
     fn leader(&self, name: &TopicPartition) -> PartitionLeader {
         match self.catalog.partition(&name.topic, name.partition) {
             Err(_) => PartitionLeader::Deleted,

@@ -73,7 +73,8 @@ pub(super) async fn describe_transactions(
     context: &Context,
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
-    let (mut ids, mut seen) = (request.transactional_ids, HashSet::new());
+    let mut ids = request.transactional_ids;
+    let mut seen = HashSet::new();
     ids.retain(|id| seen.insert(id.clone()));
     let states = join_all(ids.into_iter().map(|id| describe_transaction(context, id))).await;
     DescribeTransactionsResponse::default().with_transaction_states(states)

@@ -54,7 +54,8 @@ pub(super) fn describe(context: &Context, request: DescribeConfigsRequest) -> De
 }
 
 fn entry(name: String, value: String, source: i8, has_synonyms: bool) -> DescribeConfigsResourceResult {
-    let (name, value) = (text(name), Some(text(value)));
+    let name = text(name);
+    let value = Some(text(value));
     let synonym = DescribeConfigsSynonym::default().with_name(name.clone()).with_value(value.clone());
     DescribeConfigsResourceResult::default()
         .with_name(name)
@@ -67,7 +68,8 @@ fn entry(name: String, value: String, source: i8, has_synonyms: bool) -> Describ
 }
 
 fn properties(context: &Context, wanted: &DescribeConfigsResource) -> Result<Properties, ApiError> {
-    let (name, id) = (wanted.resource_name.as_str(), context.node.id());
+    let name = wanted.resource_name.as_str();
+    let id = context.node.id();
     match wanted.resource_type {
         TOPIC => {
             Ok(of_topic(context, &context.node.store().get_topic(name).ok_or_else(|| unknown_topic(name))?)?)
@@ -80,7 +82,8 @@ fn properties(context: &Context, wanted: &DescribeConfigsResource) -> Result<Pro
 }
 
 pub(super) fn of_topic(context: &Context, topic: &Topic) -> Result<Properties, StoreError> {
-    let (log, stored) = (topic.partition(0)?.log().config(), topic.config());
+    let log = topic.partition(0)?.log().config();
+    let stored = topic.config();
     let policies = [(log.cleanup_policy.compact, "compact"), (log.cleanup_policy.delete, "delete")];
     let policies: Vec<_> = policies.iter().filter(|(is_on, _)| *is_on).map(|(_, name)| *name).collect();
     let timestamp_type = match log.message_timestamp_type {
@@ -118,7 +121,8 @@ pub(super) fn of_topic(context: &Context, topic: &Topic) -> Result<Properties, S
 }
 
 fn of_broker(context: &Context) -> Properties {
-    let (config, nodes) = (&context.config, context.node.voter_count());
+    let config = &context.config;
+    let nodes = context.node.voter_count();
     let mut properties = defaults(&[
         ("auto.create.topics.enable", &true),
         ("default.replication.factor", &nodes),

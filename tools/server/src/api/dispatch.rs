@@ -46,7 +46,9 @@ pub(crate) async fn respond<'a>(
 ) -> io::Result<Response<'a>> {
     let mut header =
         frame.get(..8).ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
-    let (key, version, correlation_id) = (header.get_i16(), header.get_i16(), header.get_i32());
+    let key = header.get_i16();
+    let version = header.get_i16();
+    let correlation_id = header.get_i32();
     let mut call = Call { context, peer, frame: with_valid_client_id(frame), key, version, correlation_id };
     match versions::supported(key, version) {
         Some(api) => {

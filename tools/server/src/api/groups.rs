@@ -116,7 +116,8 @@ pub(super) async fn list(context: &Context, request: ListGroupsRequest) -> ListG
         let names: HashSet<_> = names.iter().map(|name| name.trim().to_lowercase()).collect();
         move |name: &str| names.is_empty() || names.contains(&name.to_lowercase())
     };
-    let (has_state, has_type) = (filter(&request.states_filter), filter(&request.types_filter));
+    let has_state = filter(&request.states_filter);
+    let has_type = filter(&request.types_filter);
     let entry = |id: &str, group: &Group| {
         let state = format!("{:?}", group.state);
         (has_state(&state) && has_type(GROUP_TYPE)).then(|| {

@@ -108,7 +108,8 @@ async fn by_name(
     may_create: bool,
 ) -> Vec<MetadataResponseTopic> {
     let names: BTreeSet<_> = wanted.into_iter().map(|topic| topic.name.unwrap_or_default()).collect();
-    let (mut topics, deadline) = (Vec::new(), Instant::now() + AUTO_CREATE_TIMEOUT);
+    let mut topics = Vec::new();
+    let deadline = Instant::now() + AUTO_CREATE_TIMEOUT;
     for name in names {
         let found = match context.node.store().get_topic(&name) {
             Some(topic) => Ok(topic),

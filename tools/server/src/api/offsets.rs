@@ -168,7 +168,8 @@ pub(super) async fn fetch(
     if version < 8 {
         return fetch_one_group(context, request, version).await;
     }
-    let (mut seen, require_stable) = (HashSet::new(), request.require_stable);
+    let mut seen = HashSet::new();
+    let require_stable = request.require_stable;
     // Repeating a large group must not multiply the response.
     let groups = request.groups.into_iter().filter(|group| seen.insert(group.group_id.clone()));
     let groups = groups.map(|group| async move {

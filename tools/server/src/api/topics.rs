@@ -36,7 +36,8 @@ pub(super) const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 type Properties = Vec<(String, String)>;
 
 pub(super) async fn create_topics(context: &Context, request: CreateTopicsRequest) -> CreateTopicsResponse {
-    let (nodes, mut results) = (context.node.voter_count(), Vec::<CreatableTopicResult>::new());
+    let nodes = context.node.voter_count();
+    let mut results = Vec::<CreatableTopicResult>::new();
     for (topic, unique) in distinct(request.topics, |topic| topic.name.clone()) {
         let count =
             if topic.num_partitions == -1 { context.config.default_partitions } else { topic.num_partitions };
@@ -102,18 +103,21 @@ async fn grow(context: &Context, wanted: CreatePartitionsTopic, validate_only: b
     if validate_only {
         return Ok(());
     }
-    let (node, first) = (context.node.clone(), topic.partition(0)?);
+    let node = context.node.clone();
+    let first = topic.partition(0)?;
     holding(creating, async move { node.create_partitions(&first, wanted.count).await }).await
 }
 
 pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let named = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
     let wanted = named.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
-    let (mut results, mut partitions) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut partitions = Vec::new();
     for ((name, id), unique) in distinct(wanted.collect(), Clone::clone) {
         let mut result = DeletableTopicResult::default().with_name(name.clone()).with_topic_id(id);
         let found = unique.and_then(|()| find(context, name, id)).and_then(|topic| {
-            (result.name, result.topic_id) = (Some(text(topic.name()).into()), id_of(&topic));
+            result.name = Some(text(topic.name()).into());
+            result.topic_id = id_of(&topic);
             check_not_internal(topic.name())?;
             Ok(topic.partition(0)?)
         });
@@ -225,7 +229,8 @@ fn properties(topic: &CreatableTopic, nodes: i16) -> Result<Properties, ApiError
             format!("every node holds every partition; use replication factor {nodes}"),
         ));
     }
-    let (majority, mut properties) = (nodes / 2 + 1, Vec::new());
+    let majority = nodes / 2 + 1;
+    let mut properties = Vec::new();
     for config in &topic.configs {
         match (config.name.as_str(), config.value.as_deref()) {
             (name, None) => return Err(ApiError::new(InvalidConfig, format!("{name:?} needs a value"))),
@@ -264,7 +269,8 @@ async fn create(
     if validate_only {
         return Ok(());
     }
-    let (node, owned_name) = (context.node.clone(), name.to_owned());
+    let node = context.node.clone();
+    let owned_name = name.to_owned();
     let is_new =
         holding(creating, async move { node.create_topic(&owned_name, count, properties).await }).await?;
     if is_new { Ok(()) } else { Err(exists()) }
@@ -288,7 +294,8 @@ fn check_partition_count(context: &Context, count: i32) -> Result<(), ApiError> 
     }
     let existing: i64 =
         context.node.store().topics().iter().map(|topic| i64::from(topic.partition_count())).sum();
-    let (total, limit) = (existing + i64::from(count), context.config.limits.max_partitions);
+    let total = existing + i64::from(count);
+    let limit = context.config.limits.max_partitions;
     if total > i64::from(limit) {
         return Err(ApiError::new(
             PolicyViolation,

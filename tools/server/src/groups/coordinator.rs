@@ -20,7 +20,7 @@ use tokio::task::{block_in_place, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::error::group_error;
-use super::group::{Group, State};
+use super::group::{Group, GroupState};
 use super::member::{Client, Identity, Member};
 use super::options::Options;
 use crate::replication::Node;
@@ -44,13 +44,13 @@ pub(crate) struct Coordinator {
     options: Options,
     node: Node,
     broker: Broker,
-    table: Mutex<Table>,
+    table: Mutex<LoadedGroups>,
     /// Held while the groups of a partition are listed, so that concurrent requests do not repeat that.
     listing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
-struct Table {
+struct LoadedGroups {
     /// The partitions of which any group is loaded.
     partitions: Vec<GroupPartition>,
     /// Those of which all are. No group of another is deleted, because the rest of its load would bring it back.
@@ -60,7 +60,7 @@ struct Table {
     member_bytes: usize,
 }
 
-impl Table {
+impl LoadedGroups {
     /// Forgets the groups of an earlier leadership, which fails their waiting requests.
     fn unload(&mut self) {
         if !self.partitions.iter().all(GroupPartition::is_current) {
@@ -121,7 +121,8 @@ impl Coordinator {
     }
 
     fn check_timeouts(&self) {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         table.unload();
         table.groups.values_mut().for_each(|group| group.check_timeouts(now));
         table.member_bytes = table.groups.values().map(Group::bytes).sum();
@@ -167,9 +168,11 @@ impl Coordinator {
         if member.bytes() > MEMBER_BYTES_MAX {
             return Err(MessageTooLarge);
         }
-        let (storage, (reply, response)) = (self.create(id).await?, oneshot::channel());
+        let storage = self.create(id).await?;
+        let (reply, response) = oneshot::channel();
         let table = &mut *self.lock(&storage)?;
-        let (mut new, before) = (None, table.member_bytes);
+        let mut new = None;
+        let before = table.member_bytes;
         let limits = (self.options.max_group_members, self.options.max_group_bytes.saturating_sub(before));
         let count = table.groups.len();
         let group = match table.groups.get_mut(id) {
@@ -232,7 +235,7 @@ impl Coordinator {
         storage.acknowledged().await.map_err(group_error)?;
         let ack = {
             let mut table = self.lock(&storage)?;
-            if table.groups.get(id).ok_or(GroupIdNotFound)?.state != State::Empty {
+            if table.groups.get(id).ok_or(GroupIdNotFound)?.state != GroupState::Empty {
                 return Err(NonEmptyGroup);
             }
             storage.delete_group(id).inspect(|_| _ = table.groups.remove(id))
@@ -252,7 +255,8 @@ impl Coordinator {
         self.check_offset_memory(id, &storage, offsets).await?;
         let ack = {
             let mut table = self.lock(&storage)?;
-            let (mut new, count) = (None, table.groups.len());
+            let mut new = None;
+            let count = table.groups.len();
             let group = match table.groups.get_mut(id) {
                 Some(group) => group,
                 None if generation < 0 => new.insert(self.new_group(id, &storage, count)?),
@@ -403,7 +407,7 @@ impl Coordinator {
     fn lock_for_load(
         &self,
         storage: &GroupPartition,
-    ) -> std::result::Result<MutexGuard<'_, Table>, StoreError> {
+    ) -> std::result::Result<MutexGuard<'_, LoadedGroups>, StoreError> {
         let mut table = self.table.lock();
         table.unload();
         if !storage.is_current() {
@@ -415,7 +419,7 @@ impl Coordinator {
         Ok(table)
     }
 
-    fn lock(&self, storage: &GroupPartition) -> Result<MutexGuard<'_, Table>> {
+    fn lock(&self, storage: &GroupPartition) -> Result<MutexGuard<'_, LoadedGroups>> {
         Some(self.table.lock()).filter(|_| storage.is_current()).ok_or(NotCoordinator)
     }
 }

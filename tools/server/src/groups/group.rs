@@ -24,13 +24,13 @@ use redrive::types::TopicPartition;
 use redrive::{Clock, StoreError, SystemClock};
 
 use super::error::group_error;
-use super::member::{ENTRY_BYTES, Identity, Member, Reply};
+use super::member::{ENTRY_BYTES, Identity, Member, Responder};
 
 /// The longest that an empty group's rebalance waits for pending members: Kafka's `group.initial.rebalance.delay.ms`.
 const INITIAL_DELAY_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum GroupState {
     Empty,
     PreparingRebalance,
     CompletingRebalance,
@@ -40,7 +40,7 @@ pub(crate) enum State {
 pub(crate) struct Group {
     id: String,
     pub(crate) storage: GroupPartition,
-    pub(crate) state: State,
+    pub(crate) state: GroupState,
     /// Unix time in ms, or −1 if it is unknown.
     state_timestamp_ms: i64,
     generation: i32,
@@ -60,7 +60,7 @@ impl Group {
         let mut group = Self {
             id: id.to_owned(),
             storage,
-            state: State::Empty,
+            state: GroupState::Empty,
             state_timestamp_ms: -1,
             generation: 0,
             protocol_type: String::new(),
@@ -81,7 +81,7 @@ impl Group {
         }) = stored
         {
             let name = protocol.as_deref().unwrap_or_default();
-            let state = if members.is_empty() { State::Empty } else { State::Stable };
+            let state = if members.is_empty() { GroupState::Empty } else { GroupState::Stable };
             let members = members.into_iter().map(|member| Member::loaded(member, name)).collect();
             group = Self {
                 state,
@@ -104,7 +104,7 @@ impl Group {
         version: i16,
         mut member: Member,
         (members_max, bytes_left): (usize, usize),
-        reply: Reply<JoinGroupResponse>,
+        reply: Responder<JoinGroupResponse>,
     ) -> Result<(), ResponseError> {
         let identity = Identity::new(&request.member_id, &request.group_instance_id);
         if !self.supports(&request.protocol_type, &member) {
@@ -144,22 +144,26 @@ impl Group {
             self.rebalance();
             return Ok(());
         };
-        let (is_replaced, is_leader) = (old_id != id, self.leader.as_ref() == Some(&old_id));
+        let is_replaced = old_id != id;
+        let is_leader = self.leader.as_ref() == Some(&old_id);
         let is_changed = old.protocols != member.protocols;
         old.fail(if is_replaced { FencedInstanceId } else { RebalanceInProgress });
-        (member.instance_id, member.assignment) = (old.instance_id, old.assignment);
+        member.instance_id = old.instance_id;
+        member.assignment = old.assignment;
         member.has_synced = old.has_synced;
         self.members.insert(id.clone(), member);
         if is_leader {
             self.leader = Some(id.clone());
         }
         let keeps_generation = match self.state {
-            State::Stable if is_replaced => self.select_protocol() == self.protocol && self.store().is_ok(),
+            GroupState::Stable if is_replaced => {
+                self.select_protocol() == self.protocol && self.store().is_ok()
+            }
             // The leader rejoins when the topics' partitions have changed.
-            State::Stable => !is_changed && !is_leader,
+            GroupState::Stable => !is_changed && !is_leader,
             // The leader may already have assigned partitions to a replaced id.
-            State::CompletingRebalance => !is_changed && !is_replaced,
-            State::Empty | State::PreparingRebalance => false,
+            GroupState::CompletingRebalance => !is_changed && !is_replaced,
+            GroupState::Empty | GroupState::PreparingRebalance => false,
         };
         if !keeps_generation {
             self.members.entry(id).and_modify(|member| member.joining = Some(reply));
@@ -180,7 +184,7 @@ impl Group {
     pub(super) fn sync(
         &mut self,
         request: &SyncGroupRequest,
-        reply: Reply<SyncGroupResponse>,
+        reply: Responder<SyncGroupResponse>,
     ) -> Result<(), ResponseError> {
         let identity = Identity::new(&request.member_id, &request.group_instance_id);
         self.current_member(identity, request.generation_id)?;
@@ -189,16 +193,18 @@ impl Group {
         {
             return Err(InconsistentGroupProtocol);
         }
-        if self.state == State::PreparingRebalance {
+        if self.state == GroupState::PreparingRebalance {
             return Err(RebalanceInProgress);
         }
         let member = self.member(identity)?;
         member.fail(RebalanceInProgress);
-        (member.syncing, member.has_synced) = (Some(reply), true);
-        if self.state == State::CompletingRebalance && self.leader.as_deref() == Some(identity.member_id) {
+        member.syncing = Some(reply);
+        member.has_synced = true;
+        if self.state == GroupState::CompletingRebalance && self.leader.as_deref() == Some(identity.member_id)
+        {
             self.assign(request);
         }
-        if self.state == State::Stable {
+        if self.state == GroupState::Stable {
             let response = SyncGroupResponse::default()
                 .with_protocol_type(Some(text(&self.protocol_type)))
                 .with_protocol_name(Some(text(self.protocol())));
@@ -211,7 +217,7 @@ impl Group {
 
     pub(crate) fn heartbeat(&mut self, identity: Identity<'_>, generation: i32) -> Result<(), ResponseError> {
         self.current_member(identity, generation)?.last_seen = Instant::now();
-        if self.state == State::PreparingRebalance { Err(RebalanceInProgress) } else { Ok(()) }
+        if self.state == GroupState::PreparingRebalance { Err(RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Handles LeaveGroup for one member. An administrator can remove a static member by its instance id alone.
@@ -240,14 +246,14 @@ impl Group {
     ) -> Result<(), ResponseError> {
         let is_anonymous = generation < 0 && identity.member_id.is_empty() && identity.instance_id.is_none();
         // Before KIP-447, TxnOffsetCommit did not name a member.
-        if generation < 0 && self.state == State::Empty || is_anonymous && is_transactional {
+        if generation < 0 && self.state == GroupState::Empty || is_anonymous && is_transactional {
             return Ok(());
         }
         let state = self.state;
         let member = self.current_member(identity, generation)?;
         match state {
             _ if is_transactional => {}
-            State::CompletingRebalance => return Err(RebalanceInProgress),
+            GroupState::CompletingRebalance => return Err(RebalanceInProgress),
             _ => member.last_seen = Instant::now(),
         }
         Ok(())
@@ -258,7 +264,8 @@ impl Group {
         let pending = self.pending.len();
         self.pending.retain(|_, deadline| now <= *deadline);
         let is_due = self.deadline.take_if(|deadline| now > *deadline).is_some();
-        let (is_joining, count) = (self.state == State::PreparingRebalance, self.members.len());
+        let is_joining = self.state == GroupState::PreparingRebalance;
+        let count = self.members.len();
         self.members.retain(|id, member| {
             // A static member keeps its partitions until its session ends.
             let is_late = if is_joining {
@@ -284,9 +291,9 @@ impl Group {
     /// Deletes expired offsets by Kafka's rules (KIP-211), and returns whether the group was deleted too.
     pub(super) fn expire(&self, retention_ms: i64) -> Result<bool, StoreError> {
         let (topics, empty_since_ms) = match (self.state, self.subscribed_topics()) {
-            (State::Empty, _) if self.protocol_type.is_empty() => (BTreeSet::new(), -1),
-            (State::Empty, _) => (BTreeSet::new(), self.state_timestamp_ms),
-            (State::Stable, Some(topics)) => (topics, -1),
+            (GroupState::Empty, _) if self.protocol_type.is_empty() => (BTreeSet::new(), -1),
+            (GroupState::Empty, _) => (BTreeSet::new(), self.state_timestamp_ms),
+            (GroupState::Stable, Some(topics)) => (topics, -1),
             _ => return Ok(false),
         };
         let now_ms = SystemClock.now_ms();
@@ -296,7 +303,7 @@ impl Group {
             !topics.contains(partition.topic.as_bytes())
                 && commit.expire_timestamp_ms.unwrap_or(since_ms.saturating_add(retention_ms)) <= now_ms
         };
-        self.storage.expire(&self.id, self.state != State::Empty || !self.pending.is_empty(), is_expired)
+        self.storage.expire(&self.id, self.state != GroupState::Empty || !self.pending.is_empty(), is_expired)
     }
 
     /// The topics that members consume, unless the group has members with another protocol.
@@ -310,7 +317,7 @@ impl Group {
     }
 
     pub(crate) fn describe(&self) -> DescribedGroup {
-        let protocol = self.protocol.as_deref().filter(|_| self.state == State::Stable);
+        let protocol = self.protocol.as_deref().filter(|_| self.state == GroupState::Stable);
         let members = self.members.iter().map(|(id, member)| {
             DescribedGroupMember::default()
                 .with_member_id(text(id))
@@ -335,10 +342,10 @@ impl Group {
 
     /// Asks all members to rejoin, and starts the next generation once they have.
     fn rebalance(&mut self) {
-        let was_empty = self.state == State::Empty;
-        if self.state != State::PreparingRebalance {
+        let was_empty = self.state == GroupState::Empty;
+        if self.state != GroupState::PreparingRebalance {
             self.members.values_mut().for_each(|member| member.finish_sync(Err(RebalanceInProgress)));
-            self.enter(State::PreparingRebalance);
+            self.enter(GroupState::PreparingRebalance);
         }
         if was_empty {
             self.deadline = self.deadline.min(Some(Instant::now() + INITIAL_DELAY_MAX));
@@ -351,7 +358,7 @@ impl Group {
         let have_joined = self.members.values().all(|member| member.joining.is_some());
         // Without members, no request waits for the generation, and there is no deadline to end the wait.
         let awaits_pending = !self.pending.is_empty() && !self.members.is_empty();
-        if self.state == State::PreparingRebalance && have_joined && !awaits_pending {
+        if self.state == GroupState::PreparingRebalance && have_joined && !awaits_pending {
             self.start_generation();
         }
     }
@@ -361,22 +368,24 @@ impl Group {
         let leader = joined.clone().find(|id| Some(*id) == self.leader.as_ref()).or(joined.next()).cloned();
         if leader.is_none() && !self.members.is_empty() {
             // Only absent static members are left. They will rejoin or expire.
-            return self.enter(State::PreparingRebalance);
+            return self.enter(GroupState::PreparingRebalance);
         }
         self.generation = self.generation.checked_add(1).unwrap_or(1);
-        (self.leader, self.protocol) = (leader, self.select_protocol());
+        self.leader = leader;
+        self.protocol = self.select_protocol();
         tracing::info!(group = ?self.id, self.generation, members = self.members.len(), "rebalanced");
         if self.members.is_empty() {
-            self.enter(State::Empty);
+            self.enter(GroupState::Empty);
             // If this fails, the next leader loads the old members, which then time out.
             let _ = self.store();
             return;
         }
-        self.enter(State::CompletingRebalance);
+        self.enter(GroupState::CompletingRebalance);
         for id in Vec::from_iter(self.members.keys().cloned()) {
             let response = self.joined(&id);
             let Some(member) = self.members.get_mut(&id) else { continue };
-            (member.assignment, member.has_synced) = (Bytes::new(), false);
+            member.assignment = Bytes::new();
+            member.has_synced = false;
             if let Some(reply) = member.joining.take() {
                 member.last_seen = Instant::now();
                 drop(reply.send(Ok(response)));
@@ -390,7 +399,7 @@ impl Group {
                 member.assignment = Bytes::copy_from_slice(&entry.assignment);
             }
         }
-        self.enter(State::Stable);
+        self.enter(GroupState::Stable);
         if let Err(error) = self.store() {
             for member in self.members.values_mut() {
                 member.assignment = Bytes::new();
@@ -400,7 +409,7 @@ impl Group {
         }
     }
 
-    fn enter(&mut self, state: State) {
+    fn enter(&mut self, state: GroupState) {
         self.state = state;
         self.state_timestamp_ms = SystemClock.now_ms();
         self.deadline = self.members.values().map(|member| Instant::now() + member.rebalance_timeout()).max();
@@ -444,7 +453,7 @@ impl Group {
     }
 
     fn supports(&self, protocol_type: &str, member: &Member) -> bool {
-        let is_same_type = self.state == State::Empty || self.protocol_type == protocol_type;
+        let is_same_type = self.state == GroupState::Empty || self.protocol_type == protocol_type;
         !protocol_type.is_empty() && is_same_type && self.common_protocols(member).next().is_some()
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot::Sender;
 /// About the memory of a member or a protocol, without its strings.
 pub(super) const ENTRY_BYTES: usize = 256;
 
-pub(super) type Reply<T> = Sender<Result<T, ResponseError>>;
+pub(super) type Responder<T> = Sender<Result<T, ResponseError>>;
 
 /// The sender of a request.
 pub(crate) struct Client {
@@ -45,8 +45,8 @@ pub(super) struct Member {
     pub(super) protocols: Vec<(String, Bytes)>,
     pub(super) assignment: Bytes,
     pub(super) last_seen: Instant,
-    pub(super) joining: Option<Reply<JoinGroupResponse>>,
-    pub(super) syncing: Option<Reply<SyncGroupResponse>>,
+    pub(super) joining: Option<Responder<JoinGroupResponse>>,
+    pub(super) syncing: Option<Responder<SyncGroupResponse>>,
     /// Whether it has sent SyncGroup in this generation.
     pub(super) has_synced: bool,
 }
@@ -114,7 +114,8 @@ impl Member {
     /// Reads the topics from the metadata of the consumer protocol, which starts with them in every version.
     pub(super) fn topics(&self, protocol: &str) -> Option<Vec<Bytes>> {
         let mut metadata = self.metadata(protocol)?;
-        let (_version, count) = (metadata.try_get_i16().ok()?, metadata.try_get_u32().ok()?);
+        let _version = metadata.try_get_i16().ok()?;
+        let count = metadata.try_get_u32().ok()?;
         let topic = |_| {
             let length = metadata.try_get_u16().ok()?.into();
             (length <= metadata.len()).then(|| metadata.split_to(length))

@@ -44,7 +44,8 @@ pub(super) fn for_each(
 
 /// Truncates a follower to the committed offset `end`.
 pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
-    let (name, offsets) = (partition.topic_partition(), partition.offsets());
+    let name = partition.topic_partition();
+    let offsets = partition.offsets();
     let found = offsets.log_end_offset.0;
     if found < end {
         return Err(Error::Invalid(format!(

@@ -17,13 +17,15 @@ pub(super) struct LatencyWarning {
 impl LatencyWarning {
     /// A leader's lease is half the election timeout, and must last from one heartbeat until the next is answered.
     pub(super) fn round_trip(election_timeout: Duration) -> Self {
-        let (threshold, limit) = (election_timeout / 8, election_timeout / 4);
+        let threshold = election_timeout / 8;
+        let limit = election_timeout / 4;
         Self { subject: "a round trip to a peer", threshold, limit, warned: Mutex::default() }
     }
 
     /// A vote is answered after a sync, and may have to wait for an earlier one.
     pub(super) fn sync(election_timeout: Duration) -> Self {
-        let (threshold, limit) = (election_timeout / 4, election_timeout);
+        let threshold = election_timeout / 4;
+        let limit = election_timeout;
         Self { subject: "a sync of the Raft log", threshold, limit, warned: Mutex::default() }
     }
 

@@ -120,7 +120,8 @@ impl Leadership {
     fn publish(&self, leader: Option<NodeId>, term: u64) {
         self.machine.status.send_if_modified(|status| {
             let is_new = (status.leader, status.term) != (leader, term);
-            (status.leader, status.term) = (leader, term);
+            status.leader = leader;
+            status.term = term;
             is_new
         });
     }

@@ -53,9 +53,9 @@ pub(crate) struct View {
 }
 
 #[derive(Clone)]
-pub(crate) struct Node(Arc<Shared>);
+pub(crate) struct Node(Arc<NodeParts>);
 
-struct Shared {
+struct NodeParts {
     raft: Raft,
     machine: Arc<StateMachine>,
     peers: Arc<Peers>,
@@ -80,7 +80,8 @@ impl Node {
         let listener = OptionFuture::from(own.map(|peer| crate::listener::bind(peer.1, allow_remote)))
             .await
             .transpose()?;
-        let (appended, (requests, blocks)) = (Arc::new(Notify::new()), mpsc::unbounded_channel());
+        let appended = Arc::new(Notify::new());
+        let (requests, blocks) = mpsc::unbounded_channel();
         let notify = appended.clone();
         let producer_ids = ProducerIdManager::new(Arc::new(BlockRequests(requests)), Arc::new(SystemClock));
         let store = store
@@ -96,7 +97,7 @@ impl Node {
         let node = Self::new(options, machine.clone(), log.clone(), Arc::new(disk)).await?;
         block_in_place(|| machine.settle())?;
 
-        let Shared { raft, peers, freshness, disk, .. } = &*node.0;
+        let NodeParts { raft, peers, freshness, disk, .. } = &*node.0;
         node.spawn(settle(machine.clone()));
         if let Some(listener) = listener {
             let service = Service {
@@ -163,7 +164,7 @@ impl Node {
             raft.initialize(machine.seed.voters.clone()).await.map_err(Error::stopped)?;
         }
         let freshness = Arc::new(Freshness::new(raft.clone(), machine.clone(), peers.clone(), disk.clone()));
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(NodeParts {
             raft,
             machine,
             peers,
@@ -197,7 +198,8 @@ impl Node {
 
     /// The view may be out of date. Clients get the [current one](Self::current_view).
     pub(crate) fn view(&self) -> View {
-        let (status, seed) = (self.0.machine.status.borrow(), &self.0.machine.seed);
+        let status = self.0.machine.status.borrow();
+        let seed = &self.0.machine.seed;
         View {
             leader: status.leader.filter(|id| status.brokers.contains_key(id)).map(|id| id as i32),
             epoch: seed.epoch(status.term).unwrap_or(i32::MAX),
@@ -328,7 +330,7 @@ impl Node {
     }
 
     async fn hand_over(&self) -> Result {
-        let Shared { raft, machine, .. } = &*self.0;
+        let NodeParts { raft, machine, .. } = &*self.0;
         // Acknowledged commits still need their markers, which takes a few more entries.
         while self.is_leader()
             && (self.store().broker().coordinator().markers().stats().in_flight > 0
@@ -380,7 +382,7 @@ impl Node {
 
     /// Retries until a leader has applied the command, which may happen more than once. Also returns its index.
     async fn submit(&self, command: Command) -> (Reply, u64) {
-        let Shared { raft, peers, .. } = &*self.0;
+        let NodeParts { raft, peers, .. } = &*self.0;
         loop {
             let reply = match until(raft, |metrics| metrics.current_leader).await {
                 Ok(leader) if leader != peers.node_id => {

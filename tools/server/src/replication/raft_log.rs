@@ -39,7 +39,7 @@ enum Record {
 
 #[derive(Clone)]
 pub(super) struct RaftLog {
-    contents: Arc<Mutex<Contents>>,
+    contents: Arc<Mutex<RaftLogContents>>,
     jobs: mpsc::Sender<Job>,
     commit_file: Arc<Mutex<FrameWriter>>,
     /// Set in a cluster.
@@ -136,7 +136,8 @@ impl RaftLogReader<Types> for RaftLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let (mut entries, mut bytes) = (self.try_get_log_entries(start..end).await?, 0);
+        let mut entries = self.try_get_log_entries(start..end).await?;
+        let mut bytes = 0;
         entries.retain(|entry| {
             let fits = bytes < REQUEST_BYTES;
             bytes += size(entry);
@@ -170,7 +171,8 @@ impl RaftLogStorage<Types> for RaftLog {
             // Raft is blocked during this call. Only the term and candidate must be durable, not that it has won.
             let mut contents = self.contents.lock();
             if contents.vote.is_some_and(|saved| saved.leader_id == vote.leader_id) {
-                (contents.vote, contents.is_vote_deferred) = (Some(*vote), true);
+                contents.vote = Some(*vote);
+                contents.is_vote_deferred = true;
                 return Ok(());
             }
         }
@@ -215,7 +217,7 @@ impl RaftLogStorage<Types> for RaftLog {
 }
 
 #[derive(Default)]
-struct Contents {
+struct RaftLogContents {
     vote: Option<Vote>,
     /// Whether the vote is to be written with the next records.
     is_vote_deferred: bool,
@@ -227,7 +229,7 @@ struct Contents {
     bytes: u64,
 }
 
-impl Contents {
+impl RaftLogContents {
     fn apply(&mut self, record: Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote),
@@ -269,7 +271,7 @@ fn size(entry: &Entry) -> u64 {
 /// After a failed sync, the page cache can hold a frame that the disk lacks, and later syncs succeed without writing
 /// it. Frames appended after it would follow a hole once the cache is gone. A process can die before it has recorded
 /// such a failure, so the file is never trusted: its frames are copied to a new one.
-fn recover(path: &Path) -> io::Result<(Contents, FrameWriter)> {
+fn recover(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     let bytes = fs::read(path)?;
     let (contents, end) = parse(&bytes)?;
     let copy = files::replace_if_it_fits(path, end, |file| {
@@ -286,7 +288,7 @@ fn recover(path: &Path) -> io::Result<(Contents, FrameWriter)> {
 }
 
 /// Needs no disk space. It reads past the page cache, where a frame whose sync failed is a torn tail.
-fn recover_in_place(path: &Path) -> io::Result<(Contents, FrameWriter)> {
+fn recover_in_place(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     let mut file = File::options().write(true).open(path)?;
     files::evict(&file)?;
     let (contents, end) = parse(&fs::read(path)?)?;
@@ -298,9 +300,9 @@ fn recover_in_place(path: &Path) -> io::Result<(Contents, FrameWriter)> {
 }
 
 /// Also returns the end of the last valid frame.
-fn parse(bytes: &[u8]) -> io::Result<(Contents, u64)> {
+fn parse(bytes: &[u8]) -> io::Result<(RaftLogContents, u64)> {
     let mut reader = FrameReader::new(bytes)?;
-    let mut contents = Contents::default();
+    let mut contents = RaftLogContents::default();
     // The first frame was written atomically, so it cannot be torn.
     let mut frame: Option<Vec<Record>> = Some(reader.require()?);
     while let Some(records) = frame {

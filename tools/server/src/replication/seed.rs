@@ -49,7 +49,8 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
     } else if is_same_node {
         Err(refusal(dir, "was modified while the node was stopped; undo the change"))
     } else {
-        let (id, voters) = (saved.node_id, saved.seed.voters);
+        let id = saved.node_id;
+        let voters = saved.seed.voters;
         Err(refusal(
             dir,
             &format!("belongs to node {id} of {voters:?}; pass the same --node-id and --peers ids"),
@@ -78,7 +79,8 @@ fn create(
     next_producer_id: i64,
 ) -> Result<Saved> {
     let mut state = StateV1 { next_producer_id, ..StateV1::default() };
-    let (mut hash, mut base_epoch) = (XxHash64::with_seed(0), 0);
+    let mut hash = XxHash64::with_seed(0);
+    let mut base_epoch = 0;
     let mut topics = store.topics();
     topics.sort_by(|a, b| a.name().cmp(b.name()));
     for topic in topics {

@@ -62,7 +62,8 @@ impl Service {
         if !self.peers.is_same_cluster(&hello) {
             return Err(io::Error::other("the peer belongs to another cluster"));
         }
-        let (channel, raft) = (&mut channel, &self.raft);
+        let channel = &mut channel;
+        let raft = &self.raft;
         loop {
             match timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await?? {
                 Request::Append(request) => respond(channel, self.append(request).await).await,

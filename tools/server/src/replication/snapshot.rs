@@ -51,7 +51,8 @@ pub(super) fn stream(
             emit(Piece::Keep(id, 0))?;
             continue;
         };
-        let (log, end) = (partition.log().view(), slot.end);
+        let log = partition.log().view();
+        let end = slot.end;
         let mut range = follower_ends.get(&id).map_or(0, |known| end.min(*known).max(0))..end;
         if is_intact(&log, range.start, end)? {
             emit(Piece::Keep(id, range.start))?;

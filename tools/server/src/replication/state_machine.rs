@@ -150,7 +150,8 @@ impl StateMachine {
     /// Closes the store, and records that nothing needs to be replayed.
     pub(super) fn close(&self) -> Result {
         self.settle()?;
-        let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
+        let mut saved = self.saved.lock();
+        let mut replica = self.replica.lock();
         replica.follow()?;
         // After a crash, the store can hold topics whose entries have not been replayed yet.
         let is_clean =
@@ -172,7 +173,8 @@ impl StateMachine {
             if !self.replica.lock().can_apply(&entry) {
                 self.settle()?;
             }
-            let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
+            let mut saved = self.saved.lock();
+            let mut replica = self.replica.lock();
             let reply = replica.apply(entry)?;
             // After a restart, the id is needed before any entry is replayed.
             if saved.state.cluster_id != replica.state.cluster_id {
@@ -198,7 +200,8 @@ impl StateMachine {
 
     fn install(&self, data: SnapshotData) -> Result {
         let _settling = self.settling.lock();
-        let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
+        let mut saved = self.saved.lock();
+        let mut replica = self.replica.lock();
         let file = match data {
             SnapshotData::Received(file) => file,
             SnapshotData::Local(state) => {
@@ -273,7 +276,8 @@ fn snapshot_of(saved: &Saved) -> Snapshot {
 }
 
 fn save(dir: &Path, saved: &mut Saved, state: State, is_clean: bool) -> Result {
-    (saved.state, saved.is_clean) = (state, is_clean);
+    saved.state = state;
+    saved.is_clean = is_clean;
     let path = dir.join(files::STATE);
     files::replace(&path, saved).map(drop).map_err(Error::file(&path))
 }

@@ -227,8 +227,10 @@ fn a_new_term_discards_the_old_leaders_tail_and_proposals() {
 async fn a_snapshot_replaces_a_partition_only_if_records_were_removed() {
     // The leader has compacted offset 0 away. In the second case, the follower has also missed the removed offset 2.
     for (leader, expected) in [(&[2, 3, 4][..], vec![0, 1, 2, 3]), (&[2, 4], vec![1, 3])] {
-        let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
-        let (mut leader, mut follower) = (filled(from.path(), leader), filled(to.path(), &[1, 2]));
+        let from = tempdir().unwrap();
+        let to = tempdir().unwrap();
+        let mut leader = filled(from.path(), leader);
+        let mut follower = filled(to.path(), &[1, 2]);
         install(&mut leader, &mut follower).await;
         drop(follower);
         assert_eq!(contents(&open(to.path()).unwrap().0), (expected, 4));
@@ -237,8 +239,10 @@ async fn a_snapshot_replaces_a_partition_only_if_records_were_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_may_end_in_a_compacted_range() {
-    let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
-    let (mut leader, mut follower) = (filled(from.path(), &[1, 9]), open(to.path()).unwrap().0);
+    let from = tempdir().unwrap();
+    let to = tempdir().unwrap();
+    let mut leader = filled(from.path(), &[1, 9]);
+    let mut follower = open(to.path()).unwrap().0;
     leader.replica.lock().state.slots.get_mut(&1).unwrap().end = 5;
     install(&mut leader, &mut follower).await;
     drop((leader, follower));
@@ -249,7 +253,8 @@ async fn a_snapshot_may_end_in_a_compacted_range() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn version_2_files_are_stable() {
-    let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
+    let from = tempdir().unwrap();
+    let to = tempdir().unwrap();
     let mut leader = filled(from.path(), &[1, 3]);
     let SnapshotData::Local(state) = leader.build_snapshot().await.unwrap().snapshot else {
         panic!("not local")
@@ -297,7 +302,8 @@ async fn files_of_every_version_resume_an_interrupted_install() {
 /// If this fails, the peer protocol needs a new version.
 #[test]
 fn version_2_messages_are_stable() {
-    let (dir, vote) = (tempdir().unwrap(), Vote::new_committed(2, 1));
+    let dir = tempdir().unwrap();
+    let vote = Vote::new_committed(2, 1);
     let machine = filled(dir.path(), &[1]);
     let hello =
         Hello { magic: *files::MAGIC, node_id: 1, seed: machine.seed.clone(), cluster_id: Some([9; 16]) };
@@ -371,11 +377,13 @@ async fn a_crash_at_any_step_of_recreating_a_topic_is_replayed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_brings_the_topic_changes_that_a_follower_missed() {
-    let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
-    let (mut leader, mut follower) = (filled(from.path(), &[1, 2]), filled(to.path(), &[1, 2]));
+    let from = tempdir().unwrap();
+    let to = tempdir().unwrap();
+    let mut leader = filled(from.path(), &[1, 2]);
+    let mut follower = filled(to.path(), &[1, 2]);
     apply(&leader, recreate());
-    let (mut three, record) =
-        (BatchBuilder::new(Offset(1)), NewRecord { timestamp: 1, ..NewRecord::default() });
+    let mut three = BatchBuilder::new(Offset(1));
+    let record = NewRecord { timestamp: 1, ..NewRecord::default() };
     (0..3).for_each(|_| _ = three.leader_epoch(1).push(&record).unwrap());
     let chunks = vec![Chunk { partition: 2, start: 1, end: 4, batches: three.build().unwrap().into() }];
     let inside_the_batch = Command::DeleteRecords(vec![(2, 2)]);
@@ -414,11 +422,13 @@ pub(super) fn delay_sync(path: &Path) {
 async fn nodes_with_slow_disks_elect_a_leader_and_commit() {
     let address = |id| format!("{id}=127.0.0.1:{}", redrive_kafka::free_port().unwrap());
     let peers = format!("--peers={}", [0, 1, 2].map(address).join(","));
-    let (root, mut nodes) = (TempDir::with_prefix("slow-disk").unwrap(), Vec::new());
+    let root = TempDir::with_prefix("slow-disk").unwrap();
+    let mut nodes = Vec::new();
     for id in ["0", "1", "2"] {
         let config: crate::Config =
             clap::Parser::parse_from(["", "--log-dir=unused", "--node-id", id, &peers]);
-        let (dir, advertised) = (root.path().join(id), ("localhost".to_owned(), 1));
+        let dir = root.path().join(id);
+        let advertised = ("localhost".to_owned(), 1);
         nodes.push(
             super::Node::start(&config.replication, &dir, Store::options(), advertised, false).await.unwrap(),
         );

@@ -17,7 +17,8 @@ pub(super) fn config(spec: &TopicSpec) -> TopicConfig {
 
 /// Returns the partitions of the slots that have none, and creates them if necessary.
 pub(super) fn open_missing(store: &Store, state: &State) -> Result<Vec<(SlotId, Partition)>> {
-    let (mut topics, mut partitions) = (BTreeMap::new(), Vec::new());
+    let mut topics = BTreeMap::new();
+    let mut partitions = Vec::new();
     for (id, slot) in state.slots.iter().filter(|(_, slot)| slot.partition.is_none()) {
         if !topics.contains_key(&slot.topic) {
             topics.insert(&slot.topic, open(store, &state.topics[&slot.topic])?);

@@ -81,7 +81,9 @@ impl Channel {
             return Ok((channel, hello));
         }
         if !peers.has_met_other_version.swap(true, Relaxed) {
-            let (node, theirs, ours) = (hello.node_id, hello.magic[7], MAGIC[7]);
+            let node = hello.node_id;
+            let theirs = hello.magic[7];
+            let ours = MAGIC[7];
             tracing::warn!(
                 node,
                 theirs,
