@@ -68,10 +68,11 @@ async fn serve_request(
     let transfer_timeout = Duration::from_millis(context.config.limits.transfer_timeout_ms.into());
     let (request, reservation) =
         within(transfer_timeout, "receiving a request", transfer::receive(context, stream, size)).await?;
+
     let is = |api: ApiKey| request.starts_with(&(api as i16).to_be_bytes());
     // A producer with acks=0 may disconnect as soon as it has sent its records.
     let is_produce = is(ApiKey::Produce);
-    // A group's rebalance timeout bounds these.
+    // A group's rebalance timeout bounds JoinGroup and SyncGroup.
     let limit = if is(ApiKey::JoinGroup) || is(ApiKey::SyncGroup) { Duration::MAX } else { REQUEST_TIMEOUT };
     let response = tokio::select! {
         biased;

@@ -49,20 +49,23 @@ impl Server {
                 config.listen
             )));
         }
+
         let listener = bind(config.listen, config.allow_remote).await?;
         let metrics_listener = match config.metrics_listen {
             Some(address) => Some(bind(address, config.allow_remote).await?),
             None => None,
         };
         let address = listener.local_addr()?;
+
         let advertised = config.advertise.clone().unwrap_or((address.ip().to_string(), address.port()));
         let store =
             config.properties.iter().fold(store, |store, (property, value)| store.set(property, value));
         let node = Node::start(&config.replication, &config.log_dir, store, advertised, config.allow_remote);
         let node = node.await.map_err(io::Error::other)?;
-        // Those of earlier runs still apply.
+        // The stored properties of earlier runs still apply.
         config.properties = node.store().properties().map_err(io::Error::other)?.into_iter().collect();
         config.limits.max_connections = descriptors::max_connections(&config)?;
+
         let context = Arc::new(Context::new(config, node));
         let mut timers = JoinSet::new();
         let shared = Arc::clone(&context);
@@ -113,6 +116,7 @@ impl Server {
             Some(Err(panic)) = timers.join_next() => std::panic::resume_unwind(panic.into_panic()),
             never = metrics::serve(metrics_listener, &context.node, &context.metrics) => never,
         };
+
         tracing::info!("shutting down");
         context.stop();
         let _ = timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;

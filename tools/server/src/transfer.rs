@@ -26,12 +26,14 @@ pub(crate) async fn receive<'a>(
         stream.read_exact(&mut frame).await?;
         return Ok((frame.into(), None));
     }
+
+    // Receive growing parts for as long as the budget for partial requests has enough to spare.
     let Context { receiving, requests, .. } = context;
     let mut frame = Vec::new();
     let mut parts = Vec::new();
     while frame.len() < size {
         let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
-        // Half is kept for first parts, which by default fits one from each connection.
+        // Half of the budget is kept for first parts. By default, that is enough for one from each connection.
         let spare = receiving.available().saturating_sub(receiving.total() / 2);
         let leaves_enough = frame.is_empty() || more <= spare / SHARE_DIVISOR;
         // Waiting for a part could deadlock with other partial requests.
@@ -39,6 +41,8 @@ pub(crate) async fn receive<'a>(
         parts.push(part);
         read(stream, &mut frame, more, receiving).await?;
     }
+
+    // Reserve the memory for the whole request, and then receive the rest.
     let rest = size - frame.len();
     let reservation = if rest == 0 {
         requests.reserve(size, decoded_bytes_max(size)).await

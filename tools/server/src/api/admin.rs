@@ -30,6 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use super::context::{Context, lookup_name, text};
 
+/// Holds ListTransactions until there is a leader and no partition is loading, for at most `redrive.hold.max.ms`.
 pub(super) async fn hold_during_loads(context: &Context) {
     let loaded = async {
         context.node.leader_known().await;
@@ -139,10 +140,12 @@ pub(super) async fn write_markers(
 ) -> WriteTxnMarkersResponse {
     let epoch = context.node.view().epoch;
     let mut transactions: Vec<_> = request.markers.iter().map(ended_transaction).collect();
-    // A later epoch would fence the coordinator's own markers.
+    // A later epoch would fence the coordinator's own markers. The partitions of such a marker get no code from the store, and
+    // so INVALID_REQUEST below.
     for transaction in transactions.iter_mut().filter(|ended| ended.marker.end.coordinator_epoch > epoch) {
         transaction.partitions.clear();
     }
+
     let codes = context.broker.write_markers(&transactions).await;
     let results = request.markers.into_iter().zip(codes).map(|(marker, codes)| {
         let mut codes = codes.into_iter().chain(std::iter::repeat(InvalidRequest.code()));

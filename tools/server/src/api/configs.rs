@@ -84,6 +84,7 @@ fn properties(context: &Context, wanted: &DescribeConfigsResource) -> Result<Pro
 pub(super) fn of_topic(context: &Context, topic: &Topic) -> Result<Properties, StoreError> {
     let log = topic.partition(0)?.log().config();
     let stored = topic.config();
+
     let policies = [(log.cleanup_policy.compact, "compact"), (log.cleanup_policy.delete, "delete")];
     let policies: Vec<_> = policies.iter().filter(|(is_on, _)| *is_on).map(|(_, name)| *name).collect();
     let timestamp_type = match log.message_timestamp_type {

@@ -69,16 +69,16 @@ impl Context {
         drop(self.is_stopped.subscribe().wait_for(|is_stopped| *is_stopped).await);
     }
 
-    /// Holds the request during an election, which ends sooner than a client's backoff.
+    /// Returns the current view of the cluster. It holds the request during an election, which ends sooner than a client's backoff.
     ///
-    /// An error closes the connection. Any response would be believed, and would keep the client on this node.
+    /// An error closes the connection, because a client would believe any response, and stay on this node.
     pub(super) async fn view(&self) -> io::Result<View> {
         let behind =
             || io::Error::new(io::ErrorKind::ConnectionAborted, "this node has not caught up with a leader");
         self.node.current_view().await.ok_or_else(behind)
     }
 
-    /// Waits until the store has every topic change that was acknowledged before the call. Fails as [`view`](Self::view).
+    /// Waits until the store has every topic change that was acknowledged before the call. Fails as [`view`](Self::view) does.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
         self.view().await?;
         self.node.settled().await;

@@ -49,6 +49,7 @@ pub(crate) async fn respond<'a>(
     let key = header.get_i16();
     let version = header.get_i16();
     let correlation_id = header.get_i32();
+
     let mut call = Call { context, peer, frame: with_valid_client_id(frame), key, version, correlation_id };
     match versions::supported(key, version) {
         Some(api) => {
@@ -75,10 +76,12 @@ fn with_valid_client_id(frame: Bytes) -> Bytes {
     frame.into()
 }
 
+/// The position of the client id, whose 16-bit length follows the API key, the version and the correlation id.
 fn client_id(frame: &[u8]) -> Range<usize> {
     10..10 + frame.get(8..10).map_or(0, |mut length| length.get_i16().max(0) as usize)
 }
 
+/// A request that is being handled, with the start of its header.
 struct Call<'a> {
     context: &'a Context,
     peer: IpAddr,
@@ -91,13 +94,14 @@ struct Call<'a> {
 impl<'a> Call<'a> {
     async fn handle(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
-        // Any node answers these from its own store.
+        // Any node answers these requests from its own store, which must therefore be current.
         if matches!(
             api,
             ApiKey::CreateTopics | ApiKey::CreatePartitions | ApiKey::DeleteTopics | ApiKey::DescribeConfigs
         ) {
             Box::pin(context.catch_up()).await?;
         }
+
         match api {
             ApiKey::Produce => self.produce(self.decode()?).await,
             ApiKey::Fetch => self.fetch(self.decode()?, reservation).await,
@@ -149,10 +153,11 @@ impl<'a> Call<'a> {
 
     async fn handle_group(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
-        // These can cover every group. A consumer's own OffsetFetch does not wait for them.
+        // These requests can cover every group, so they run one at a time. A consumer's own OffsetFetch does not wait for them.
         let is_listing = matches!(api, ApiKey::ListGroups | ApiKey::DescribeGroups | ApiKey::DeleteGroups)
             || api == ApiKey::OffsetFetch && self.decode::<OffsetFetchRequest>()?.groups.len() > 1;
         let _listing = if is_listing { Some(context.listing.lock().await) } else { None };
+
         match api {
             ApiKey::JoinGroup => {
                 let joined = groups::join(context, self.decode()?, version, self.client()).await;

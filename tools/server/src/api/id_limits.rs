@@ -9,18 +9,20 @@ use tokio::sync::MutexGuard;
 use super::context::Context;
 use super::id_count::IdCount;
 
-/// Returns the error code for an InitProducerId that must not proceed. Those in flight are not counted.
+/// Returns the error code for an InitProducerId that must not proceed. The ids of requests in flight are not counted.
 pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i16> {
     let (Some(id), limits, store) = (id, &context.config.limits, context.node.store()) else { return Ok(()) };
     if context.node.is_leader() && !context.node.disk().admits_coordinator_records() {
         return Err(CoordinatorNotAvailable.code());
     }
+
     let is_too_long = id.len() > limits.max_transactional_id_bytes.into();
     // An existing id must not wait for a count.
     let has_space = |count: MutexGuard<'_, IdCount>| !count.may_reach(limits.max_transactional_ids, store);
     if !is_too_long && context.id_count.try_lock().is_ok_and(has_space) {
         return Ok(());
     }
+
     match context.broker.describe_transaction(id).await {
         Ok(_) => return Ok(()),
         Err(error) if error.error_code() == TransactionalIdNotFound.code() => {}
@@ -29,6 +31,7 @@ pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i1
     if !is_too_long && !context.id_count.lock().await.reaches(limits.max_transactional_ids, store) {
         return Ok(());
     }
+
     let flag = if is_too_long { "--max-transactional-id-bytes" } else { "--max-transactional-ids" };
     let id = String::from_utf8_lossy(&id[..id.len().min(64)]);
     tracing::warn!(?id, "refusing a new transactional id; raise {flag}");

@@ -45,6 +45,7 @@ pub(super) async fn metadata(
     {
         view.unsettled_topics.clear();
     }
+
     let topics = match wanted {
         None => all(context, &view),
         // As in Kafka, a request with any id is a request by id.
@@ -61,6 +62,7 @@ pub(super) async fn metadata(
             .with_host(text(host))
             .with_port((*port).into())
     });
+
     Ok(MetadataResponse::default()
         .with_brokers(brokers.collect())
         .with_cluster_id(Some(view.cluster_id.into()))
@@ -68,8 +70,9 @@ pub(super) async fn metadata(
         .with_topics(topics))
 }
 
+/// Whether the request may be for a topic that this node is still creating, growing or deleting.
 fn needs_unsettled_topic(view: &View, wanted: Option<&[MetadataRequestTopic]>) -> bool {
-    // An id may belong to any of them.
+    // A topic id may belong to any of the unsettled topics.
     let may_be_unsettled = |topic: &MetadataRequestTopic| {
         !topic.topic_id.is_nil()
             || topic.name.as_ref().is_some_and(|name| view.unsettled_topics.contains(name.as_str()))

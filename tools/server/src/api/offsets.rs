@@ -237,6 +237,7 @@ async fn fetch_group(
             topics.iter().flat_map(|(topic, indexes)| indexes.iter().map(move |index| (topic, index)));
         Vec::from_iter(names.map(|(topic, index)| TopicPartition::new(lookup_name(topic), *index)))
     });
+
     let mut offsets = match context.groups.storage(group).await? {
         Some(storage) => storage.fetch(group, names.as_deref(), require_stable).await.map_err(group_error)?,
         None => Vec::new(),
@@ -302,6 +303,7 @@ pub(super) async fn delete(context: &Context, request: OffsetDeleteRequest) -> O
         let ack = group.storage.delete_offsets(Some(&request.group_id), |name| deleted.contains(name));
         Ok((response, ack.map_err(group_error)?))
     };
+
     let deleted = async {
         if request.group_id.is_empty() {
             return Err(InvalidGroupId);

@@ -123,6 +123,7 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
         });
         results.push((result, found.map(|first| partitions.push(first))));
     }
+
     // Deletions that are submitted together share their syncs.
     let deleted = context.node.delete_topics(&partitions).await.map_err(ApiError::from);
     for topic in partitions.iter().filter(|_| deleted.is_ok()).map(|first| &first.topic_partition().topic) {
@@ -131,6 +132,7 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
             tracing::warn!(topic, %error, "cannot delete the topic's offsets");
         }
     }
+
     let results = results.into_iter().map(|(result, found)| match found.and(deleted.clone()) {
         Ok(()) => result.with_error_message(None),
         Err(error) => result.with_error_code(error.code).with_error_message(error.message),
@@ -260,6 +262,7 @@ async fn create(
     if context.node.store().get_topic(name).is_some() {
         return Err(exists());
     }
+
     check_not_internal(name)?;
     check_partition_count(context, count)?;
     properties
@@ -276,7 +279,7 @@ async fn create(
     if is_new { Ok(()) } else { Err(exists()) }
 }
 
-/// A proposal outlives a cancelled request, so the lock must too.
+/// Runs a topic change under `lock`, in a task of its own. A Raft proposal outlives a cancelled request, so the lock must too.
 async fn holding<T: Send + 'static>(
     lock: OwnedMutexGuard<()>,
     change: impl Future<Output = Result<T, replication::Error>> + Send + 'static,

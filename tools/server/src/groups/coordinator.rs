@@ -53,7 +53,8 @@ pub(crate) struct Coordinator {
 struct LoadedGroups {
     /// The partitions of which any group is loaded.
     partitions: Vec<GroupPartition>,
-    /// Those of which all are. No group of another is deleted, because the rest of its load would bring it back.
+    /// The partitions of which all groups are loaded. No group of another partition is deleted, because the rest of that
+    /// partition's load would bring the group back.
     complete: Vec<GroupPartition>,
     groups: HashMap<String, Group>,
     /// Raised by requests, and recomputed at each tick.
@@ -70,7 +71,7 @@ impl LoadedGroups {
         }
     }
 
-    /// Adds a group as it was read from its partition. One that is here already may have changed since, and is kept.
+    /// Adds a group as it was read from its partition. A group that is already loaded may have changed since, and is kept.
     fn add_stored(&mut self, storage: &GroupPartition, id: String, stored: Option<ClassicGroup>) {
         if !self.complete.contains(storage)
             && let Entry::Vacant(entry) = self.groups.entry(id)
@@ -168,6 +169,8 @@ impl Coordinator {
         if member.bytes() > MEMBER_BYTES_MAX {
             return Err(MessageTooLarge);
         }
+
+        // A new group enters the table only once its first member is accepted.
         let storage = self.create(id).await?;
         let (reply, response) = oneshot::channel();
         let table = &mut *self.lock(&storage)?;
@@ -180,6 +183,7 @@ impl Coordinator {
             None if request.member_id.is_empty() => new.insert(self.new_group(id, &storage, count)?),
             None => return Err(UnknownMemberId),
         };
+
         let others = before.saturating_sub(group.bytes());
         group.join(request, version, member, limits, reply)?;
         table.member_bytes = others + group.bytes();
@@ -371,7 +375,7 @@ impl Coordinator {
         poll_fn(|context| block_in_place(|| add_all.as_mut().poll(context))).await
     }
 
-    /// Nothing is written for a group before it is loaded here, so the listing stays true for each that is not.
+    /// Nothing is written for a group before it is loaded here, so the listing stays true for each group that is not yet loaded.
     async fn add_all(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
         let mut groups = storage.groups().await?.into_iter();
         loop {

@@ -70,6 +70,7 @@ impl Group {
             pending: HashMap::new(),
             deadline: None,
         };
+
         if let Some(ClassicGroup {
             protocol_type,
             generation,
@@ -110,6 +111,8 @@ impl Group {
         if !self.supports(&request.protocol_type, &member) {
             return Err(InconsistentGroupProtocol);
         }
+
+        // Find the member that this request replaces, if any, and check the limits.
         let is_pending = identity.instance_id.is_none() && self.pending.contains_key(identity.member_id);
         let old_id = match identity.member_id {
             _ if is_pending => None,
@@ -125,6 +128,8 @@ impl Group {
             tracing::warn!(group = ?self.id, "members take too much memory; raise --max-group-bytes");
             return Err(PolicyViolation);
         }
+
+        // A new dynamic member first gets its id, and then joins again with that id (KIP-394).
         let id = match identity.member_id {
             "" => new_member_id(identity.instance_id.unwrap_or(&member.client_id)),
             id => id.to_owned(),
@@ -155,6 +160,8 @@ impl Group {
         if is_leader {
             self.leader = Some(id.clone());
         }
+
+        // A known member causes a rebalance unless its assignment is still valid.
         let keeps_generation = match self.state {
             GroupState::Stable if is_replaced => {
                 self.select_protocol() == self.protocol && self.store().is_ok()
@@ -170,6 +177,7 @@ impl Group {
             self.rebalance();
             return Ok(());
         }
+
         let response = match self.joined(&id) {
             response if !(is_replaced && is_leader) => response,
             // A stable group would ignore a new assignment (KIP-814). Older clients are told that they do not lead.
@@ -196,6 +204,7 @@ impl Group {
         if self.state == GroupState::PreparingRebalance {
             return Err(RebalanceInProgress);
         }
+
         let member = self.member(identity)?;
         member.fail(RebalanceInProgress);
         member.syncing = Some(reply);
@@ -204,6 +213,7 @@ impl Group {
         {
             self.assign(request);
         }
+
         if self.state == GroupState::Stable {
             let response = SyncGroupResponse::default()
                 .with_protocol_type(Some(text(&self.protocol_type)))
@@ -279,6 +289,7 @@ impl Group {
             }
             !is_removed
         });
+
         if is_due && is_joining {
             self.start_generation();
         } else if self.members.len() < count {
@@ -353,7 +364,7 @@ impl Group {
         self.complete_join();
     }
 
-    /// Starts the next generation if no member is missing. A pending one would otherwise cause another rebalance at once.
+    /// Starts the next generation if no member is missing. A pending member counts as missing, because it would otherwise cause another rebalance at once.
     fn complete_join(&mut self) {
         let have_joined = self.members.values().all(|member| member.joining.is_some());
         // Without members, no request waits for the generation, and there is no deadline to end the wait.
@@ -380,6 +391,7 @@ impl Group {
             let _ = self.store();
             return;
         }
+
         self.enter(GroupState::CompletingRebalance);
         for id in Vec::from_iter(self.members.keys().cloned()) {
             let response = self.joined(&id);

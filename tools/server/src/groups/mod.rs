@@ -4,6 +4,8 @@
 //! learn of such a change only once its record is replicated, so a new leader knows the latest assignment's generation
 //! and members. A commit is checked and appended under the same lock as those records. A stale member's commit is
 //! therefore either refused, or in the log before the next owner of its partitions asks for their offsets (KIP-447).
+//!
+//! Read `group`, the rebalance protocol, and then `coordinator`, which loads the groups and routes requests to them.
 
 mod coordinator;
 mod error;

@@ -54,6 +54,7 @@ pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
     }
     if found > end {
         tracing::info!(partition = %name, from = found, to = end, "truncating to the applied offset");
+        // If compaction has removed the record before `end`, the log would end too early, so an empty batch takes its place.
         let is_gap = end > offsets.log_start_offset.0
             && read(&partition.log().view(), &mut (end - 1..end), 1)?.is_none();
         partition.truncate_to(Offset(end - i64::from(is_gap)))?;

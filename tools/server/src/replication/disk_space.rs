@@ -37,8 +37,9 @@ pub(crate) struct DiskSpace {
     majority: usize,
     /// A follower that has not reported for this long may be down.
     silence_max: Duration,
-    /// The free bytes at the last measurement, and those of them above the margin.
+    /// The free bytes at the last measurement.
     available: AtomicU64,
+    /// The part of `available` that is above the margin.
     spare: AtomicU64,
     /// The disk bytes that all writes so far have asked for. Counting them spares each write a system call.
     requested: AtomicU64,

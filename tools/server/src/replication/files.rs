@@ -158,7 +158,7 @@ pub(super) fn replace_if_it_fits<T>(
     bytes: u64,
     write: impl FnOnce(&File) -> io::Result<T>,
 ) -> io::Result<Option<T>> {
-    // A crash may have left one, which holds the space that is needed now.
+    // A crash may have left a temporary file, which holds the space that is needed now.
     let _ = fs::remove_file(temporary(path));
     if !Volume::of(path).can_spare(bytes) {
         return Ok(None);

@@ -80,6 +80,7 @@ impl Node {
         let listener = OptionFuture::from(own.map(|peer| crate::listener::bind(peer.1, allow_remote)))
             .await
             .transpose()?;
+
         let appended = Arc::new(Notify::new());
         let (requests, blocks) = mpsc::unbounded_channel();
         let notify = appended.clone();
@@ -89,6 +90,7 @@ impl Node {
             .durability(Durability::PageCache)
             .on_append(move |_| notify.notify_one())
             .producer_ids(Arc::new(producer_ids));
+
         let store = block_in_place(|| store.open(log_dir))?;
         let disk = block_in_place(|| {
             DiskSpace::open(store.clone(), log_dir, voters.len(), options.election_timeout())
@@ -119,6 +121,7 @@ impl Node {
         node.spawn(node.clone().stay_registered(advertised.clone()));
         let granted = Arc::new(Notify::new());
         node.spawn(node.clone().allocate_producer_ids(blocks, granted.clone()));
+
         if peers.seed.voters.len() == 1 {
             let is_ready =
                 |status: &Status| status.leader.and_then(|id| status.brokers.get(&id)) == Some(&advertised);
@@ -150,12 +153,14 @@ impl Node {
             slow_round_trip: LatencyWarning::round_trip(options.election_timeout()),
             log: log.clone(),
         });
+
         if machine.seed.voters.len() > 1 {
             log.slow_sync.get_or_init(|| LatencyWarning::sync(options.election_timeout()));
             if log.may_hide_a_lease() {
                 sleep(peers.timeouts.lease()).await;
             }
         }
+
         let config = Arc::new(options.raft_config()?);
         let raft = Raft::new(options.node_id, config, peers.clone(), log, machine.clone())
             .await
@@ -163,6 +168,7 @@ impl Node {
         if !raft.is_initialized().await.map_err(Error::stopped)? {
             raft.initialize(machine.seed.voters.clone()).await.map_err(Error::stopped)?;
         }
+
         let freshness = Arc::new(Freshness::new(raft.clone(), machine.clone(), peers.clone(), disk.clone()));
         Ok(Self(Arc::new(NodeParts {
             raft,
@@ -283,7 +289,8 @@ impl Node {
         self.change_topics([Command::DeleteRecords(starts.collect())]).await
     }
 
-    /// Keyed by identity, because a topic may have been recreated since the caller looked it up.
+    /// Returns each partition's slot by its [`address`], and not by its name, because a topic may have been recreated since the
+    /// caller looked it up.
     fn slots(&self) -> BTreeMap<usize, SlotId> {
         block_in_place(|| {
             let slots = &self.0.machine.replica.lock().state.slots;
@@ -465,6 +472,7 @@ async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>
             }
             peers.first_sent_index.store(scheduled_end, Relaxed);
         }
+
         if applied > snapshot && snapshot.is_none_or(|id| id.index < target) {
             raft.trigger().snapshot().await.map_err(Error::stopped)?;
             snapshot =

@@ -42,7 +42,7 @@ pub(super) struct RaftLog {
     contents: Arc<Mutex<RaftLogContents>>,
     jobs: mpsc::Sender<Job>,
     commit_file: Arc<Mutex<FrameWriter>>,
-    /// Set in a cluster.
+    /// Warns of slow syncs. It is set only in a cluster.
     pub slow_sync: Arc<OnceLock<LatencyWarning>>,
 }
 
@@ -248,7 +248,8 @@ impl RaftLogContents {
         }
     }
 
-    /// Other nodes may have committed an entry before this one wrote it. Its leader's earlier ones are committed too.
+    /// The last entry in this log that is known to be committed. Other nodes may have committed an entry before this node wrote it,
+    /// and then the earlier entries of the same leader are committed too.
     fn last_committed(&self) -> Option<LogId> {
         self.committed.iter().flatten().find_map(|committed| {
             let (_, last) = self.entries.range(..=committed.index).next_back()?;
@@ -287,7 +288,7 @@ fn recover(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     }
 }
 
-/// Needs no disk space. It reads past the page cache, where a frame whose sync failed is a torn tail.
+/// Recovers without needing disk space. It drops the page cache first, so that a frame whose sync failed shows as a torn tail.
 fn recover_in_place(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     let mut file = File::options().write(true).open(path)?;
     files::evict(&file)?;
@@ -299,7 +300,7 @@ fn recover_in_place(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     Ok((contents, FrameWriter { file, position }))
 }
 
-/// Also returns the end of the last valid frame.
+/// Returns the file's contents and the end of its last valid frame.
 fn parse(bytes: &[u8]) -> io::Result<(RaftLogContents, u64)> {
     let mut reader = FrameReader::new(bytes)?;
     let mut contents = RaftLogContents::default();

@@ -173,7 +173,7 @@ impl Replica {
     }
 
     fn put_topic(&mut self, topic: TopicSpec) -> Reply {
-        // Every node reaches the same verdict.
+        // The check is deterministic, so every node refuses the same topics.
         if let Err(error) = topics::config(&topic).validate(&topic.name) {
             return Reply::Refused(error.to_string());
         }

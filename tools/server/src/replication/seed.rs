@@ -1,4 +1,4 @@
-//! Startup: adopts a directory as the initial state of a cluster, or checks that it still belongs to one.
+//! Startup: adopts a directory as the initial state of a cluster, its *seed*, or checks that the directory still belongs to one.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -27,6 +27,7 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
              leader epochs and producer ids that this server adds; keep a copy to go back to"
         );
     }
+
     let saved = files::read(&dir.join(files::STATE), |reader| {
         if !reader.is_v1 {
             return reader.require();
@@ -40,6 +41,7 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
         }
         return create(store, dir, node_id, voters, 0);
     };
+
     let is_same_node = saved.node_id == node_id && saved.seed.voters == voters;
     if is_same_node && (!saved.is_clean || is_unchanged(store, &saved.state)) {
         Ok(saved)
@@ -71,6 +73,7 @@ pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
     broker.partitions().len() == state.slots.len() && state.slots.values().all(has_end)
 }
 
+/// Adopts the directory as it is. New epochs and producer ids will start above all that its logs have.
 fn create(
     store: &Store,
     dir: &Path,
@@ -81,6 +84,7 @@ fn create(
     let mut state = StateV1 { next_producer_id, ..StateV1::default() };
     let mut hash = XxHash64::with_seed(0);
     let mut base_epoch = 0;
+
     let mut topics = store.topics();
     topics.sort_by(|a, b| a.name().cmp(b.name()));
     for topic in topics {
@@ -110,6 +114,7 @@ fn create(
             properties: topic.config().properties().clone(),
         });
     }
+
     hash.write(&postcard::to_stdvec(&state).map_err(Error::stopped)?);
     store.sync()?;
     ProducerIdFloor::open(dir)?.skip_gap()?;

@@ -62,6 +62,7 @@ impl Service {
         if !self.peers.is_same_cluster(&hello) {
             return Err(io::Error::other("the peer belongs to another cluster"));
         }
+
         let channel = &mut channel;
         let raft = &self.raft;
         loop {
@@ -101,8 +102,8 @@ impl Service {
         Ok(AppendResponse::from_raft(result, range))
     }
 
-    /// Raft answers only after the sync in progress, which can outlast the leader's lease. So this answers for it if
-    /// it is going to accept the leader. A leader outranks every candidate of its term, so only a later term matters.
+    /// Raft answers only after the sync in progress, which can outlast the leader's lease. So this function answers in
+    /// Raft's place if Raft is going to accept the leader. A leader outranks every candidate of its term, so only a later term matters.
     async fn heartbeat(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
         let term = request.vote.leader_id.term;
         let mut answer = std::pin::pin!(self.append(request));
@@ -150,6 +151,7 @@ impl Service {
                 break;
             }
         }
+
         let mut install = std::pin::pin!(async {
             let file = spawn_blocking(|| download.finish()).await?.inspect_err(log_failure)?;
             let snapshot = Snapshot { meta: state.meta, snapshot: SnapshotData::Received(file) };

@@ -69,6 +69,7 @@ impl StateMachine {
         // Nothing is truncated unless the entries that restore it are readable.
         let log = RaftLog::open(dir)?;
         remove_downloads(dir).map_err(Error::file(dir))?;
+
         let pending = dir.join(files::SNAPSHOT);
         let replica = if pending.exists() {
             finish_install(&store, dir, &mut saved)?
@@ -77,6 +78,7 @@ impl StateMachine {
             save(dir, &mut saved, state.clone(), false)?;
             Replica::new(state)
         };
+
         let status = watch::Sender::new(Status {
             brokers: replica.state.brokers.clone(),
             cluster_id: replica.state.cluster_id,
@@ -100,11 +102,13 @@ impl StateMachine {
         Ok((Arc::new(machine), log))
     }
 
-    /// Does the I/O of the commands applied so far. It can take seconds, while later entries continue to be applied.
+    /// Does the I/O of the commands applied so far: deletes and creates topics, and deletes records. It can take seconds,
+    /// while later entries continue to be applied.
     pub(super) fn settle(&self) -> Result {
         let _settling = self.settling.lock();
         let state = self.replica.lock().state.clone();
         self.producer_ids.raise(state.next_producer_id)?;
+
         if !state.deleted.is_empty() {
             // Replay must never start from a state that still needs these partitions.
             self.take_snapshot()?;
@@ -116,6 +120,7 @@ impl StateMachine {
                 State { deleted: saved.state.deleted[state.deleted.len()..].to_vec(), ..saved.state.clone() };
             save(&self.dir, &mut saved, rest, false)?;
         }
+
         let opened = BTreeMap::from_iter(topics::open_missing(&self.store, &state)?);
         opened.iter().try_for_each(|(id, partition)| self.replica.lock().attach(*id, partition.clone()))?;
         for (id, slot) in &state.slots {
@@ -125,7 +130,8 @@ impl StateMachine {
                 partition.log().increment_log_start_offset(Offset(slot.start))?;
             }
         }
-        // Locked until the status is sent, or that could hide a topic which a later entry has changed.
+
+        // The replica stays locked until the status is sent. Otherwise the status could hide a topic that a later entry has changed.
         let replica = self.replica.lock();
         self.status.send_modify(|status| {
             status.settled_end = state.meta.last_log_id.next_index();

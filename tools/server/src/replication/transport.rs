@@ -124,7 +124,7 @@ pub(super) struct Peers {
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     pub election_timeout: Duration,
     pub timeouts: ElectionTimeouts,
-    /// For one request.
+    /// The timeout of one request.
     pub timeout: Duration,
     pub status: watch::Receiver<Status>,
     /// The peers whose last hello had an unexpected id or seed.
