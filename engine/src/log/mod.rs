@@ -53,6 +53,17 @@
 //! To free a prefix whatever its age, call [`Log::increment_log_start_offset`], [`Log::delete_segments_below_start`] and
 //! [`Log::remove_deleted`].
 //!
+//! # Syncs in every mode
+//!
+//! A truncation, retention and a close are durable when they return. A roll syncs the producer snapshot, and in the synced modes the
+//! previous segment too. Compaction, or a truncation below the cleaner offset, syncs `cleaner-offset-checkpoint`.
+//!
+//! A new leader epoch is synced before its first batch is written. A replicated `Store` that does not sync writes the epoch about a
+//! second later, so that a failover does not wait, and crash recovery rebuilds the entry.
+//!
+//! Appends wait for a producer snapshot only if the log has no [recovery checkpoint](Log::checkpoint_recovery), if it rolls again
+//! before the last snapshot is written, or if the log start offset has reached the segment that is rolled.
+//!
 //! # Failures
 //!
 //! After a failed write or sync, a log rejects changes with [`Poisoned`](crate::Error::Poisoned) until it is reopened, but stays

@@ -22,6 +22,10 @@ const STEP_OFFSETS_MAX: Threshold<i64> = Threshold::new(1 << 16, &[2]);
 /// The records that a consumer would receive from a view of a log, in offset order. Each is borrowed until the
 /// next call.
 ///
+/// A read checks whole batches, so one record of a large or compressed batch costs as much as the batch. For readers that page
+/// through such batches, a log keeps the results of up to 16, within 8 MiB or one batch. It frees them when a reader finishes the
+/// batch, or when the log rolls.
+///
 /// ```no_run
 /// # fn show(log: &redrive::log::Log) -> Result<(), redrive::Error> {
 /// use redrive::{producer_state::Isolation, types::Offset};

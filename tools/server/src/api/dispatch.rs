@@ -32,7 +32,7 @@ pub(crate) struct Response<'a> {
     _reservation: Reservation<'a>,
 }
 
-/// The most memory that a request takes besides its frame: its fields, and a copy of its records.
+/// The most memory that a request takes besides its frame: its fields, in up to 6.25 MiB, and a copy of its records.
 pub(crate) fn decoded_bytes_max(frame_bytes: usize) -> usize {
     frame_bytes.min(FIELDS_MAX) * BYTES_PER_FIELD_MAX + frame_bytes
 }

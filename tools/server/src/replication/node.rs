@@ -456,7 +456,8 @@ impl ProducerIdBlocks for BlockRequests {
 
 /// Bounds the Raft log. Raft purges only what a snapshot covers, and taking a snapshot syncs the store.
 ///
-/// Raft postpones a purge while it is sending those entries. A follower may delay it until the log is twice the limit.
+/// Raft postpones a purge while it is sending those entries. A follower may delay it until the log is twice the limit,
+/// plus what is written during one request to that follower. The follower then gets snapshots until it keeps up again.
 async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>, bytes_max: u64) -> Result {
     let mut scheduled_end = 0;
     loop {

@@ -23,7 +23,7 @@ pub(crate) struct Options {
     /// The longest a follower waits for a silent leader before it starts an election
     #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = value_parser!(u64).range(100..=600_000))]
     election_timeout_ms: u64,
-    /// The size at which the Raft log is purged. It is kept on disk and in memory
+    /// The size at which the Raft log is purged, or the free disk space if that is less. It is kept on disk and in memory
     #[arg(long, value_name = "BYTES", default_value_t = 64 << 20, value_parser = value_parser!(u64).range(4096..=1 << 30))]
     pub(super) raft_log_bytes: u64,
     /// The target size of a Raft entry. An entry holds at least one batch

@@ -174,7 +174,7 @@ pub(super) struct Seed {
 }
 
 impl Seed {
-    /// The leader and coordinator epoch of a term, unless it overflows.
+    /// The leader and coordinator epoch of a term, unless it overflows. It is above every epoch in the initial directory.
     pub(super) fn epoch(&self, term: u64) -> Option<i32> {
         self.base_epoch.checked_add(term.try_into().ok()?)
     }
