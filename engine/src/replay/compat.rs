@@ -1,4 +1,3 @@
 //! Names and paths of earlier releases.
 
 pub use super::{ReplayedPartition as PartitionOutcome, SkippedRange as SkippedPlace};
-pub use crate::machine::memory::memory_limit;

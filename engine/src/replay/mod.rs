@@ -36,6 +36,7 @@ mod tests;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
+pub use crate::machine::memory::memory_limit;
 pub use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
 pub use crate::scan::stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,

@@ -1,21 +1,36 @@
 //! Replays `__transaction_state` and prints a summary. It runs the same load as `redrive replay`, but needs only the engine,
-//! so it compiles in a fraction of the time. It writes no file.
+//! so it compiles in a fraction of the time. It never changes its input.
 
+mod grow;
+mod scratch;
+mod units;
+
+use std::error::Error;
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use redrive::inspect::Origin;
 use redrive::io::FileSystem;
 use redrive::log_dir::{JournalStatus, LogDir};
-use redrive::replay::{Loaded, Replay};
+use redrive::replay::{Cancel, Loaded, Replay};
 use redrive::transaction_log::TransactionState;
 
-const USAGE: &str = "usage: redrive-replay LOG_DIR...
+use crate::grow::GrownLog;
+use crate::scratch::Interruption;
+
+const USAGE: &str = "usage: redrive-replay [--grow-to N] LOG_DIR...
 
 Replays __transaction_state in a broker's log directories, and prints a summary.
-For options and other commands, install the CLI: cargo install --locked --path tools";
+
+  --grow-to N  Then repeat the live records under new ids into a temporary log of N ids, and
+               replay that. It shows the load of a compacted log of that size, in the page cache.
+               The copy is written below TMPDIR, and deleted at the end.
+
+For other options and commands, install the CLI: cargo install --locked --path tools";
 
 // The exit codes of `redrive replay`.
 const BAD_DATA: u8 = 1;
@@ -28,41 +43,96 @@ fn main() -> ExitCode {
         let _ = writeln!(io::stdout(), "{USAGE}");
         return ExitCode::SUCCESS;
     }
-    let has_option = arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"-"));
-    if arguments.is_empty() || has_option {
+    let Some(options) = Options::parse(arguments) else {
         eprintln!("{USAGE}");
         return ExitCode::from(BAD_USAGE);
+    };
+
+    // Only a copy needs cleaning up, so without one a signal ends the process as usual.
+    let interruption = match options.grow_to.map(|_| Interruption::catch()).transpose() {
+        Ok(interruption) => interruption,
+        Err(error) => return fail(&*error),
+    };
+    let cancel = interruption.as_ref().map_or_else(Cancel::new, |interruption| interruption.cancel.clone());
+    let result = replay(options, &cancel);
+    if let Some(code) = interruption.and_then(|interruption| interruption.exit_code()) {
+        return ExitCode::from(code);
     }
-    match replay(arguments.into_iter().map(PathBuf::from).collect()) {
-        Ok(code) => code,
-        Err(error) => {
-            report("error", &error.to_string());
-            ExitCode::from(NO_ANSWER)
+    result.unwrap_or_else(|error| fail(&*error))
+}
+
+fn fail(error: &dyn Error) -> ExitCode {
+    report("error", &error.to_string());
+    ExitCode::from(NO_ANSWER)
+}
+
+struct Options {
+    directories: Vec<PathBuf>,
+    /// The number of ids in the copy; at least 1.
+    grow_to: Option<u64>,
+}
+
+impl Options {
+    /// Returns `None` for arguments that do not match the usage.
+    fn parse(arguments: Vec<OsString>) -> Option<Self> {
+        let mut options = Self { directories: Vec::new(), grow_to: None };
+        let mut arguments = arguments.into_iter();
+        while let Some(argument) = arguments.next() {
+            let text = argument.to_string_lossy();
+            if text == "--grow-to" {
+                options.grow_to = Some(parse_ids(&arguments.next().unwrap_or_default().to_string_lossy())?);
+            } else if let Some(value) = text.strip_prefix("--grow-to=") {
+                options.grow_to = Some(parse_ids(value)?);
+            } else if text.starts_with('-') {
+                return None;
+            } else {
+                options.directories.push(argument.into());
+            }
+        }
+        (!options.directories.is_empty()).then_some(options)
+    }
+}
+
+/// Parses the value of `--grow-to`, which may have separators, and reports a bad one.
+fn parse_ids(value: &str) -> Option<u64> {
+    match value.replace([',', '_'], "").parse() {
+        Ok(ids @ 1..) => Some(ids),
+        _ => {
+            report(
+                "error",
+                &format!("--grow-to needs a positive number of ids, such as 2000000, not '{value}'"),
+            );
+            None
         }
     }
 }
 
-fn replay(directories: Vec<PathBuf>) -> Result<ExitCode, Box<dyn std::error::Error>> {
-    let replay = Replay::open(Arc::new(FileSystem), directories)?;
+fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>> {
+    let replay = Replay::open(Arc::new(FileSystem), options.directories)?;
     for directory in replay.directories()? {
         check_has_all_records(&directory)?;
     }
-    let loaded = replay.run()?;
-    if let Err(error) = print_summary(&loaded)
-        && error.kind() != io::ErrorKind::BrokenPipe
-    {
-        return Err(error.into());
+
+    let loaded = replay.run_with(&mut (), cancel)?;
+    match options.grow_to {
+        None => print(&summary(&loaded))?,
+        // The rate and the states of the input would only distract from those of the copy.
+        Some(_) => print(&format!("{}: {}\n", partitions_and_time(&loaded), Totals::of(&loaded).sizes()))?,
     }
     report_problems(&loaded);
-    if loaded.is_complete() {
-        return Ok(ExitCode::SUCCESS);
+    if !loaded.is_complete() {
+        report("error", "the summary omits the refused partitions; `redrive verify` names the remedies");
+        return Ok(ExitCode::from(BAD_DATA));
     }
-    report("error", "the summary omits the refused partitions; `redrive verify` names the remedies");
-    Ok(ExitCode::from(BAD_DATA))
+
+    if let Some(ids) = options.grow_to {
+        print(&summary_of_copy(&grow::replay_copy(&loaded, ids, cancel)?))?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Refuses a directory whose logs may be intact and still lack records. Only the CLI can say which are missing.
-fn check_has_all_records(directory: &LogDir) -> Result<(), Box<dyn std::error::Error>> {
+fn check_has_all_records(directory: &LogDir) -> Result<(), Box<dyn Error>> {
     let root = directory.root().display();
     if Origin::try_of(directory)? == Origin::Mirror {
         return Err(format!("{root} is a mirror, which may be incomplete; use `redrive replay`").into());
@@ -76,32 +146,88 @@ fn check_has_all_records(directory: &LogDir) -> Result<(), Box<dyn std::error::E
     }
 }
 
-fn print_summary(loaded: &Loaded) -> io::Result<()> {
-    let stats: Vec<_> = loaded.partitions.iter().filter_map(|partition| partition.stats()).collect();
-    let bytes: u64 = stats.iter().map(|stats| stats.bytes).sum();
-    let records: u64 = stats.iter().map(|stats| stats.records).sum();
-    let ids: usize = loaded.maps().map(|map| map.len()).sum();
-    let megabytes = bytes as f64 / 1e6;
-    let seconds = loaded.elapsed.as_secs_f64();
+/// The sums over the loaded partitions.
+struct Totals {
+    ids: u64,
+    records: u64,
+    bytes: u64,
+}
 
-    let mut out = io::stdout().lock();
-    writeln!(
-        out,
-        "loaded {} of {} partitions in {:.1?}",
-        stats.len(),
-        loaded.partitions.len(),
-        loaded.elapsed
-    )?;
-    writeln!(out, "rate: {:.0} records/s, {:.1} MB/s", records as f64 / seconds, megabytes / seconds)?;
-    writeln!(out, "cpu: {}, io: {}, threads: {}", loaded.cpu.name(), loaded.io.name(), loaded.threads)?;
-    writeln!(out, "{ids} ids from {records} records ({megabytes:.1} MB)")?;
-    for state in TransactionState::ALL {
-        let count: u64 = stats.iter().map(|stats| stats.by_state.count(state)).sum();
-        if count > 0 {
-            writeln!(out, "  {:<17} {count:>9}", state.name())?;
+impl Totals {
+    fn of(loaded: &Loaded) -> Self {
+        let stats = || loaded.partitions.iter().filter_map(|partition| partition.stats());
+        Self {
+            ids: loaded.maps().map(|map| map.len() as u64).sum(),
+            records: stats().map(|stats| stats.records).sum(),
+            bytes: stats().map(|stats| stats.bytes).sum(),
         }
     }
-    Ok(())
+
+    fn sizes(&self) -> String {
+        format!(
+            "{} ids from {} records ({})",
+            units::count(self.ids),
+            units::count(self.records),
+            units::bytes(self.bytes)
+        )
+    }
+
+    fn rates(&self, elapsed: Duration) -> String {
+        let records = units::records_per_second(self.records as f64 / elapsed.as_secs_f64());
+        let bytes = units::bytes((self.bytes as f64 / elapsed.as_secs_f64()) as u64);
+        format!("{records}, {bytes}/s")
+    }
+}
+
+fn partitions_and_time(loaded: &Loaded) -> String {
+    format!(
+        "loaded {} of {} partitions in {}",
+        loaded.maps().count(),
+        loaded.partitions.len(),
+        units::time(loaded.elapsed)
+    )
+}
+
+fn machine(loaded: &Loaded) -> String {
+    format!("cpu: {}, io: {}, threads: {}", loaded.cpu.name(), loaded.io.name(), loaded.threads)
+}
+
+fn summary(loaded: &Loaded) -> String {
+    let totals = Totals::of(loaded);
+    let mut lines = vec![
+        partitions_and_time(loaded),
+        format!("rate: {}", totals.rates(loaded.elapsed)),
+        machine(loaded),
+        totals.sizes(),
+    ];
+    for state in TransactionState::ALL {
+        let count: u64 = loaded.maps().map(|map| map.by_state().count(state)).sum();
+        if count > 0 {
+            lines.push(format!("  {:<17} {:>11}", state.name(), units::count(count)));
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+fn summary_of_copy(copy: &GrownLog) -> String {
+    let GrownLog { loaded, plain_read, found } = copy;
+    let totals = Totals::of(loaded);
+    let lines = [
+        format!("a temporary copy repeats its live records under new ids: {}", totals.sizes()),
+        format!("  replay      {:>9}  {}", units::time(loaded.elapsed), totals.rates(loaded.elapsed)),
+        format!("  plain read  {:>9}  of the same files; both from the page cache", units::time(*plain_read)),
+        format!("  {}", machine(loaded)),
+        format!("  the states match what was written, and {} is {}", printable(&found.id()), found.state()),
+    ];
+    lines.join("\n") + "\n"
+}
+
+/// Writes to standard output. A reader that has gone, such as `head`, is no error.
+fn print(text: &str) -> io::Result<()> {
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        result => result,
+    }
 }
 
 /// Reports everything that the summary does not cover.
@@ -132,6 +258,10 @@ fn report_problems(loaded: &Loaded) {
 }
 
 fn report(level: &str, message: &str) {
-    // Messages contain file names, which must not control the terminal.
-    eprintln!("{level}: {}", message.replace(char::is_control, "\u{fffd}"));
+    eprintln!("{level}: {}", printable(message));
+}
+
+/// Ids and file names must not control the terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
 }

@@ -2,8 +2,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redrive_tests::corpus::fixtures;
 use redrive_tests::scale::scratch_dir;
 
@@ -19,19 +23,22 @@ fn a_brokers_directory_is_summarized() {
     let (code, text) = run(&fixtures().join("txn-state-50"));
     assert_eq!(code, 0, "{text}");
     assert!(text.starts_with("loaded 50 of 50 partitions"), "{text}");
-    assert!(text.contains("5000 ids from 39681 records (5.5 MB)"), "{text}");
-    assert!(text.contains("Ongoing                  16\n"), "{text}");
+    assert!(text.contains("5,000 ids from 39,681 records (5.5 MB)"), "{text}");
+    assert!(text.contains("Ongoing                    16\n"), "{text}");
 }
 
 #[test]
 fn the_two_rates_agree_with_the_size_of_the_log() {
     let (_, text) = run(&fixtures().join("txn-state-50"));
     let line = text.lines().find_map(|line| line.strip_prefix("rate: ")).expect("a rate");
-    let rates: Vec<f64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
-    let [records_per_second, megabytes_per_second] = rates[..] else { panic!("{line}") };
-    // The log has 39,681 records in 5.5 MB. Both that size and the printed rate are rounded.
-    let expected = records_per_second * 5.5 / 39_681.0;
-    assert!((megabytes_per_second - expected).abs() <= 0.05 + expected / 100.0, "{line}");
+    let (records, bytes) = line.split_once(", ").expect("two rates");
+    let value = |rate: &str| {
+        let (number, unit) = rate.split_once(' ').expect("a unit");
+        let power = ["k", "M", "G"].iter().position(|prefix| unit.starts_with(prefix)).map_or(0, |at| at + 1);
+        number.parse::<f64>().unwrap() * 1000f64.powi(power as i32)
+    };
+    // The log has 39,681 records in 5.5 MB, or 139 bytes each. Rounding can change each rate by 5 %.
+    assert!((124.0..155.0).contains(&(value(bytes) / value(records))), "{line}");
 }
 
 #[test]
@@ -71,4 +78,104 @@ fn an_option_is_refused_with_the_usage() {
     let (code, text) = run(Path::new("--threads"));
     assert_eq!(code, 2);
     assert!(text.starts_with("usage: "), "{text}");
+}
+
+/// The command that grows `input` to `ids`, with its copy below `temporary`.
+fn grow_command(input: &Path, ids: &str, temporary: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-replay"));
+    command.arg(input).args(["--grow-to", ids]).env("TMPDIR", temporary);
+    command
+}
+
+/// Like [`run`] with `--grow-to`, and checks that no temporary file is left.
+fn grow(input: &Path, ids: &str) -> (i32, String) {
+    let temporary = scratch_dir().unwrap();
+    let output = grow_command(input, ids, temporary.path()).output().unwrap();
+    assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 0);
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().unwrap(), text)
+}
+
+/// Copies the files of one partition of the fixture into `log_directory`, as partition `to`.
+fn copy_partition(from: i32, log_directory: &Path, to: i32) {
+    let target = log_directory.join(format!("__transaction_state-{to}"));
+    fs::create_dir(&target).unwrap();
+    for file in fs::read_dir(fixtures().join(format!("txn-state-50/__transaction_state-{from}"))).unwrap() {
+        let file = file.unwrap();
+        fs::copy(file.path(), target.join(file.file_name())).unwrap();
+    }
+}
+
+#[test]
+fn a_grown_copy_has_the_requested_number_of_ids() {
+    for (ids, expected) in [("1", ": 1 ids from 1 records"), ("12,345", ": 12,345 ids from 12,345 records")] {
+        let (code, text) = grow(&fixtures().join("txn-state-50"), ids);
+        assert_eq!(code, 0, "{text}");
+        for part in ["5,000 ids from 39,681 records", "a temporary copy", expected, "plain read", "threads: "]
+        {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+}
+
+#[test]
+fn a_broker_with_only_some_partitions_can_be_grown() {
+    let dir = scratch_dir().unwrap();
+    copy_partition(7, dir.path(), 7);
+    let (code, text) = grow(dir.path(), "1000");
+    assert_eq!(code, 0, "{text}");
+    assert!(text.contains(": 1,000 ids from 1,000 records"), "{text}");
+}
+
+#[test]
+fn ids_in_the_wrong_partition_are_not_grown() {
+    let dir = scratch_dir().unwrap();
+    copy_partition(7, dir.path(), 8);
+    let (code, text) = grow(dir.path(), "1000");
+    assert_eq!(code, 3, "{text}");
+    assert!(text.contains("the ids are not where"), "{text}");
+}
+
+#[test]
+fn a_log_without_ids_is_not_grown() {
+    let dir = scratch_dir().unwrap();
+    fs::create_dir(dir.path().join("__transaction_state-0")).unwrap();
+    fs::write(dir.path().join("__transaction_state-0/00000000000000000000.log"), "").unwrap();
+    let (code, text) = grow(dir.path(), "1000");
+    assert_eq!(code, 3, "{text}");
+    assert!(text.contains("no ids to repeat"), "{text}");
+}
+
+#[test]
+fn a_size_that_does_not_fit_is_refused() {
+    for ids in ["1000000000000000", "18446744073709551615"] {
+        let (code, text) = grow(&fixtures().join("txn-state-50"), ids);
+        assert_eq!(code, 3, "{text}");
+        assert!(text.contains("lower --grow-to"), "{text}");
+    }
+}
+
+#[test]
+fn a_size_that_is_not_a_positive_number_is_refused_with_the_usage() {
+    for ids in ["0", "-5", "2M", ""] {
+        let (code, text) = grow(&fixtures().join("txn-state-50"), ids);
+        assert_eq!(code, 2, "{text}");
+        assert!(text.starts_with("error: --grow-to needs a positive number"), "{text}");
+    }
+}
+
+#[test]
+fn ctrl_c_deletes_the_copy() {
+    let temporary = tempfile::tempdir().unwrap();
+    let entries = || fs::read_dir(temporary.path()).unwrap().count();
+    let mut command = grow_command(&fixtures().join("txn-state-50"), "2000000", temporary.path());
+    let mut child = command.stdout(Stdio::null()).spawn().unwrap();
+    while entries() == 0 {
+        assert_eq!(child.try_wait().unwrap(), None, "the program ended without a copy");
+        thread::sleep(Duration::from_millis(2));
+    }
+
+    kill(Pid::from_raw(child.id() as i32), Signal::SIGINT).unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(130));
+    assert_eq!(entries(), 0);
 }

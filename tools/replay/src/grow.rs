@@ -1,0 +1,224 @@
+//! `--grow-to`: repeats the live records of a loaded log under new ids, and replays that larger copy.
+//!
+//! This file uses only the engine's public API, so it is also an example of how to read a loaded map, write Kafka's batches, cancel
+//! a load and look up an id.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use redrive::Offset;
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::replay::{Cancel, Loaded, TransactionEntry};
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, encode_key, partition_for};
+
+use crate::scratch::ScratchDirectory;
+
+/// The copy repeats at most this many records, drawn evenly from the input.
+const SAMPLES_MAX: usize = 100_000;
+/// Kafka's default for `transaction.state.log.num.partitions`.
+const DEFAULT_PARTITIONS: u32 = 50;
+/// The most partitions that the copy can have.
+const PARTITIONS_MAX: u32 = 10_000;
+/// Kafka's default for `transaction.state.log.segment.bytes`.
+const SEGMENT_BYTES: usize = 100 << 20;
+/// The write buffers of all partitions together.
+const BUFFER_BYTES: usize = 16 << 20;
+/// An upper bound for what a load needs for each id, besides a copy of the id.
+const INDEX_BYTES_PER_ID: u64 = 64;
+
+/// The replay of a copy, which has been checked and deleted.
+pub(crate) struct GrownLog {
+    pub(crate) loaded: Loaded,
+    /// The time to read the copy's files and do nothing else, on as many threads as the replay had.
+    pub(crate) plain_read: Duration,
+    /// The last id that was written, as a lookup returned it.
+    pub(crate) found: TransactionEntry,
+}
+
+/// Writes a temporary log of `ids` ids that are like those of `input`, and replays it.
+pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<GrownLog, Box<dyn Error>> {
+    let (samples, partitions) = sample(input)?;
+    let sample_of = |number: u64| &samples[(number % samples.len() as u64) as usize];
+
+    let mut sample_bytes = 0;
+    let mut id_bytes = 0;
+    for sample in &samples {
+        let id = new_id(sample, ids);
+        sample_bytes += encode_batch(Offset(0), &id, sample)?.len();
+        id_bytes += id.len();
+    }
+    let log_bytes = ids.saturating_mul(sample_bytes.div_ceil(samples.len()) as u64);
+    let index_bytes = ids.saturating_mul(INDEX_BYTES_PER_ID + id_bytes.div_ceil(samples.len()) as u64);
+    let directory = ScratchDirectory::create(log_bytes, index_bytes)?;
+
+    let mut writers = Vec::new();
+    for number in 0..partitions.get() {
+        writers.push(PartitionWriter::create(directory.path(), number)?);
+    }
+    let buffer_bytes = BUFFER_BYTES / writers.len();
+    let mut written = [0; TransactionState::ALL.len()];
+    for number in 0..ids {
+        if cancel.is_cancelled() {
+            return Err(redrive::Error::Cancelled.into());
+        }
+        let sample = sample_of(number);
+        let id = new_id(sample, number);
+        let writer = &mut writers[partition_for(id.as_bytes(), partitions) as usize];
+        writer.append(&id, sample)?;
+        if writer.buffer.len() >= buffer_bytes {
+            writer.flush()?;
+        }
+        written[sample.state() as usize] += 1;
+    }
+    writers.iter_mut().try_for_each(PartitionWriter::flush)?;
+
+    let loaded = redrive::replay(directory.path())?.run_with(&mut (), cancel)?;
+    let segments: Vec<_> = writers.into_iter().flat_map(|writer| writer.segments).collect();
+    let plain_read = time_plain_read(&segments, loaded.threads)?;
+
+    check_states(&loaded, &written)?;
+    let last = sample_of(ids - 1);
+    let id = new_id(last, ids - 1);
+    match loaded.get(&id)? {
+        Some(found) if found.value() == last.value() => Ok(GrownLog { loaded, plain_read, found }),
+        _ => Err(format!("the replay of the copy lost the value of {id}; please report this").into()),
+    }
+}
+
+/// Returns live records of the input, and the number of partitions of its topic.
+fn sample(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<dyn Error>> {
+    let ids: usize = input.maps().map(|map| map.len()).sum();
+    if ids == 0 {
+        return Err("the log has no ids to repeat; try the directory tests/fixtures/txn-state-50".into());
+    }
+
+    let mut samples = Vec::new();
+    let mut homes = Vec::new();
+    for partition in &input.partitions {
+        let Some(map) = partition.map() else { continue };
+        for (number, entry) in map.iter().enumerate() {
+            let entry = entry?;
+            if number % ids.div_ceil(SAMPLES_MAX) == 0 {
+                samples.push(entry);
+                homes.push(partition.topic_partition.partition);
+            }
+        }
+    }
+
+    // A broker may have only some of the partitions, and no file records their number. It is the one that puts each id where it is.
+    let fits = |count: &NonZero<u32>| {
+        samples.iter().zip(&homes).all(|(entry, home)| partition_for(entry.stored_id(), *count) == *home)
+    };
+    let counts = [DEFAULT_PARTITIONS].into_iter().chain(1..=PARTITIONS_MAX);
+    let Some(partitions) = counts.filter_map(NonZero::new).find(fits) else {
+        return Err(format!(
+            "the ids are not where a topic of up to {PARTITIONS_MAX} partitions has them; check the log with `redrive verify`"
+        )
+        .into());
+    };
+    Ok((samples, partitions))
+}
+
+fn new_id(sample: &TransactionEntry, number: u64) -> String {
+    format!("{}-{number}", sample.id())
+}
+
+/// A batch of one record, as a coordinator writes it.
+fn encode_batch(offset: Offset, id: &str, sample: &TransactionEntry) -> Result<Vec<u8>, Box<dyn Error>> {
+    let mut key = Vec::new();
+    encode_key(id.as_bytes(), &mut key)?;
+    let record = NewRecord { key: Some(&key), value: Some(sample.value()), ..NewRecord::default() };
+    Ok(BatchBuilder::new(offset).push(&record)?.build()?)
+}
+
+/// Appends to one partition of the copy. It keeps no file open, because a topic can have more partitions than a process has descriptors.
+struct PartitionWriter {
+    directory: PathBuf,
+    /// The last is the active segment.
+    segments: Vec<PathBuf>,
+    /// The size of the active segment, with the buffer.
+    segment_bytes: usize,
+    buffer: Vec<u8>,
+    next_offset: i64,
+}
+
+impl PartitionWriter {
+    fn create(log_directory: &Path, partition: u32) -> io::Result<Self> {
+        let directory = log_directory.join(format!("{TRANSACTION_STATE_TOPIC}-{partition}"));
+        fs::create_dir(&directory)?;
+        let mut writer =
+            Self { directory, segments: Vec::new(), segment_bytes: 0, buffer: Vec::new(), next_offset: 0 };
+        writer.start_segment();
+        Ok(writer)
+    }
+
+    fn start_segment(&mut self) {
+        self.segments.push(self.directory.join(format!("{:020}.log", self.next_offset)));
+        self.segment_bytes = 0;
+    }
+
+    fn append(&mut self, id: &str, sample: &TransactionEntry) -> Result<(), Box<dyn Error>> {
+        if self.segment_bytes >= SEGMENT_BYTES {
+            self.flush()?;
+            self.start_segment();
+        }
+
+        let batch = encode_batch(Offset(self.next_offset), id, sample)?;
+        self.buffer.extend_from_slice(&batch);
+        self.segment_bytes += batch.len();
+        self.next_offset += 1;
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), String> {
+        let path = self.segments.last().expect("an active segment");
+        let file = File::options().create(true).append(true).open(path);
+        let written = file.and_then(|mut file| file.write_all(&self.buffer));
+        self.buffer.clear();
+        written.map_err(|error| {
+            format!("cannot write {}: {error}; set TMPDIR to another directory", path.display())
+        })
+    }
+}
+
+fn time_plain_read(segments: &[PathBuf], threads: usize) -> io::Result<Duration> {
+    let read_all = |paths: &[PathBuf]| -> io::Result<()> {
+        // A buffer that stays in the CPU's cache makes the read as fast as it can be.
+        let mut buffer = vec![0; 128 << 10];
+        for path in paths {
+            let mut file = File::open(path)?;
+            while file.read(&mut buffer)? > 0 {}
+        }
+        Ok(())
+    };
+
+    let begun = Instant::now();
+    thread::scope(|scope| {
+        let shares = segments.chunks(segments.len().div_ceil(threads));
+        let readers: Vec<_> = shares.map(|share| scope.spawn(move || read_all(share))).collect();
+        readers.into_iter().try_for_each(|reader| reader.join().expect("a read does not panic"))
+    })?;
+    Ok(begun.elapsed())
+}
+
+/// Checks that the load has every partition, and as many ids in each state as were written.
+fn check_states(loaded: &Loaded, written: &[u64]) -> Result<(), String> {
+    if let Some(error) = loaded.refused().find_map(|partition| partition.error()) {
+        return Err(format!("the replay of the copy failed: {error}"));
+    }
+    for state in TransactionState::ALL {
+        let found: u64 = loaded.maps().map(|map| map.by_state().count(state)).sum();
+        let expected = written[state as usize];
+        if found != expected {
+            return Err(format!(
+                "the replay of the copy has {found} ids in {state}, not {expected}; please report this"
+            ));
+        }
+    }
+    Ok(())
+}
