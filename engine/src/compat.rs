@@ -1,3 +1,4 @@
 //! Names and paths of earlier releases.
 
+#[doc(hidden)]
 pub use crate::durability as sync;

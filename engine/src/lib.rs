@@ -1,7 +1,37 @@
-//! A storage engine for Kafka's transaction logs, byte-compatible with Kafka's files. It needs no async runtime and
-//! opens no sockets.
+//! A storage engine for Kafka's transaction logs, byte-compatible with Kafka's files.
 //!
-//! [`Store`] runs the whole engine: recovery, group commit, the transaction coordinator, compaction and retention.
+//! After a failover, a coordinator replays `__transaction_state` or `__consumer_offsets`, and clients get
+//! `COORDINATOR_LOAD_IN_PROGRESS` until it finishes. This crate makes that window short. It needs no async runtime and opens no sockets.
+//!
+//! | part | entry point |
+//! |---|---|
+//! | zero-copy segment store | [`log::Log`]; [`fetch`](log::Log::fetch) returns a [`Region`] of the mapped file |
+//! | background compaction | [`compaction::LogCleaner`] |
+//! | parallel replay of the coordinators' maps | [`replay()`] |
+//! | fast marker appends | [`Log::append_markers`](log::Log::append_markers) |
+//! | `read_committed` | [`Topic::read_committed`], or [`Fetch::records`] |
+//!
+//! # Replay a log directory
+//!
+//! A replay only reads. Each partition is either loaded completely or refused with an [`Error`].
+//!
+//! ```
+//! # let log_dir = "../tests/fixtures/txn-state-50";
+//! let loaded = redrive::replay(log_dir)?.run()?;
+//! assert!(loaded.is_complete());
+//! if let Some(entry) = loaded.get("billing-118")? {
+//!     println!("{} is {}", entry.id(), entry.state());
+//! }
+//! for pending in loaded.pending_completion() {
+//!     println!("{} waits for its markers", pending?.id());
+//! }
+//! # Ok::<(), redrive::Error>(())
+//! ```
+//!
+//! # Embed the engine
+//!
+//! A [`Store`] runs all five parts in your process, with recovery, group commit, the transaction coordinator and retention. It takes
+//! Kafka's [property names](StoreOptions#properties). Its [`Broker`] serves Kafka's requests, and an application commits directly:
 //!
 //! ```
 //! use redrive::{Store, TopicConfig};
@@ -24,18 +54,19 @@
 //! }
 //! ```
 //!
-//! The crate root exports what users of a [`Store`] or [`Broker`] need. The modules hold the low-level API.
+//! The crate root exports the types that the calls of a [`Store`] or [`Broker`] take and return. Extension traits and the low-level API are
+//! in the modules.
 //!
-//! | task | entry point |
+//! | other tasks | entry point |
 //! |---|---|
-//! | commit and read transactions | [`Store`] |
 //! | look up the latest value of a key | [`Topic::table`] |
 //! | update a value without losing a concurrent update | [`Producer::transact`], [`Transaction::get`] |
-//! | build a broker: raw batches, coordinator requests, replication | [`Broker`] |
-//! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
-//! | run logs and coordinators on your own threads | [`log_dir::LogManager::open_checked`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
+//! | run logs and coordinators on your own threads | [`log_dir::LogManager::open_checked`], [`coordinator`] |
+//!
+//! Two programs in the repository serve the other uses: `redrive profile` explains the load windows of Apache Kafka, and `bench` is the
+//! benchmark suite.
 //!
 //! # Cargo features
 //!
@@ -62,21 +93,6 @@
 //! | error | poisoned logs, failed coordinator loads and compactions, callback panics |
 //! | warn | data removed by recovery, overlapping segments, retriable failures |
 //! | info | recovery, elections, loads, transaction timeouts, compaction |
-//!
-//! # Replay a log directory
-//!
-//! A new transaction coordinator answers `COORDINATOR_LOAD_IN_PROGRESS` until it has replayed its partitions of
-//! `__transaction_state`. Parallel, zero-copy replay shortens that window.
-//! Each partition is either loaded completely or refused with an [`Error`].
-//!
-//! ```
-//! # let log_dir = "../tests/fixtures/txn-state-50";
-//! let loaded = redrive::replay(log_dir)?.run()?;
-//! for pending in loaded.pending_completion() {
-//!     println!("{} waits for its markers", pending?.id());
-//! }
-//! # Ok::<(), redrive::Error>(())
-//! ```
 
 #![allow(clippy::module_inception, reason = "a main type is in the file of its name, such as log/log.rs")]
 
@@ -153,21 +169,29 @@ pub mod internals;
 
 pub(crate) mod compat;
 
-pub use coordinator::{
-    Clock, CoordinatorError, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, SystemClock,
-    TransactionFilter, TransactionStateMachine, TransactionVersion,
+// Without `inline`, the front page would list bare `pub use` lines instead of each type with its summary.
+#[doc(inline)]
+pub use self::{
+    batch::NewRecord,
+    coordinator::{
+        Clock, CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch, SystemClock,
+        TransactionFilter, TransactionStateMachine, TransactionVersion,
+    },
+    durability::{Durability, GroupCommit},
+    error::Error,
+    io::Region,
+    log::{Fetch, FetchLimits, LogOffsets, ReadUpTo},
+    log_dir::{EndedTransaction, files::Uuid},
+    offsets_log::{ClassicGroup, OffsetCommit},
+    producer_state::{Isolation, VerificationGuard},
+    replay::replay,
+    store::{
+        Ack, Append, Broker, CommittedOffsets, FetchedOffset, GroupPartition, Metrics, OffsetsTransaction, Partition,
+        PartitionSnapshot, Producer, Record, Records, Result, Store, StoreError, StoreOptions, Table, TableIter,
+        TableOptions, TableStats, Topic, TopicConfig, TopicSnapshot, Transaction, block_on,
+    },
+    types::{Offset, ProducerId, TopicPartition},
 };
-pub use durability::{Durability, GroupCommit};
-pub use error::Error;
-pub use log::{FetchLimits, ReadUpTo};
-pub use log_dir::{EndedTransaction, files::Uuid};
-pub use producer_state::Isolation;
-pub use replay::replay;
-pub use store::{
-    Ack, Broker, Metrics, Partition, Producer, Result, Store, StoreError, StoreOptions, Table, TableOptions,
-    Topic, TopicConfig, Transaction, block_on,
-};
-pub use types::{Offset, ProducerId, TopicPartition};
 
 #[doc(hidden)]
 pub use compat::*;
