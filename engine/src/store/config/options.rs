@@ -18,6 +18,8 @@ type OnAppend = dyn Fn(&TopicPartition) + Send + Sync;
 /// let store = redrive::Store::options().set("transactional.id.expiration.ms", 3_600_000).open(&dir)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+#[doc = include_str!("properties.md")]
 #[derive(Clone)]
 #[must_use]
 pub struct StoreOptions {
@@ -74,7 +76,7 @@ impl fmt::Debug for StoreOptions {
 }
 
 impl StoreOptions {
-    /// Sets a store property, such as Kafka's `transaction.max.timeout.ms`; `docs/reference/configuration.md` lists them. It is
+    /// Sets a store property, such as Kafka's `transaction.max.timeout.ms`; see the [list](Self#properties). It is
     /// stored in the log directory and applies until it is set again.
     pub fn set(mut self, property: &str, value: impl ToString) -> Self {
         self.properties.insert(property.to_owned(), value.to_string());
