@@ -1,4 +1,30 @@
 //! State shared by all parts of a store.
+//!
+//! # The order of locks
+//!
+//! Locks are named after their fields. In each of these chains, a lock is taken before those that follow it:
+//!
+//! - the store's `changing`, `directory`, `roles`, and a log's locks;
+//! - `directory`, and the locks of the topics, whose contents change only under it;
+//! - the commit queue's `running` or an offsets partition's `state`, and `roles`;
+//! - the journal's `spare`, a log's locks, and the journal's `writer` and `queue`;
+//! - a log's compaction gate, `segment_files`, `writer`, `deferred_snapshot`, and `syncing` or `written_checkpoint`;
+//! - the id offsets' `writer`, their `progress`, and a log's locks.
+//!
+//! A compaction swap and retention rename and remove files under `segment_files`, which truncations, recovery checkpoints and a close also take.
+//! They hold `writer` only to publish the new segment list and record it in the journal.
+//!
+//! Appends share `roles`. A close, a change of a partition's `role` and the check of a transaction's reads take it exclusively. That check takes `roles` before a table's `progress`. An offsets partition's `state` is held while its
+//! records are appended, and a partition's `replicated` while its high watermark rises. Reads do not take a log's `writer`, and appends continue during
+//! a sync. The scheduler's lock is taken last. The coordinator's shards are independent of each other. Ticket callbacks run after the log's locks are released, and no callback runs
+//! under the coordinator's `partitions`.
+//!
+//! A table's `shared_keys` and a partition's `maintaining`, which is held during a rebuild or a checkpoint, are taken before its
+//! `progress`, which is held during a catch-up. A topic's `table_files` is held
+//! while a checkpoint is written, so a deletion and a close wait for that. It is taken before `maintaining` and the store's `directory`.
+//!
+//! `LogManager` holds the `.lock` file, as a Kafka broker does. The table of mapped byte ranges is global to the process, because any two
+//! handles may refer to one file.
 
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

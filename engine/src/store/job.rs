@@ -1,4 +1,27 @@
-//! The background jobs of a store. `docs/design/architecture.md` says what starts each.
+//! The background jobs of a store.
+//!
+//! | lane | job | started by | work |
+//! |---|---|---|---|
+//! | `commit` | `Commit` | an async call, or a commit that finds a batch running | runs async commits and appends, and batches of commits |
+//! | `sync` | `Sync` | an append or a roll | group commit, on up to `num.io.threads` threads |
+//! | `journal` | `SwitchJournal` | a full journal file | switches files and syncs their logs |
+//! | `serve` | `Serve`, `WakeRequests` | a request, a rising high watermark, a timeout | appends coordinator records, sends responses and markers |
+//! | `load` | `LoadIds` | an election | loads `__transaction_state`, on up to two threads |
+//! | `offsets` | `LoadOffsets` | an election | loads `__consumer_offsets` |
+//! | `follow` | `Follow` | any change of a log, within 100 ms | applies new records to ids, offsets and tables, and schedules the jobs below |
+//! | `ids` | `RebuildIds` | compaction, truncation | loads the index of transactional ids again |
+//! | `index` | `RebuildTables`, `MergeTables`, `CheckPlacement`, `CheckpointTables` | compaction, truncation, growth | the work that grows with a table |
+//! | `standby` | `VerifyIds`, `CheckpointIds` | a load from a checkpoint, growth | throttled CRC checks and index checkpoints; replaces an index that started from the id offsets |
+//! | `merge` | `RebuildOffsets`, `MergeOffsets`, `CheckpointOffsets` | a gap, growth | loads, and throttled merges and checkpoints, of the committed offsets |
+//! | `clean` | `Compact` | appends, an expiring tombstone, a compaction lag | estimates dead data, rolls and compacts, on up to `log.cleaner.threads` threads |
+//! | `abort` | `AbortTimedOut` | an open transaction's timeout | aborts it |
+//! | `expire` | `ExpireIds` | a used id, the oldest id's expiration | expires and evicts ids |
+//! | `maintain` | `Retention`, `DeleteSegments`, `ExpireProducers`, `CheckpointDirectory`, `WriteEpochs` | appends, `delete_records`, the oldest segment's or producer's age | deletes what is too old, and writes Kafka's checkpoint files |
+//! | `flush` | `CheckpointLog`, `CheckpointLongestLogs` | growth | the checkpoints that bound a restart after a crash, and deferred producer snapshots |
+//! | `runs` | `CheckpointIdOffsets` | growth | throttled steps and merges of the id offsets |
+//! | `free` | `RemoveSegments`, `RemoveTopics`, `Free` | a deletion | removes files, and frees what readers have let go |
+//! | `stop` | `Stop` | a failure that stops the store | ends all waits |
+//! | `metrics` | `PublishMetrics` | the `metrics` feature, every 10 s | publishes metrics |
 
 use std::sync::Arc;
 

@@ -18,6 +18,15 @@
 //! | `reader` | tells a transaction whether a key has changed |
 //! | `registry` | the open tables of a store |
 //! | `table`, `snapshot`, `options` | the public types |
+//!
+//! # A read
+//!
+//! 1. It compares the log's published offsets and segment list with those of its snapshot. If they are equal, it takes no lock.
+//! 2. If the new tail is short and has only committed, uncompressed batches, a lookup checks those and searches a list of their
+//!    records first. That takes no lock of the table either.
+//! 3. Otherwise the read scans the tail into a new snapshot, which shares the old one's index. Entries below the log start offset are
+//!    hidden. A reader makes only small merges, and leaves larger ones to background jobs.
+//! 4. It loads the partition again only after a truncation, or if the log has lost batches that the table has not read.
 
 mod budget;
 mod hidden_keys;
