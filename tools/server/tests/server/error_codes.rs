@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use kafka_protocol::messages::*;
 use redrive::batch::{BatchBuilder, Compression, NewRecord};
-use redrive::types::Offset;
+use redrive::{Clock, Offset, SystemClock};
 use redrive_kafka::Kafka;
 
 use crate::harness::{Socket, TestServer, eventually};
@@ -179,8 +179,10 @@ impl Script {
         let wrong_crc = [&valid[..valid.len() - 1], &[1]].concat();
         let zstd = batch(1000, |batch| _ = batch.compression(Compression::Zstd));
         let producer_id = redrive::ProducerId(5_000_000 + i64::from(version));
+        // A producer whose last batch is older than `producer.id.expiration.ms` could expire between two cases.
+        let now_ms = SystemClock.now_ms();
         let idempotent = |epoch, sequence| {
-            with_records(batch(1000, |batch| _ = batch.producer(producer_id, epoch, sequence)))
+            with_records(batch(now_ms, |batch| _ = batch.producer(producer_id, epoch, sequence)))
         };
         for (case, request, code) in [
             ("a valid batch", produce(None, b""), 0),
