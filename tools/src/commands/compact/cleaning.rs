@@ -16,7 +16,7 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
 use super::split::split_at;
-use super::work::Phase;
+use super::work::CompactionPhase;
 use crate::input::partition::cuts;
 use crate::output::text::now_ms;
 
@@ -87,7 +87,7 @@ impl Cleaning {
         &self,
         dir: &LogDir,
         partition: &PartitionDir,
-        step: &Phase<'_>,
+        step: &CompactionPhase<'_>,
     ) -> Result<(Cleaned, Vec<String>), Error> {
         let copy = dir.open_log_as_left(partition)?;
         let cuts = cuts(&copy);
@@ -114,7 +114,12 @@ impl Cleaning {
     }
 
     /// Compacts a log according to its plan.
-    pub(super) fn clean(&self, log: &Log, plan: &Cleaned, step: &Phase<'_>) -> Result<Cleaned, Error> {
+    pub(super) fn clean(
+        &self,
+        log: &Log,
+        plan: &Cleaned,
+        step: &CompactionPhase<'_>,
+    ) -> Result<Cleaned, Error> {
         let cleaned = self.run(log, plan.high_watermark, false, step)?;
         log.remove_deleted(self.now_ms)?;
         Ok(cleaned)
@@ -127,7 +132,7 @@ impl Cleaning {
         log: &Log,
         high_watermark: Offset,
         is_plan: bool,
-        step: &Phase<'_>,
+        step: &CompactionPhase<'_>,
     ) -> Result<Cleaned, Error> {
         log.set_limits(self.limits.clone());
         match self.tombstones.get(&log.topic_partition().partition) {

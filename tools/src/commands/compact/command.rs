@@ -18,7 +18,7 @@ use super::cleaning::{Cleaned, Cleaning};
 use super::copy::PartitionsCopy;
 use super::report::{CompactedPartition, CompactionReport};
 use super::tombstones::TombstoneSearch;
-use super::work::Phases;
+use super::work::CompactionPhases;
 use super::{json, text};
 use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
@@ -119,7 +119,7 @@ pub(crate) fn run_with(
         dir: &dir,
         partitions,
         cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, dedupe_buffer_bytes, flags.limits()),
-        work: Phases {
+        work: CompactionPhases {
             threads,
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
             shows_progress: console.shows_progress,
@@ -236,7 +236,7 @@ struct CompactionRun<'a> {
     dir: &'a LogDir,
     partitions: Vec<PartitionDir>,
     cleaning: Cleaning,
-    work: Phases,
+    work: CompactionPhases,
 }
 
 impl CompactionRun<'_> {

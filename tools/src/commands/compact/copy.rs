@@ -18,7 +18,7 @@ use redrive::log_dir::{LogManager, OpenOptions, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
-use super::work::Phases;
+use super::work::CompactionPhases;
 use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
 
@@ -38,7 +38,7 @@ pub(super) struct PartitionsCopy<'a> {
     pub(super) to: &'a Path,
     /// The partitions with their plans.
     pub(super) partitions: &'a [(PartitionDir, Cleaned)],
-    pub(super) work: &'a Phases,
+    pub(super) work: &'a CompactionPhases,
 }
 
 impl PartitionsCopy<'_> {

@@ -12,7 +12,7 @@ use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{IoChoice, TableSettings, TableSnapshot};
 
 use super::cleaning::{Cleaning, Kept};
-use super::work::Phases;
+use super::work::CompactionPhases;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::TopicPartitions;
@@ -29,7 +29,7 @@ pub(super) struct TombstoneSearch<'s> {
     pub(super) dir: &'s LogDir,
     pub(super) topic: &'s str,
     pub(super) cleaning: &'s Cleaning,
-    pub(super) work: &'s Phases,
+    pub(super) work: &'s CompactionPhases,
 }
 
 impl TombstoneSearch<'_> {

@@ -9,28 +9,28 @@ use crate::progress::Bar;
 
 /// What all phases share.
 #[derive(Debug)]
-pub(super) struct Phases {
+pub(super) struct CompactionPhases {
     pub(super) threads: NonZero<usize>,
     pub(super) cancel: Cancel,
     pub(super) shows_progress: bool,
 }
 
-impl Phases {
+impl CompactionPhases {
     /// Starts a phase that processes `bytes`.
-    pub(super) fn step(&self, name: &'static str, bytes: u64) -> Phase<'_> {
+    pub(super) fn step(&self, name: &'static str, bytes: u64) -> CompactionPhase<'_> {
         let bar = Bar::new(name, self.shows_progress);
         bar.bytes(0, bytes);
-        Phase { bar, cancel: &self.cancel }
+        CompactionPhase { bar, cancel: &self.cancel }
     }
 }
 
 /// One phase, with a progress bar of its own.
-pub(super) struct Phase<'a> {
+pub(super) struct CompactionPhase<'a> {
     bar: Bar,
     cancel: &'a Cancel,
 }
 
-impl Phase<'_> {
+impl CompactionPhase<'_> {
     /// Records progress and checks for cancellation.
     pub(super) fn spend(&self, bytes: u64) -> ControlFlow<()> {
         self.bar.add_bytes(bytes);
