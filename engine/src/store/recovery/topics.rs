@@ -70,7 +70,8 @@ pub(super) fn missing_partition(root: &Path, partition: &TopicPartition) -> Erro
     let topic = &partition.topic;
     let file = root.join(config_file::NAME);
     let reason = format!(
-        "partition {partition} is missing; restore it, remove [{topic}] from {}, or open with accept_data_loss",
+        "partition {partition} is missing; restore it, remove [{topic}] from {}, or accept the loss with \
+         StoreOptions::accept_data_loss or `redrive recover --accept-data-loss`",
         file.display()
     );
     Error::Config { reason }
