@@ -28,7 +28,9 @@ pub(super) fn recover(
     let (store, salvage) = recover_store(storage, found.root(), &options).map_err(failure)?;
 
     let mut partitions = Vec::new();
-    for (topic_partition, RecoveredLog { offsets, recovery, is_complete }) in store.logs {
+    for (topic_partition, RecoveredLog { offsets, mut recovery, is_complete }) in store.logs {
+        // A dry run lists a directory in another order than the disk does.
+        recovery.tidied.sort();
         let directory = found.root().join(topic_partition.to_string());
         let recovered = Recovered {
             log_start_offset: offsets.start,
