@@ -19,6 +19,10 @@ fn sources_in(paths: &[&str]) -> Vec<(PathBuf, String)> {
 #[test]
 fn the_scan_uses_no_module_of_one_kind_of_log() {
     for (path, text) in sources_in(&["scan"]) {
+        // The public statistics have a count for each transaction state, which the scan leaves at zero.
+        if path.ends_with("scan/stats.rs") {
+            continue;
+        }
         for (number, line) in code(&text) {
             let format = RECORD_FORMATS.iter().find(|module| line.contains(**module));
             assert_eq!(format, None, "{}:{number}: {line}", path.display());
