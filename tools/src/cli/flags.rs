@@ -15,6 +15,7 @@ use crate::commands::dump::DumpFlags;
 use crate::commands::find_hanging::FindHangingFlags;
 use crate::commands::generate::GenerateFlags;
 use crate::commands::list::ListFlags;
+use crate::commands::memory_flags::MemoryFlags;
 use crate::commands::profile::ProfileFlags;
 use crate::commands::read::ReadFlags;
 use crate::commands::recover::RecoverFlags;
@@ -25,7 +26,6 @@ use crate::input::paths::is_other_file;
 use crate::input::values::{
     LimitFlags, parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
 };
-use crate::process::memory::MemoryFlags;
 
 /// Options of every command.
 #[derive(Debug, Args)]

@@ -1,7 +1,8 @@
-//! One module per subcommand, and three that several commands share:
+//! One module per subcommand, and four that several commands share:
 //!
 //! - `facts` gathers the settings and other facts on which their verdicts rest.
 //! - `markers` implements the `--markers` option.
+//! - `memory_flags` declares the `--memory` option.
 //! - `temporary_mirror` copies a live cluster's log, so that a command can read it as files.
 
 pub mod abort;
@@ -15,6 +16,7 @@ pub mod find_hanging;
 pub mod generate;
 pub mod list;
 pub mod markers;
+pub(crate) mod memory_flags;
 pub(crate) mod mirror;
 pub(crate) mod offsets;
 pub(crate) mod probe;

@@ -16,7 +16,6 @@ use redrive::internals::{
 
 use crate::exit::exit_now;
 use crate::failure::{Failure, Status};
-use crate::input::values::parse_size;
 use crate::output::text::size;
 
 /// The memory that a process may use in addition to `--memory`.
@@ -27,17 +26,6 @@ const THREAD_BYTES: u64 = 6 << 20;
 const THREADS_DIVISOR: u64 = 4;
 /// If less memory than this is left, a panic is assumed to come from a failure to start a thread or to set up a codec.
 const EXHAUSTED_BYTES: u64 = 4 << 20;
-
-/// The option of the commands that do not get it from [`LoadArgs`](crate::load::LoadArgs).
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct MemoryFlags {
-    /// Memory limit, such as 512M or 8G
-    ///
-    /// The command stays within it plus 32 MiB, with fewer threads if necessary, or stops with exit status 3. The
-    /// default is the container's free memory, less a reserve; mirror and probe have none.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, hide_short_help = true)]
-    pub(crate) memory: Option<u64>,
-}
 
 #[derive(Debug)]
 struct Bound {

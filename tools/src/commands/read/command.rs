@@ -13,6 +13,7 @@ use super::checks::{check_transaction_indexes, end_object, suggest_dump};
 use super::latest::{self, LatestFlags, Request};
 use super::old_formats;
 use super::record::{Payload, RecordJson, write_text};
+use crate::commands::memory_flags::MemoryFlags;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason};
 use crate::input::load::{Format, end_on_interrupt};
@@ -20,7 +21,6 @@ use crate::input::partition::{OpenPartition, PartitionArgs, PartitionFlags};
 use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, write_line};
-use crate::process::memory::MemoryFlags;
 
 /// Options of `redrive read`.
 #[derive(Clone, Debug, clap::Args)]
