@@ -1,6 +1,7 @@
-//! The engine's dependencies point one way, so that it can be read from the bottom up.
+//! The dependencies in the engine and in each crate of the tools point one way, so that each can be read from the
+//! bottom up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -155,5 +156,162 @@ fn a_mutual_import_is_found_in_every_form() {
         let sources = sources.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
         let pair = (Path::new("log/a.rs").to_owned(), Path::new("log/b.rs").to_owned());
         assert_eq!(mutual_imports(&sources.into()), Vec::from_iter(is_found.then_some(pair)), "{import}");
+    }
+}
+
+/// A module's path below its crate's root, such as `["commands", "dump"]`.
+type Module = Vec<String>;
+
+/// The modules that each module uses.
+type Graph = BTreeMap<Module, BTreeSet<Module>>;
+
+/// The module that a file holds. `file` is relative to the crate's `src`.
+fn module_in(file: &Path) -> Module {
+    let file = file.with_extension("");
+    let names = file.iter().map(|name| name.to_string_lossy().into_owned());
+    names.filter(|name| name != "mod" && name != "lib").collect()
+}
+
+/// The module that defines what `path` names in the module `user`. A path into another crate gives `user` itself.
+///
+/// `imports` has the [`paths`] of every module.
+fn defining_module(imports: &BTreeMap<Module, Vec<String>>, user: &Module, path: &str) -> Module {
+    let mut module = user.clone();
+    for name in path.split("::") {
+        let child = [&module[..], &[name.to_owned()]].concat();
+        match name {
+            "crate" => module.clear(),
+            "super" => _ = module.pop(),
+            "self" => {}
+            _ if imports.contains_key(&child) => module = child,
+            _ => return exporting_module(imports, module, name),
+        }
+    }
+    module
+}
+
+/// The module below `parent` from which `parent` re-exports `item`, or else `parent`.
+fn exporting_module(imports: &BTreeMap<Module, Vec<String>>, parent: Module, item: &str) -> Module {
+    for import in imports.get(&parent).into_iter().flatten() {
+        let Some((first, rest)) = import.trim_start_matches("self::").split_once("::") else { continue };
+        let child = [&parent[..], &[first.to_owned()]].concat();
+        if rest.rsplit("::").next() == Some(item) && imports.contains_key(&child) {
+            return defining_module(imports, &child, rest);
+        }
+    }
+    parent
+}
+
+/// The dependencies among the files of a crate. `sources` has each file by its path below `src`.
+fn import_graph(sources: &BTreeMap<PathBuf, String>) -> Graph {
+    let mut imports = BTreeMap::new();
+    for (file, text) in sources {
+        if file.to_string_lossy().ends_with("tests.rs") {
+            continue;
+        }
+        // A re-export that keeps an old path working is not a dependency.
+        let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("pub use crate::")).collect();
+        imports.insert(module_in(file), paths(&lines.join("\n")));
+    }
+
+    let mut graph = Graph::new();
+    for (user, imported) in &imports {
+        let used = imported.iter().map(|path| defining_module(&imports, user, path));
+        // A module consists of the files below it, so it and they may use each other.
+        graph.insert(user.clone(), used.filter(|used| !used.starts_with(user)).collect());
+    }
+    graph
+}
+
+/// Merges the files of each top-level module into one node.
+fn top_level(graph: &Graph) -> Graph {
+    let top = |module: &Module| -> Module { module.iter().take(1).cloned().collect() };
+    let mut merged = Graph::new();
+    for (user, used) in graph {
+        let user = top(user);
+        let others: Vec<Module> = used.iter().map(top).filter(|used| *used != user).collect();
+        merged.entry(user).or_default().extend(others);
+    }
+    merged
+}
+
+/// The shortest cycle in which `start` is the least module, as `a -> b -> a`.
+fn shortest_cycle(graph: &Graph, start: &Module) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    let mut routes = VecDeque::from([(start, start.join("::"))]);
+    while let Some((last, route)) = routes.pop_front() {
+        for next in graph.get(last).into_iter().flatten() {
+            let route = format!("{route} -> {}", next.join("::"));
+            if next == start {
+                return Some(route);
+            }
+            if next > start && seen.insert(next) {
+                routes.push_back((next, route));
+            }
+        }
+    }
+    None
+}
+
+/// The import cycles of a crate: first those among its files, and then those among its top-level modules.
+fn import_cycles(sources: &BTreeMap<PathBuf, String>) -> Vec<String> {
+    let files = import_graph(sources);
+    let mut cycles = Vec::new();
+    for graph in [&files, &top_level(&files)] {
+        cycles.extend(graph.keys().filter_map(|start| shortest_cycle(graph, start)));
+    }
+    cycles
+}
+
+#[test]
+fn no_crate_of_the_tools_has_an_import_cycle() {
+    let tools = root().join("tools");
+    let mut crates: BTreeMap<PathBuf, BTreeMap<PathBuf, String>> = BTreeMap::new();
+    for (path, text) in files(&[".rs"]) {
+        let Ok(path) = path.strip_prefix(&tools) else { continue };
+        let Some(source) = path.ancestors().find(|directory| directory.ends_with("src")) else { continue };
+        let file = path.strip_prefix(source).expect("an ancestor");
+        crates.entry(source.to_owned()).or_default().insert(file.to_owned(), text);
+    }
+    assert!(crates.len() >= 4, "{:?}", crates.keys());
+
+    let uses: usize = import_graph(&crates[Path::new("src")]).values().map(BTreeSet::len).sum();
+    assert!(uses > 500, "{uses} uses found");
+
+    let mut cycles = Vec::new();
+    for (source, sources) in &crates {
+        let in_crate = import_cycles(sources).into_iter();
+        cycles.extend(in_crate.map(|cycle| format!("tools/{}: {cycle}", source.display())));
+    }
+    assert!(cycles.is_empty(), "move what these share to one of them, or to a new file: {cycles:#?}");
+}
+
+#[test]
+fn an_import_cycle_is_found_among_files_and_among_top_level_modules() {
+    let among_files = "log::a -> log::b -> log::c -> log::a";
+    let among_modules = "log -> tool -> log";
+    for (import, cycle) in [
+        ("use super::a::A;", Some(among_files)),
+        ("use super::{a, d::D};", Some(among_files)),
+        ("use crate::log::A;", Some(among_files)),
+        ("use crate::A;", Some(among_files)),
+        ("fn f() { super::a::g() }", Some(among_files)),
+        ("use crate::tool::Tool;", Some(among_modules)),
+        ("use super::{d::A, DefinedInParent};", None),
+        ("use std::a::A;", None),
+        ("pub use crate::tool::Tool;", None),
+        ("#[cfg(test)]\nmod tests {\n    use crate::log::a::A;\n}", None),
+    ] {
+        let sources = [
+            ("lib.rs", "pub use log::A;"),
+            ("log/mod.rs", "pub use self::a::A;"),
+            ("log/a.rs", "use super::b::B;"),
+            ("log/b.rs", "use super::c::C;"),
+            ("log/c.rs", import),
+            ("log/d.rs", ""),
+            ("tool.rs", "use crate::log::d::D;"),
+        ];
+        let sources = sources.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
+        assert_eq!(import_cycles(&sources.into()), Vec::from_iter(cycle), "{import}");
     }
 }
