@@ -1,18 +1,20 @@
-//! Rules of style for the engine's code. They read it as rustfmt lays it out.
+//! Rules of style. They read the code as rustfmt lays it out.
 
 use std::path::{Path, PathBuf};
 
 use super::tidy::{files, root};
 
-/// The places, as `path:line`, that `find` returns for the engine's files.
-fn offenders(find: impl Fn(&Path, &str) -> Vec<usize>) -> Vec<String> {
-    let engine = root().join("engine");
-    let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&engine).ok()?.to_owned(), text));
+/// The places, as `path:line`, that `find` returns for the files in a directory of the repository. `find` gets each
+/// path relative to that directory.
+fn offenders(directory: &str, find: impl Fn(&Path, &str) -> Vec<usize>) -> Vec<String> {
+    let top = root().join(directory);
+    let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&top).ok()?.to_owned(), text));
     let sources: Vec<_> = files(&[".rs"]).into_iter().filter_map(inside).collect();
-    assert!(sources.len() > 300, "{} files found", sources.len());
+    assert!(sources.len() > 50, "{} files found in {directory}", sources.len());
+
     let mut places = Vec::new();
     for (path, text) in sources {
-        places.extend(find(&path, &text).iter().map(|line| format!("{}:{line}", path.display())));
+        places.extend(find(&path, &text).iter().map(|line| format!("{directory}/{}:{line}", path.display())));
     }
     places
 }
@@ -67,7 +69,19 @@ fn parallel_bindings(text: &str) -> Vec<usize> {
 
 #[test]
 fn the_engine_binds_one_value_per_line() {
-    let places = offenders(|_, text| parallel_bindings(text));
+    let places = offenders("engine", |_, text| parallel_bindings(text));
+    assert!(places.is_empty(), "give each value a statement of its own: {places:#?}");
+}
+
+#[test]
+fn the_tools_and_the_benchmarks_bind_one_value_per_line() {
+    let outside_tests = |path: &Path, text: &str| {
+        if path.ends_with("tests.rs") || path.iter().any(|name| name == "tests") {
+            return Vec::new();
+        }
+        parallel_bindings(text.split_once("mod tests {").map_or(text, |(source, _)| source))
+    };
+    let places = [offenders("tools", outside_tests), offenders("bench-harness", outside_tests)].concat();
     assert!(places.is_empty(), "give each value a statement of its own: {places:#?}");
 }
 
@@ -119,7 +133,8 @@ fn hidden_methods(text: &str) -> Vec<usize> {
 fn a_hidden_method_is_in_internals_or_deprecated() {
     let is_internal =
         |path: &Path| path == Path::new("src/internals.rs") || path.starts_with("src/internals");
-    let places = offenders(|path, text| if is_internal(path) { Vec::new() } else { hidden_methods(text) });
+    let places =
+        offenders("engine", |path, text| if is_internal(path) { Vec::new() } else { hidden_methods(text) });
     assert!(places.is_empty(), "document these, move them to `internals`, or deprecate them: {places:#?}");
 }
 
