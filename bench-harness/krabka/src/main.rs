@@ -32,7 +32,8 @@ impl workload::Subject for Krabka {
 
 /// Maps each key to the offset of its latest value, with the borrowing decoder.
 fn replay(log: &Log) -> Result<HashMap<Vec<u8>, i64>, Box<dyn Error>> {
-    let (mut map, mut next) = (HashMap::<Vec<u8>, i64>::new(), log.log_start_offset());
+    let mut map = HashMap::<Vec<u8>, i64>::new();
+    let mut next = log.log_start_offset();
     while next < log.log_end_offset() {
         let read = log.read_raw(next, log.log_end_offset(), mebibytes(1))?;
         let mut rest = &read.bytes[..];

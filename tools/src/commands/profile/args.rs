@@ -1,6 +1,6 @@
 //! The options of `redrive profile`.
 
-use std::path::PathBuf;
+use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use clap::parser::ValueSource;
@@ -90,7 +90,7 @@ pub(crate) struct ProfileFlags {
     ///
     /// For a scheduled profile and node_exporter's textfile collector. It has the estimated window and the age of the
     /// oldest open transaction, and is replaced atomically.
-    #[arg(long, value_name = "FILE", value_parser = super::presentation::metrics::parse_path, hide_short_help = true)]
+    #[arg(long, value_name = "FILE", value_parser = parse_metrics_path, hide_short_help = true)]
     pub(super) metrics_file: Option<PathBuf>,
 
     /// The brokers' maximum heap (-Xmx), such as 6G
@@ -140,4 +140,11 @@ fn parse_version(text: &str) -> Result<Loader, &'static str> {
         Some(4..) => Ok(Loader::Group4),
         _ => Err("write it like 3.9 or 4"),
     }
+}
+
+/// Checks `--metrics-file` before the logs are read. The extension also keeps a mistyped path from replacing other data.
+fn parse_metrics_path(text: &str) -> Result<PathBuf, &'static str> {
+    let path = path::absolute(text).ok().filter(|path| path.extension().is_some_and(|found| found == "prom"));
+    let path = path.ok_or("the name must end in .prom, or node_exporter ignores the file")?;
+    if path.parent().is_some_and(Path::is_dir) { Ok(path) } else { Err("its directory does not exist") }
 }

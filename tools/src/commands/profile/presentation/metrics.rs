@@ -1,7 +1,7 @@
 //! `--metrics-file`: a profile's results for node_exporter's textfile collector.
 
 use std::io::{self, Write};
-use std::path::{self, Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use redrive::internals::replace_file;
@@ -14,13 +14,6 @@ use super::verdict::Section;
 use crate::failure::Failure;
 use crate::output::metrics::{Dialect, Kind, Metrics};
 use crate::output::text::now_ms;
-
-/// Checks the option before the logs are read. The extension also keeps a mistyped path from replacing other data.
-pub(crate) fn parse_path(text: &str) -> Result<PathBuf, &'static str> {
-    let path = path::absolute(text).ok().filter(|path| path.extension().is_some_and(|found| found == "prom"));
-    let path = path.ok_or("the name must end in .prom, or node_exporter ignores the file")?;
-    if path.parent().is_some_and(Path::is_dir) { Ok(path) } else { Err("its directory does not exist") }
-}
 
 /// Replaces the file atomically. A run that fails earlier leaves the old one, whose timestamp then raises an alert.
 pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>) -> Result<(), Failure> {

@@ -160,7 +160,8 @@ pub(super) fn numbers<T: FromStr + Copy + Default, const N: usize>(
     text: &str,
     labels: [&str; N],
 ) -> Option<[T; N]> {
-    let (mut rest, mut numbers) = (&text[text.find(labels[0])?..], [T::default(); N]);
+    let mut rest = &text[text.find(labels[0])?..];
+    let mut numbers = [T::default(); N];
     for (label, number) in labels.iter().zip(&mut numbers) {
         let value = rest.strip_prefix(label)?;
         let (digits, tail) = value.split_at(value.bytes().take_while(u8::is_ascii_digit).count());
