@@ -35,6 +35,10 @@ const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];
 const CONTIGUOUS_RECORDS_MIN: u64 = 8;
 /// A high watermark checkpoint that is this much newer than a log has seen the log's last truncation.
 const CHECKPOINT_NEWER_MS_MIN: i64 = 5000;
+/// An index counts as evidence only if this many entries at its end are in order.
+const CHECKED_ENTRIES: u64 = 8;
+/// A Unix time in the year 2248. Random bytes are almost never below it.
+const TIMESTAMP_MS_MAX: i64 = 1 << 43;
 
 impl LogDir {
     /// Returns a range of offsets that is absent from the partition although a checkpoint, an index, a producer snapshot
@@ -320,28 +324,41 @@ impl<'a> Evidence<'a> {
             absent.contains(&offset).then_some(offset)
         };
 
+        // A time index entry is a timestamp and a relative offset. Even a small segment gets one when it is closed. Indexes
+        // have no checksum, so a plausible timestamp is the best sign that they are not garbage.
+        let time_index = segment.path.with_extension("timeindex");
+        let [timestamp @ .., r0, r1, r2, r3] = self.last_entry::<{ TimeIndexEntry::BYTES }>(&time_index)?;
+        if !(0..TIMESTAMP_MS_MAX).contains(&i64::from_be_bytes(timestamp)) {
+            return None;
+        }
+
         // An offset index entry is a relative offset and a byte position.
         let index = segment.path.with_extension("index");
         if let Some([relative @ .., p0, p1, p2, p3]) = self.last_entry::<{ OffsetIndexEntry::BYTES }>(&index)
-            && u64::from(u32::from_be_bytes([p0, p1, p2, p3])) >= segment.len
+            && u64::try_from(i32::from_be_bytes([p0, p1, p2, p3]))
+                .is_ok_and(|position| position >= segment.len)
             && let Some(offset) = if_absent(relative)
         {
             return Some((offset, index));
         }
-
-        // A time index entry is a timestamp and a relative offset. Even a small segment gets one when it is closed.
-        let index = segment.path.with_extension("timeindex");
-        let [.., r0, r1, r2, r3] = self.last_entry::<{ TimeIndexEntry::BYTES }>(&index)?;
-        Some((if_absent([r0, r1, r2, r3])?, index))
+        Some((if_absent([r0, r1, r2, r3])?, time_index))
     }
 
-    /// The last entry of an index, or `None` if the file is unreadable, empty or still preallocated with zeros.
+    /// The last entry of an index, or `None` if the file is unreadable, empty, malformed or still preallocated with zeros.
     fn last_entry<const BYTES: usize>(&self, index: &Path) -> Option<[u8; BYTES]> {
         let file = self.dir.storage().open(index).ok()?;
-        let last = (file.size().ok()? / BYTES as u64).checked_sub(1)?;
-        let mut entry = [0; BYTES];
-        let read = read_full_at(&*file, last * BYTES as u64, &mut entry).ok()?;
-        (read == BYTES && entry != [0; BYTES]).then_some(entry)
+        let size = file.size().ok().filter(|size| size.is_multiple_of(BYTES as u64))?;
+        let mut tail = vec![0_u8; size.min(CHECKED_ENTRIES * BYTES as u64) as usize];
+        let tail_start = size - tail.len() as u64;
+        if read_full_at(&*file, tail_start, &mut tail).ok()? < tail.len() {
+            return None;
+        }
+
+        // Both fields of an entry are big-endian and never negative, so their bytes compare as the numbers do.
+        let (entries, _) = tail.as_chunks::<BYTES>();
+        let second_field = BYTES - size_of::<i32>();
+        let is_rising = entries.is_sorted_by(|a, b| a < b && a[second_field..] <= b[second_field..]);
+        entries.last().copied().filter(|entry| is_rising && *entry != [0; BYTES])
     }
 
     fn lost_start(&self, log: &LogListing) -> Option<MissingRecords> {

@@ -76,9 +76,13 @@ fn a_segment_that_is_shorter_than_its_index_fails_every_command_and_its_index_is
 }
 
 #[test]
-fn short_segments_that_a_healthy_broker_leaves_are_no_loss() {
-    let cases: [(&str, Change); 4] = [
+fn short_segments_of_a_healthy_broker_and_malformed_indexes_are_no_loss() {
+    let cases: [(&str, Change); 6] = [
         ("the cleaner has left gaps", |_| {}),
+        ("an index is garbage", |node| node.write(&file(20, "timeindex"), [0x11; 12])),
+        ("an index is out of order", |node| {
+            node.write(&file(20, "index"), [9, 9000, 8, 8000].map(i32::to_be_bytes).concat());
+        }),
         ("the cleaner has emptied a segment", |node| {
             ["log", "index", "timeindex"].iter().for_each(|suffix| node.write(&file(0, suffix), []));
         }),
