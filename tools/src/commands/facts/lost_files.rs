@@ -151,7 +151,7 @@ impl LostFiles {
                 commit_again::steps(connection.kafka(), Some(ALL_GROUPS), Some(ALL_GROUPS))
             }
             Coordinator::Group => {
-                let export = self.export(connection);
+                let export = connection.redrive("offsets");
                 let save =
                     format!("{export} --list-groups > groups.txt && {export} --format csv > offsets.csv");
                 vec![
@@ -193,13 +193,9 @@ impl LostFiles {
                 ),
                 Step::run(
                     "start the consumers once this prints no row, because Kafka's tool can fail with exit code 0",
-                    format!("{} --format csv | grep -vxFf - offsets.csv", self.export(connection)),
+                    format!("{} --format csv | grep -vxFf - offsets.csv", connection.redrive("offsets")),
                 ),
             ],
         }
-    }
-
-    fn export(&self, connection: &Connection) -> CommandLine {
-        connection.redrive("offsets").option("--partition", ranges(&self.partitions))
     }
 }

@@ -9,8 +9,7 @@ use crate::common::{Run, hold, redrive};
 use crate::retention::assert_says;
 
 const PARTITION: &str = "disk2/__consumer_offsets-1";
-const LIVE_EXPORT: &str =
-    "redrive offsets --bootstrap-server HOST:PORT --partition 1 --format csv > offsets.csv";
+const LIVE_EXPORT: &str = "redrive offsets --bootstrap-server HOST:PORT --format csv > offsets.csv";
 const COMMIT_AGAIN: &str = "--all-groups --reset-offsets --all-topics --to-current --execute";
 
 fn file(base: i64, suffix: &str) -> String {
