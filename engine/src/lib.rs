@@ -174,8 +174,8 @@ pub(crate) mod compat;
 pub use self::{
     batch::NewRecord,
     coordinator::{
-        Clock, CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch, SystemClock,
-        TransactionFilter, TransactionStateMachine, TransactionVersion,
+        Clock, CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch,
+        SystemClock, TransactionFilter, TransactionStateMachine, TransactionVersion,
     },
     durability::{Durability, GroupCommit},
     error::Error,
@@ -186,9 +186,11 @@ pub use self::{
     producer_state::{Isolation, VerificationGuard},
     replay::replay,
     store::{
-        Ack, Append, Broker, CommittedOffsets, FetchedOffset, GroupPartition, Metrics, OffsetsTransaction, Partition,
-        PartitionSnapshot, Producer, Record, Records, Result, Store, StoreError, StoreOptions, Table, TableIter,
-        TableOptions, TableStats, Topic, TopicConfig, TopicSnapshot, Transaction, block_on,
+        Ack, Append, Broker, CommittedOffsets, FetchParams, FetchPartition, FetchedOffset, FetchedPartition,
+        GroupPartition, ListOffsetsParams, ListOffsetsPartition, Metrics, OffsetsTransaction, Partition,
+        PartitionSnapshot, ProduceParams, ProducePartition, Producer, Record, Records, Result, Store,
+        StoreError, StoreOptions, Table, TableIter, TableOptions, TableStats, Topic, TopicConfig,
+        TopicSnapshot, Transaction, block_on,
     },
     types::{Offset, ProducerId, TopicPartition},
 };

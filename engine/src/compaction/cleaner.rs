@@ -65,6 +65,7 @@ impl Cleaner {
     ///   offset or not at a segment boundary.
     /// - [`Error::Corrupt`] for a corrupt batch, which is never rewritten with a valid CRC.
     /// - [`Error::Unsupported`] for a missing codec or a batch over the log's [limits](Log::set_limits).
+    /// - [`Error::Config`] for a store's log whose `cleanup.policy` is not `compact`. **Any other log is compacted whatever its policy.**
     /// - [`Error::CleaningDiffers`], [`Error::Poisoned`] or [`Error::Io`].
     pub fn clean(
         &mut self,
@@ -73,6 +74,12 @@ impl Cleaner {
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
+        if !log.config().cleanup_policy.compact {
+            log.refuse_in_store(
+                "Cleaner::clean",
+                "Topic::compact, on a topic whose cleanup.policy is compact",
+            )?;
+        }
         self.run(log, range, now_ms, pace, false)
     }
 

@@ -260,7 +260,11 @@ impl StoreCleaner {
         let started_ms = Cell::new(0);
         let report = self.passes.clean(chosen, &mut |log, range, now_ms, pace| {
             started_ms.set(now_ms);
-            method(&mut self.passes.new_cleaner()?, log, range, now_ms, pace)
+            match method(&mut self.passes.new_cleaner()?, log, range, now_ms, pace) {
+                // The topic's policy has changed since the log was chosen, which is no failure.
+                Err(Error::Config { .. }) if !log.config().cleanup_policy.compact => Err(Error::Cancelled),
+                result => result,
+            }
         })?;
         self.dead_data.compacted(chosen.log, &report, started_ms.get());
         Ok(())

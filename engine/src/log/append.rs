@@ -185,7 +185,7 @@ impl Log {
         buffer: &mut [u8],
         request: &LeaderRequest,
     ) -> Result<Option<Appended>, AppendError> {
-        self.refuse_in_store("append_as_leader", "Broker::produce, Partition::append or Topic::append")?;
+        self.refuse_in_store("Log::append_as_leader", "Broker::produce, Partition::append or Topic::append")?;
         self.append_as_leader_unguarded(buffer, request)
     }
 
@@ -340,7 +340,10 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.refuse_in_store("append_as_follower", "Partition::append_as_follower")?;
+        self.refuse_in_store(
+            "Log::append_as_follower",
+            "Partition::append_as_follower in a replicated store",
+        )?;
         self.append_as_follower_unguarded(None, bytes, leader_epoch, now_ms)
     }
 
@@ -419,7 +422,7 @@ impl Log {
     /// # Errors
     /// [`AppendError::LeaderEpoch`]; [`AppendError::Log`]
     pub fn assign_leader_epoch(&self, epoch: i32) -> Result<bool, AppendError> {
-        self.refuse_in_store("assign_leader_epoch", "Partition::become_leader")?;
+        self.refuse_in_store("Log::assign_leader_epoch", "Partition::become_leader in a replicated store")?;
         self.change(|writer| {
             let is_new = writer.epochs.assign(epoch, self.log_end_offset())?;
             if is_new || writer.are_epochs_dirty {

@@ -59,7 +59,7 @@ impl Log {
     /// # Errors
     /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
     pub fn set_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
-        self.refuse_in_store("set_durability", "StoreOptions::durability")?;
+        self.refuse_in_store("Log::set_durability", "StoreOptions::durability")?;
         if matches!(durability, Durability::Group(_)) && syncer.is_none() {
             return Err(Error::Config {
                 reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
@@ -312,7 +312,7 @@ impl Log {
     /// # Errors
     /// [`ConfigError`] for a setting that is out of range, and for the log of a [`Store`](crate::Store). Nothing changes then.
     pub fn set_config(&self, config: LogConfig) -> Result<(), ConfigError> {
-        self.refuse_in_store("set_config", "Store::topic").map_err(ConfigError::of_all)?;
+        self.refuse_in_store("Log::set_config", "Store::topic").map_err(ConfigError::of_all)?;
         self.set_config_unguarded(config)
     }
 
@@ -429,7 +429,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]
     pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
-        self.refuse_in_store("rename_directory", "Store::delete_topic")?;
+        self.refuse_in_store("Log::rename_directory", "Store::delete_topic")?;
         self.rename_directory_unguarded(to)
     }
 
@@ -501,7 +501,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
     pub fn close(&self) -> Result<(), Error> {
-        self.refuse_in_store("close", "Store::close")?;
+        self.refuse_in_store("Log::close", "Store::close")?;
         self.close_unguarded()
     }
 

@@ -73,7 +73,7 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
-        self.refuse_in_store("append_markers", "Broker::write_markers")?;
+        self.refuse_in_store("Log::append_markers", "Broker::write_markers")?;
         self.append_markers_unguarded(markers, leader_epoch, now_ms)
     }
 
@@ -98,7 +98,7 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
-        self.refuse_in_store("append_markers", "Broker::write_markers")?;
+        self.refuse_in_store("Log::append_markers", "Broker::write_markers")?;
         self.write_markers_unguarded(markers, leader_epoch, now_ms)
     }
 

@@ -17,7 +17,7 @@ impl Log {
 
     /// Fails on a store's log, with a message that names the refused `call` and its `replacement`.
     #[inline]
-    pub(super) fn refuse_in_store(&self, call: &str, replacement: &str) -> Result<(), Error> {
+    pub(crate) fn refuse_in_store(&self, call: &str, replacement: &str) -> Result<(), Error> {
         if self.core.is_in_store.load(Ordering::Acquire) {
             Err(self.refusal(call, replacement))
         } else {
@@ -28,8 +28,7 @@ impl Log {
     #[cold]
     fn refusal(&self, call: &str, replacement: &str) -> Error {
         let partition = self.topic_partition();
-        let reason =
-            format!("{partition} belongs to a Store, which Log::{call} would bypass; use {replacement}");
+        let reason = format!("{partition} belongs to a Store, which {call} would bypass; use {replacement}");
         Error::Config { reason }
     }
 }

@@ -37,7 +37,10 @@ impl Log {
     /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
     /// The log is then truncated in part or not at all, and its start offset may be lower than before.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
-        self.refuse_in_store("truncate_to", "Partition::truncate_to on a follower")?;
+        self.refuse_in_store(
+            "Log::truncate_to",
+            "Partition::truncate_to on a follower in a replicated store",
+        )?;
         self.truncate_to_unguarded(offset, now_ms)
     }
 
@@ -254,7 +257,10 @@ impl Log {
         log_start: Option<Offset>,
         now_ms: i64,
     ) -> Result<(), Error> {
-        self.refuse_in_store("truncate_fully_and_start_at", "Partition::reset on a follower")?;
+        self.refuse_in_store(
+            "Log::truncate_fully_and_start_at",
+            "Partition::reset on a follower in a replicated store",
+        )?;
         self.truncate_fully_unguarded(offset, log_start, now_ms)
     }
 

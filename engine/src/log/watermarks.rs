@@ -14,7 +14,10 @@ impl Log {
     /// # Errors
     /// [`Error::NegativeOffset`]
     pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
-        self.refuse_in_store("update_high_watermark", "Partition::set_high_watermark")?;
+        self.refuse_in_store(
+            "Log::update_high_watermark",
+            "Partition::set_high_watermark in a replicated store",
+        )?;
         check_offset(offset)?;
         let mut writer = self.lock();
         let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
@@ -29,7 +32,10 @@ impl Log {
     /// # Errors
     /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
     pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
-        self.refuse_in_store("increment_high_watermark", "Partition::set_high_watermark")?;
+        self.refuse_in_store(
+            "Log::increment_high_watermark",
+            "Partition::set_high_watermark in a replicated store",
+        )?;
         self.increment_high_watermark_unguarded(offset)
     }
 
@@ -73,7 +79,7 @@ impl Log {
     pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
         // An old record of a coordinator's topic may be the only one of a live id or group.
         if [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*self.topic_partition().topic) {
-            self.refuse_in_store("increment_log_start_offset", "Topic::compact")?;
+            self.refuse_in_store("Log::increment_log_start_offset", "Topic::compact")?;
         }
 
         // After a failure, `raise_log_start` tries again if the new start depends on the snapshot.

@@ -1,11 +1,13 @@
 //! Writes through `Partition::log`: each works with the store, or fails and names the right call.
 
+use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::coordinator::Election;
 use redrive::log::{LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{LedLog, end_transactions};
 use redrive::testing::CrashStorage;
@@ -52,7 +54,14 @@ fn a_write_that_would_bypass_the_store_changes_nothing_and_names_the_right_call(
         let lead = |_: &_| Ok(LedLog { log: Arc::clone(log), leader_epoch: 0 });
         Ok(end_transactions(&[ended], START_MS, lead, |_, _| {}).remove(0).partitions.remove(0).map(drop)?)
     };
-    let writes: [(&str, Write); 13] = [
+    let compact: Write = |log| {
+        let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(0) };
+        let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
+        Ok(cleaner.clean(log, range, START_MS, &|_| ControlFlow::Continue(())).map(drop)?)
+    };
+    let writes: [(&str, Write); 15] = [
+        ("Topic::compact", compact),
+        ("Broker::coordinator", |log| Ok(Election::new(Arc::clone(log), 9, NonZero::<u32>::MIN).map(drop)?)),
         ("Partition::truncate_to", |log| Ok(log.truncate_to(Offset(2), START_MS).map(drop)?)),
         ("Partition::reset", |log| Ok(log.truncate_fully_and_start_at(Offset(9), None, START_MS)?)),
         ("Broker::produce", |log| {

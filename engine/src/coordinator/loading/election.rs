@@ -56,8 +56,9 @@ impl Election {
     /// directory.
     ///
     /// # Errors
-    /// See [`Replay::open`].
+    /// [`Error::Config`] for the log of a store, which has its own coordinator; those of [`Replay::open`].
     pub fn new(log: Arc<Log>, epoch: i32, partition_count: NonZero<u32>) -> Result<Self, Error> {
+        log.refuse_in_store("a second coordinator", "Broker::coordinator")?;
         let storage = log.storage();
         let directory = log.directory();
         let replay = Replay::open(storage, [directory.parent().unwrap_or(&directory)])?.limits(log.limits());

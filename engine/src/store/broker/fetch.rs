@@ -16,7 +16,8 @@ use crate::store::topic::partition::Partition;
 use crate::store::topic::wait::first_ready;
 use crate::types::Offset;
 
-/// The fields of a Fetch request that apply to all of its partitions.
+/// The fields of a consumer's Fetch request that apply to all of its partitions. There is no replica id, because no
+/// fetch passes the high watermark.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchParams {
     /// 0 for `read_uncommitted`, or 1 for `read_committed`.

@@ -46,6 +46,8 @@ impl Broker {
     ///
     /// Await each [`Ack`] before you respond, for the offsets of the response. With `acks=-1`, answer REQUEST_TIMED_OUT (7) if that
     /// takes longer than the request's timeout. With `acks=0`, send no response, and close the connection after an error.
+    /// An `Ack` waits for the high watermark with `acks=1` too, so limit that wait as well. Dropping an `Ack` does not undo its
+    /// append, but then nothing slows a client that is faster than the disk or the replicas.
     ///
     /// ```
     /// use redrive::store::{ProduceParams, ProducePartition};

@@ -150,12 +150,15 @@ impl Partition {
     /// | `update_high_watermark`, `increment_high_watermark` | [`set_high_watermark`](Self::set_high_watermark) |
     /// | `assign_leader_epoch` | [`become_leader`](Self::become_leader) |
     /// | `increment_log_start_offset` on an internal topic | [`Topic::compact`](crate::Topic::compact) |
+    /// | `Cleaner::clean` on a topic that is not compacted | [`Topic::compact`](crate::Topic::compact), after changing the policy |
+    /// | `Election::new` | [`Broker::coordinator`](crate::Broker::coordinator) |
     /// | `set_config`, `set_durability` | [`Store::topic`](crate::Store::topic), [`StoreOptions::durability`](crate::StoreOptions::durability) |
     /// | `rename_directory`, `close` | [`Store::delete_topic`](crate::Store::delete_topic), [`Store::close`](crate::Store::close) |
     ///
     /// The other writes work, such as `roll`, `flush` and `delete_old_segments`. The other `set_` methods apply until the store is
-    /// closed. Prefer [`Topic::delete_records`](crate::Topic::delete_records) to `increment_log_start_offset`, because it is durable
-    /// on return.
+    /// closed. Two calls give up a protection: `set_transaction_verification(false)` permits hanging transactions, and an early
+    /// `remove_expired_producers` forgets what detects duplicates. Prefer [`Topic::delete_records`](crate::Topic::delete_records) to
+    /// `increment_log_start_offset`. Only the former is durable on return, so that no commit depends on a deletion that a crash undoes.
     pub fn log(&self) -> &Arc<Log> {
         &self.0.log
     }
