@@ -7,9 +7,11 @@
 //! kcat -b 127.0.0.1:9092 -C -t orders -e
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -23,9 +25,12 @@ use redrive::store::{
 use redrive::{Broker, ProducerIdAndEpoch, Store, StoreError, Topic, TopicConfig, TransactionVersion};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
 const NODE: BrokerId = BrokerId(0);
+const CONNECTIONS_MAX: usize = 128;
+const TOPICS_MAX: usize = 100;
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 const REQUEST_FIELDS_MAX: usize = 1 << 15;
 const FETCH_BYTES_MAX: i32 = 8 << 20;
@@ -55,13 +60,21 @@ pub(crate) async fn run(directory: &str, port: u16) -> io::Result<()> {
     let store = Store::options().keep_open_transactions().open(directory)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
     println!("listening on {}", listener.local_addr()?);
+
+    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let (stream, peer) = tokio::select! {
             accepted = listener.accept() => accepted?,
             error = store.failed() => return Err(error.into()),
         };
+        // Each connection can hold a request, so their limit bounds the memory too.
+        let Ok(permit) = Arc::clone(&connections).try_acquire_owned() else {
+            eprintln!("closing the connection of {peer}: {CONNECTIONS_MAX} are open already");
+            continue;
+        };
         let store = store.clone();
         tokio::spawn(async move {
+            let _permit = permit;
             if let Err(error) = serve(&store, stream).await {
                 eprintln!("closing the connection of {peer}: {error}");
             }
@@ -148,13 +161,14 @@ fn api_versions() -> ApiVersionsResponse {
 }
 
 fn metadata(store: &Store, address: SocketAddr, request: MetadataRequest) -> MetadataResponse {
-    let names: Vec<TopicName> = match request.topics {
+    let names: BTreeSet<TopicName> = match request.topics {
         Some(topics) => topics.into_iter().filter_map(|topic| topic.name).collect(),
         None => store.topics().iter().map(|topic| TopicName(topic.name().to_owned().into())).collect(),
     };
     let topics = names.into_iter().map(|name| {
         let found = match store.get_topic(&name) {
             Some(topic) => Ok(topic),
+            None if store.topics().len() >= TOPICS_MAX => Err(ResponseError::PolicyViolation.code()),
             None if request.allow_auto_topic_creation && !Broker::is_internal(&name) => {
                 block_in_place(|| store.topic(&name, TopicConfig::partitions(1)))
                     .map_err(|error| error.error_code())

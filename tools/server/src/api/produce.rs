@@ -16,7 +16,7 @@ const TASK_BYTES: usize = 1024;
 pub(super) async fn produce(context: &Context, request: &ProduceRequest, version: i16) -> ProduceResponse {
     let mut appended = append(context, request, version).await.into_iter();
 
-    // Kafka applies the timeout only to acks=all.
+    // Kafka applies the request's timeout only to acks=all. `wait_limit` bounds either wait.
     let timeout_ms = if request.acks == 1 { i32::MAX } else { request.timeout_ms };
     let deadline = Instant::now() + wait_limit(timeout_ms);
     let mut topics = Vec::new();
@@ -45,9 +45,11 @@ async fn append(context: &Context, request: &ProduceRequest, version: i16) -> Ve
     for topic in &request.topic_data {
         for data in &topic.partition_data {
             let records = data.records.as_deref().unwrap_or_default();
-            // A batch for a partition that this node does not lead takes no space, and gets the store's error.
-            let is_admitted = context.broker.leader_partition(&topic.name, data.index, -1).is_err()
-                || context.node.disk().admits_batch(records.len());
+            // A batch that the store refuses in any case takes no space, and gets the store's error.
+            let is_refused = !(-1..=1).contains(&request.acks)
+                || redrive::Broker::is_internal(&topic.name)
+                || context.broker.leader_partition(&topic.name, data.index, -1).is_err();
+            let is_admitted = is_refused || context.node.disk().admits_batch(records.len());
             if is_admitted {
                 admitted.push(ProducePartition { topic: &topic.name, partition: data.index, records });
             }
