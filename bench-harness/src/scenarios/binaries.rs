@@ -40,7 +40,7 @@ enum Coordinator {
 }
 
 /// A log and the way in which it is loaded.
-struct Workload<'a> {
+struct BinaryWorkload<'a> {
     name: String,
     coordinator: Coordinator,
     root: &'a Path,
@@ -67,7 +67,7 @@ fn run(b: &mut Bench) -> Outcome {
     for (name, data) in [("compacted", compacted), ("update-heavy", update_heavy)] {
         b.note(format!("For \"{name}\": {data}"));
         for io in ["mmap", "pread"] {
-            let workload = Workload {
+            let workload = BinaryWorkload {
                 name: format!("{name}, {io}"),
                 coordinator: Coordinator::Transaction,
                 root: &data.root,
@@ -90,7 +90,7 @@ fn run(b: &mut Bench) -> Outcome {
         "The offsets log has one partition, and one commit for each of {} keys.",
         count(keys as f64)
     ));
-    let workload = Workload {
+    let workload = BinaryWorkload {
         name: "compacted offsets".to_owned(),
         coordinator: Coordinator::Group,
         root: logs.path(),
@@ -120,7 +120,7 @@ fn identify(program: &Path) -> Outcome<String> {
     Ok(format!("{}, with SHA-256 {:.12}", version.trim(), hex(&Sha256::digest(bytes))))
 }
 
-fn take_turns(b: &mut Bench, programs: [&Path; 2], workload: &Workload<'_>) -> Outcome {
+fn take_turns(b: &mut Bench, programs: [&Path; 2], workload: &BinaryWorkload<'_>) -> Outcome {
     // This also brings both executables into the page cache.
     compare_listings(b, programs, workload)?;
     let name = &workload.name;
@@ -153,7 +153,7 @@ pub(super) fn command(program: &Path) -> Command {
     command
 }
 
-impl Workload<'_> {
+impl BinaryWorkload<'_> {
     fn command(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = command(program);
         command.args(arguments).args(["--threads=1", "--io", self.io]).arg(self.root);
@@ -209,7 +209,7 @@ fn logged_load(line: &str) -> Option<ReportedLoad> {
 }
 
 /// Fails unless both executables list the same rows, one for each id of the log.
-fn compare_listings(b: &Bench, [old, new]: [&Path; 2], workload: &Workload<'_>) -> Outcome {
+fn compare_listings(b: &Bench, [old, new]: [&Path; 2], workload: &BinaryWorkload<'_>) -> Outcome {
     let name = &workload.name;
     let (old_process, mut old_rows) = workload.list(old)?;
     let (new_process, mut new_rows) = workload.list(new)?;

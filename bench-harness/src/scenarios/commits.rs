@@ -70,7 +70,7 @@ fn run(b: &mut Bench) -> Outcome {
             &[(1.0, 0.1), (1.0, 0.3)][..],
         ),
     ] {
-        let mut cases = vec![(name.to_owned(), measure::<Redrive> as Measure)];
+        let mut cases = vec![(name.to_owned(), measure::<RedriveCommitter> as Measure)];
         for (index, (peer, measure)) in PEERS.iter().enumerate() {
             let case = format!("{peer}, {name}");
             let ratio = b.cost(name, &case);
@@ -90,7 +90,7 @@ fn run(b: &mut Bench) -> Outcome {
 
     for round in b.rounds_within(0) {
         for (name, partitions) in alternating(round, [("50 partitions", 50), ("1 partition", 1)]) {
-            let seconds = measure::<Redrive>(b, CommitShape { partitions, ..one(1) })?;
+            let seconds = measure::<RedriveCommitter>(b, CommitShape { partitions, ..one(1) })?;
             b.record(name, Unit::Seconds, seconds);
         }
     }
@@ -135,9 +135,9 @@ fn commit_for(subject: &impl Subject, load: CommitShape, phase: u128, time: Dura
     })
 }
 
-struct Redrive(Topic, Vec<Producer>);
+struct RedriveCommitter(Topic, Vec<Producer>);
 
-impl Subject for Redrive {
+impl Subject for RedriveCommitter {
     fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
         let store = Store::open(dir)?;
         let producers = (0..load.producers).map(|number| store.producer(&format!("p-{number}")));

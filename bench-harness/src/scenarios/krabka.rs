@@ -23,9 +23,9 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 )
 .gib([2, 2], [2, 2]);
 
-struct Redrive(Log, Vec<u8>);
+struct RedriveLog(Log, Vec<u8>);
 
-impl workload::Subject for Redrive {
+impl workload::Subject for RedriveLog {
     fn append(&mut self, offset: i64) {
         logs::append_at(&self.0, &mut self.1, offset);
     }
@@ -110,7 +110,7 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
     let mut best = [[f64::MAX; 2]; 3];
     for _ in 0..3 {
         let log = logs::open(dir.path(), "log-0", true);
-        let (own, digest) = workload::run(&mut Redrive(log, batch.clone()), batch.len() as u32, count);
+        let (own, digest) = workload::run(&mut RedriveLog(log, batch.clone()), batch.len() as u32, count);
         let expected = (digest, take_checksum()?);
 
         let output =

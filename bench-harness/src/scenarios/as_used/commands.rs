@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use redrive_tools::text::count;
 use serde_json::Value;
 
-use super::files::{GROUP_KEYS, LogFiles, Workload};
+use super::files::{GROUP_KEYS, LogFiles, LogWorkload};
 use crate::error::BenchError;
 use crate::scenarios::binaries;
 use crate::suite::{Bench, Outcome, timed};
@@ -36,9 +36,9 @@ impl Task {
         matches!(self, Self::RunningLoad | Self::Profile | Self::Verify)
     }
 
-    fn arguments(self, workload: Workload) -> &'static [&'static str] {
+    fn arguments(self, workload: LogWorkload) -> &'static [&'static str] {
         match self {
-            Self::StoppedLoad | Self::RunningLoad if workload == Workload::Offsets => {
+            Self::StoppedLoad | Self::RunningLoad if workload == LogWorkload::Offsets => {
                 &["offsets", "--list-groups"]
             }
             Self::StoppedLoad | Self::RunningLoad => &["replay"],
@@ -107,7 +107,7 @@ impl Finished {
     fn check(&self, b: &Bench, log: &LogFiles, task: Task) -> Outcome {
         let totals = &log.totals;
         match task {
-            Task::StoppedLoad | Task::RunningLoad if log.workload == Workload::Offsets => {
+            Task::StoppedLoad | Task::RunningLoad if log.workload == LogWorkload::Offsets => {
                 let groups = self.stdout.lines().count() as u64;
                 b.same_answer(self.subject("groups"), groups, totals.ids.div_ceil(GROUP_KEYS))
             }

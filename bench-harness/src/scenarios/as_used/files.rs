@@ -18,7 +18,7 @@ pub(super) const GROUP_KEYS: u64 = 100;
 
 /// The contents of a log.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Workload {
+pub(super) enum LogWorkload {
     Compacted,
     UpdateHeavy,
     Flink,
@@ -27,7 +27,7 @@ pub(super) enum Workload {
     Offsets,
 }
 
-impl Workload {
+impl LogWorkload {
     pub(super) const ALL: [Self; 5] =
         [Self::Compacted, Self::UpdateHeavy, Self::Flink, Self::Streams, Self::Offsets];
 
@@ -94,7 +94,7 @@ pub(super) struct Totals {
 
 /// A generated log directory, which is deleted when dropped.
 pub(super) struct LogFiles {
-    pub(super) workload: Workload,
+    pub(super) workload: LogWorkload,
     pub(super) totals: Totals,
     pub(super) segments: Vec<PathBuf>,
     pub(super) writes: Writes,
@@ -103,7 +103,7 @@ pub(super) struct LogFiles {
 
 impl LogFiles {
     /// Generates a log, and rewrites it in small appends.
-    pub(super) fn generate(b: &Bench, workload: Workload) -> Outcome<Self> {
+    pub(super) fn generate(b: &Bench, workload: LogWorkload) -> Outcome<Self> {
         let dir = b.temp_dir()?;
         let mut command = b.redrive();
         command.arg("generate").args(workload.generator_arguments(b.size(10_000, 5, 1)).split(' '));

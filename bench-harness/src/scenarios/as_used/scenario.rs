@@ -1,7 +1,7 @@
 //! The cases, their order within a round, and their targets.
 
 use super::commands::{Program, Task};
-use super::files::{LogFiles, Workload, Writes};
+use super::files::{LogFiles, LogWorkload, Writes};
 use crate::read;
 use crate::scenarios::binaries;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, count, quantity, timed};
@@ -42,7 +42,7 @@ fn run(b: &mut Bench) -> Outcome {
         None => vec![(Program::BuiltIn, "")],
     };
     let (newest, _) = sides[0];
-    for workload in Workload::ALL {
+    for workload in LogWorkload::ALL {
         let mut log = LogFiles::generate(b, workload)?;
         b.note(format!(
             "The {} log has {} live keys in {} records and {}.",
@@ -60,14 +60,14 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-fn case_name(workload: Workload, task: Task) -> String {
+fn case_name(workload: LogWorkload, task: Task) -> String {
     format!("{}, {}", workload.name(), task.name())
 }
 
 fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcome {
     let workload = log.workload;
     let mut tasks = vec![Task::StoppedLoad, Task::RunningLoad, Task::Profile, Task::Verify];
-    if workload == Workload::Compacted {
+    if workload == LogWorkload::Compacted {
         tasks.push(Task::JsonLoad);
         b.cost(case_name(workload, Task::JsonLoad), case_name(workload, Task::StoppedLoad));
     }
@@ -105,7 +105,7 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
         let speedup = b.speedup(&case, format!("{case}{OLD}"));
         match (workload, task) {
             (_, Task::JsonLoad) => speedup.required(1.5).goal(2.2),
-            (Workload::Offsets, Task::StoppedLoad | Task::RunningLoad | Task::Verify) => {
+            (LogWorkload::Offsets, Task::StoppedLoad | Task::RunningLoad | Task::Verify) => {
                 speedup.required(1.3).goal(2.5)
             }
             _ => speedup.goal(1.0),
@@ -136,7 +136,7 @@ fn record_profile_means(b: &mut Bench, sides: &[Side<'_>]) {
     // Without a time budget, every log has had the same number of rounds.
     for round in b.rounds_within(0) {
         for &(_, suffix) in sides {
-            let cases = Workload::ALL.map(|workload| case_name(workload, Task::Profile) + suffix);
+            let cases = LogWorkload::ALL.map(|workload| case_name(workload, Task::Profile) + suffix);
             let product: Option<f64> = cases.iter().map(|case| b.valid_sample(case, round)).product();
             b.invalid = product.is_none().then(|| "the sample of a log was excluded".to_owned());
             let mean = product.unwrap_or(0.0).powf(1.0 / cases.len() as f64);

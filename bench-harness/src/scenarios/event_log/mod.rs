@@ -10,7 +10,7 @@ mod stores;
 use std::path::{Path, PathBuf};
 
 use self::events::{EventLog, consume, scatter};
-use self::stores::Shape;
+use self::stores::CommitShape;
 use super::nodes::finish_writeback;
 use crate::floors::{self, FloorPass};
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
@@ -29,13 +29,13 @@ const PAGE_RECORDS: usize = 100;
 /// The last offsets of a log may have only markers and aborted records.
 const UNSOUGHT_OFFSETS: u64 = 100;
 
-const SHAPES: [(&str, Shape); 6] = [
-    ("appends", Shape::Appends),
-    ("commits of 1", Shape::Commits { records: 1, codec: "producer" }),
-    ("commits of 10", Shape::Commits { records: 10, codec: "producer" }),
-    ("commits of 5,000", Shape::Commits { records: 5000, codec: "producer" }),
-    ("64 producers with aborts", Shape::Interleaved),
-    ("zstd commits of 100", Shape::Commits { records: 100, codec: "zstd" }),
+const SHAPES: [(&str, CommitShape); 6] = [
+    ("appends", CommitShape::Appends),
+    ("commits of 1", CommitShape::Commits { records: 1, codec: "producer" }),
+    ("commits of 10", CommitShape::Commits { records: 10, codec: "producer" }),
+    ("commits of 5,000", CommitShape::Commits { records: 5000, codec: "producer" }),
+    ("64 producers with aborts", CommitShape::Interleaved),
+    ("zstd commits of 100", CommitShape::Commits { records: 100, codec: "zstd" }),
 ];
 
 type Floor = fn(&[PathBuf]) -> Outcome<FloorPass>;

@@ -16,7 +16,7 @@ const PRODUCERS: u64 = 64;
 const TRANSACTION_RECORDS: u64 = 5;
 
 #[derive(Clone, Copy)]
-pub(super) enum Shape {
+pub(super) enum CommitShape {
     Appends,
     Commits {
         records: u64,
@@ -26,7 +26,7 @@ pub(super) enum Shape {
     Interleaved,
 }
 
-impl Shape {
+impl CommitShape {
     /// Whether the log has neither compressed batches nor aborted transactions.
     pub(super) fn suits_a_bare_loop(self) -> bool {
         matches!(self, Self::Appends | Self::Commits { codec: "producer", .. })

@@ -22,7 +22,7 @@ pub(super) const WRITERS: usize = 8;
 pub(super) const VALUE: [u8; 100] = [7; 100];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Shape {
+pub(super) enum HistoryShape {
     /// Each id commits once, with one record and one position.
     Flink,
     /// A few ids commit again and again, with records in several partitions and a position in each.
@@ -32,7 +32,7 @@ pub(super) enum Shape {
 /// The shape and size of a store's contents. It displays as its shape.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct History {
-    pub(super) shape: Shape,
+    pub(super) shape: HistoryShape,
     /// The transactions of the fill.
     pub(super) transactions: u64,
     pub(super) readers: u64,
@@ -59,25 +59,25 @@ impl History {
     pub(super) const STREAMS_RECORDS: u64 = 8;
 
     pub(crate) fn flink(ids: u64) -> Self {
-        Self { shape: Shape::Flink, transactions: ids, readers: 1000, partitions: 4 }
+        Self { shape: HistoryShape::Flink, transactions: ids, readers: 1000, partitions: 4 }
     }
 
     pub(super) fn streams(readers: u64, partitions: i32) -> Self {
         assert!(readers.is_multiple_of(WRITERS as u64), "two writers would share a reader");
-        Self { shape: Shape::Streams, transactions: readers, readers, partitions }
+        Self { shape: HistoryShape::Streams, transactions: readers, readers, partitions }
     }
 
     pub(super) fn topic_name(&self) -> &'static str {
         match self.shape {
-            Shape::Flink => "orders",
-            Shape::Streams => "counts",
+            HistoryShape::Flink => "orders",
+            HistoryShape::Streams => "counts",
         }
     }
 
     pub(super) fn id(&self, number: u64) -> String {
         match self.shape {
-            Shape::Flink => format!("orders-enrichment-sink-{}-{}", number % 64, number / 64),
-            Shape::Streams => format!("word-count-{}", number % Self::STREAMS_IDS),
+            HistoryShape::Flink => format!("orders-enrichment-sink-{}-{}", number % 64, number / 64),
+            HistoryShape::Streams => format!("word-count-{}", number % Self::STREAMS_IDS),
         }
     }
 
@@ -93,15 +93,15 @@ impl History {
     /// The partitions in which a transaction sets a position.
     fn positions(&self) -> Range<i32> {
         match self.shape {
-            Shape::Flink => 0..1,
-            Shape::Streams => 0..self.partitions,
+            HistoryShape::Flink => 0..1,
+            HistoryShape::Streams => 0..self.partitions,
         }
     }
 
     fn records_per_transaction(&self) -> u64 {
         match self.shape {
-            Shape::Flink => 1,
-            Shape::Streams => Self::STREAMS_RECORDS,
+            HistoryShape::Flink => 1,
+            HistoryShape::Streams => Self::STREAMS_RECORDS,
         }
     }
 
@@ -148,7 +148,7 @@ impl History {
                 Entry::Vacant(entry) => {
                     let producer = store.producer(entry.key())?;
                     self.commit(&producer, &topic, number)?;
-                    if self.shape == Shape::Streams {
+                    if self.shape == HistoryShape::Streams {
                         entry.insert(producer);
                     }
                     Ok(())

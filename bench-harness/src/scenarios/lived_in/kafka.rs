@@ -12,7 +12,7 @@ use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, output};
 use tempfile::TempDir;
 
 use super::client::{Application, NO_POSITION, WrongPosition};
-use super::history::{History, Shape};
+use super::history::{History, HistoryShape};
 use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch, work_before_kill};
 use super::restarts::{Used, bulk};
 use crate::broker::{BROKER, CONTROLLER, FENCING, loaded_ids};
@@ -72,8 +72,8 @@ impl Peer {
         let all = b.kafka_rounds() as u32;
         let few = b.size(1, 1, all);
         let kills = match used.history.shape {
-            Shape::Flink => all,
-            Shape::Streams => b.size(0, 0, all),
+            HistoryShape::Flink => all,
+            HistoryShape::Streams => b.size(0, 0, all),
         };
 
         // `create_topic` reads the topic, and would wait for the transaction that earlier restarts have left open in it.

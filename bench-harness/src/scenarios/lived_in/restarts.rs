@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::history::{History, Shape};
+use super::history::{History, HistoryShape};
 use super::life::{Ending, Fill, Life, Restart, Task};
 use crate::scenarios::nodes::finish_writeback;
 use crate::scenarios::table_logs::scramble;
@@ -159,8 +159,8 @@ pub(super) fn prepare_cache(b: &Bench, dir: &Path, cache: Cache) -> Outcome<Opti
 /// Returns the name and the number of the items that dominate a store's size: ids for Flink, and offsets for Streams.
 pub(super) fn bulk(history: History, ids: u64) -> (&'static str, f64) {
     match history.shape {
-        Shape::Flink => ("id", ids as f64),
-        Shape::Streams => ("offset", history.offsets() as f64),
+        HistoryShape::Flink => ("id", ids as f64),
+        HistoryShape::Streams => ("offset", history.offsets() as f64),
     }
 }
 

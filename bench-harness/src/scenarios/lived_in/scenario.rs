@@ -1,6 +1,6 @@
 //! The sizes and the order of the measurements.
 
-use super::history::{History, Shape, WRITERS};
+use super::history::{History, HistoryShape, WRITERS};
 use super::kafka::Peer;
 use super::launch::EMPTY;
 use super::life::Life;
@@ -41,14 +41,14 @@ fn run(b: &mut Bench) -> Outcome {
     for history in [flink, streams] {
         eprintln!("      {history}: fill and restarts");
         let used = restarts::measure(b, history)?;
-        if history.shape == Shape::Flink {
+        if history.shape == HistoryShape::Flink {
             restarts::measure_tenth(b, history)?;
             servers::empty_restarts(b, history)?;
         }
         eprintln!("      {history}: servers");
         servers::restarts(b, &used)?;
         servers::failovers(b, &used)?;
-        if history.shape == Shape::Streams {
+        if history.shape == HistoryShape::Streams {
             servers::first_fetches(b, &used)?;
         }
         stores.push(used);

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::subject::{Redrive, Subject, THREADS_MAX, WithLocks};
-use super::workload::{Data, Workload};
+use super::workload::{Data, YcsbWorkload};
 use crate::scenarios::engines::NEEDS_PEERS;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
@@ -26,7 +26,8 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
 const REDRIVE: &str = "redrive";
 const WITH_LOCKS: &str = "redrive with locks";
 const FASTER_PEER: &str = "faster peer";
-const WORKLOADS: [Workload; 5] = [Workload::C, Workload::B, Workload::A, Workload::F, Workload::HotCounter];
+const WORKLOADS: [YcsbWorkload; 5] =
+    [YcsbWorkload::C, YcsbWorkload::B, YcsbWorkload::A, YcsbWorkload::F, YcsbWorkload::HotCounter];
 
 type Open = fn(&Path) -> Outcome<Box<dyn Subject>>;
 
@@ -42,14 +43,14 @@ const PEERS: &[(&str, Open)] = &[
 #[cfg(not(feature = "peers"))]
 const PEERS: &[(&str, Open)] = &[];
 
-fn case(engine: &str, workload: Workload, threads: usize) -> String {
+fn case(engine: &str, workload: YcsbWorkload, threads: usize) -> String {
     format!("{engine}, {}, {threads} thread{}", workload.name(), if threads == 1 { "" } else { "s" })
 }
 
 /// Each workload with each number of threads.
-fn loads() -> impl Iterator<Item = (Workload, usize)> {
+fn loads() -> impl Iterator<Item = (YcsbWorkload, usize)> {
     let all = WORKLOADS.into_iter().flat_map(|workload| [(workload, 1), (workload, THREADS_MAX)]);
-    all.filter(|load| *load != (Workload::HotCounter, 1))
+    all.filter(|load| *load != (YcsbWorkload::HotCounter, 1))
 }
 
 fn run(b: &mut Bench) -> Outcome {
@@ -74,9 +75,9 @@ fn run(b: &mut Bench) -> Outcome {
         for baseline in [WITH_LOCKS, FASTER_PEER] {
             let ratio = b.speedup(case(REDRIVE, workload, threads), case(baseline, workload, threads));
             match (workload, threads, baseline) {
-                (Workload::F, THREADS_MAX, FASTER_PEER) => ratio.required(2.0).goal(5.0),
-                (Workload::HotCounter, THREADS_MAX, WITH_LOCKS) => ratio.required(0.7),
-                (Workload::F, THREADS_MAX, WITH_LOCKS) => ratio.required(0.9).goal(1.2),
+                (YcsbWorkload::F, THREADS_MAX, FASTER_PEER) => ratio.required(2.0).goal(5.0),
+                (YcsbWorkload::HotCounter, THREADS_MAX, WITH_LOCKS) => ratio.required(0.7),
+                (YcsbWorkload::F, THREADS_MAX, WITH_LOCKS) => ratio.required(0.9).goal(1.2),
                 _ => continue,
             };
         }
@@ -103,7 +104,7 @@ fn measure(b: &mut Bench, data: &Data, engine: &str, open: Open) -> Outcome {
             let added = data.sum_counters(subject)?.wrapping_sub(before);
             b.same_answer(format!("the increments of {name}"), added, done.write_latencies.len() as u64)?;
         }
-        if workload == Workload::HotCounter {
+        if workload == YcsbWorkload::HotCounter {
             b.latencies(&name, done.write_latencies);
         }
     }

@@ -17,7 +17,7 @@ const SKEW: f64 = 0.99;
 const REQUESTS_PER_KEY: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Workload {
+pub(super) enum YcsbWorkload {
     /// Replaces a value in half of the requests, and reads one in the others.
     A,
     /// Replaces a value in 5% of the requests, and reads one in the others.
@@ -30,7 +30,7 @@ pub(super) enum Workload {
     HotCounter,
 }
 
-impl Workload {
+impl YcsbWorkload {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::A => "A",
@@ -126,7 +126,7 @@ impl Data {
     pub(super) fn run(
         &self,
         subject: &dyn Subject,
-        workload: Workload,
+        workload: YcsbWorkload,
         threads: usize,
         time: Duration,
     ) -> Outcome<Done> {
@@ -148,7 +148,7 @@ impl Data {
     fn run_thread(
         &self,
         subject: &dyn Subject,
-        workload: Workload,
+        workload: YcsbWorkload,
         thread: usize,
         share: &[Request],
         end: Instant,
@@ -159,8 +159,8 @@ impl Data {
             let is_write = *percentile < workload.write_percent();
             match workload {
                 _ if !is_write => drop(black_box(subject.read(key)?)),
-                Workload::F => subject.increment(thread, key)?,
-                Workload::HotCounter => subject.increment(thread, &self.keys[0])?,
+                YcsbWorkload::F => subject.increment(thread, key)?,
+                YcsbWorkload::HotCounter => subject.increment(thread, &self.keys[0])?,
                 _ => subject.write(thread, &[(*key, self.value(done.requests as usize))])?,
             }
 

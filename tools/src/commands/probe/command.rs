@@ -20,7 +20,7 @@ use super::names::Names;
 use super::poller::{LinkId, PollSettings, Poller, PollerState};
 use super::question::DEFAULT_ID_PREFIX;
 use super::restart::{self, Restart};
-use super::windows::{REPEATED_ELECTION, Report, Window};
+use super::windows::{ProbeReport, REPEATED_ELECTION, Window};
 use super::{formats, http};
 use crate::cluster::{Client, ClusterFlags};
 use crate::commands::facts::LossFlags;
@@ -145,7 +145,7 @@ struct Update {
     outcome: Option<String>,
     slowest_load: Option<LoadProgress>,
     /// The report, if the files in `--out` are due.
-    report_to_save: Option<Report>,
+    report_to_save: Option<ProbeReport>,
 }
 
 /// Says why a gate is closed, without flooding the terminal.
@@ -429,8 +429,8 @@ fn print(
     out.flush()
 }
 
-fn save(dir: &Path, report: &Report) -> Result<(), Failure> {
-    let file = |name: &str, write: fn(&mut dyn Write, &Report) -> io::Result<()>| {
+fn save(dir: &Path, report: &ProbeReport) -> Result<(), Failure> {
+    let file = |name: &str, write: fn(&mut dyn Write, &ProbeReport) -> io::Result<()>| {
         let path = dir.join(name);
         let mut bytes = Vec::new();
         write(&mut bytes, report)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redrive::internals::ColdSort;
 
-use super::windows::{Cause, Partition, REPEATED_ELECTION, Report, Subject, Window};
+use super::windows::{Cause, Partition, ProbeReport, REPEATED_ELECTION, Subject, Window};
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 use crate::output::html::{Axis, Bars, Color, Page, Tone};
@@ -23,17 +23,17 @@ pub(super) fn window_line(window: &Window) -> String {
 }
 
 /// The last line of the text output.
-pub(super) fn summary(report: &Report) -> String {
+pub(super) fn summary(report: &ProbeReport) -> String {
     let unobserved = unobserved(report).map(|text| format!("; {text}")).unwrap_or_default();
     let uncertain = uncertain(report).map(|text| format!("; {text}")).unwrap_or_default();
     format!("cluster {}: {}{unobserved}{uncertain}", cluster(report), headline(report))
 }
 
-fn cluster(report: &Report) -> String {
+fn cluster(report: &ProbeReport) -> String {
     sanitize(&format!("{} at {}", report.cluster_id, report.bootstrap_server))
 }
 
-fn unobserved(report: &Report) -> Option<String> {
+fn unobserved(report: &ProbeReport) -> Option<String> {
     let ms = report.partitions.iter().map(|partition| partition.unobserved_ms).max().filter(|ms| *ms > 0)?;
     Some(format!(
         "up to {} per partition was unobserved, while the probe was throttled, connecting or paused",
@@ -41,7 +41,7 @@ fn unobserved(report: &Report) -> Option<String> {
     ))
 }
 
-fn uncertain(report: &Report) -> Option<String> {
+fn uncertain(report: &ProbeReport) -> Option<String> {
     let windows = report.windows.iter().filter(|window| window.uncertain).count() as u64;
     (windows > 0).then(|| format!(
         "the end of {} is uncertain, because {REPEATED_ELECTION}; `redrive profile --broker-log` shows whether it did",
@@ -49,7 +49,7 @@ fn uncertain(report: &Report) -> Option<String> {
     ))
 }
 
-fn headline(report: &Report) -> String {
+fn headline(report: &ProbeReport) -> String {
     let all = counted(report.partitions.len() as u64, report.noun());
     let period = time(report.end_ms - report.start_ms);
     let affected = report.partitions.iter().filter(|partition| partition.windows > 0).count();
@@ -66,11 +66,11 @@ fn headline(report: &Report) -> String {
     }
 }
 
-pub(super) fn open_metrics(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+pub(super) fn open_metrics(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> {
     metrics(out, report, Dialect::OpenMetrics)
 }
 
-pub(super) fn prometheus(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+pub(super) fn prometheus(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> {
     metrics(out, report, Dialect::Prometheus)
 }
 
@@ -86,7 +86,7 @@ fn waiting(metrics: &mut Metrics<'_>, labels: Labels, is_waiting: bool) -> io::R
     metrics.family("waiting", Kind::Gauge, help, [(labels, is_waiting.into())])
 }
 
-fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result<()> {
+fn metrics(out: &mut dyn Write, report: &ProbeReport, dialect: Dialect) -> io::Result<()> {
     let mut metrics = Metrics::new(out, dialect, PREFIX);
     let cluster = ("cluster_id", report.cluster_id.clone());
     let info = vec![cluster.clone(), ("bootstrap_server", report.bootstrap_server.clone())];
@@ -134,7 +134,7 @@ fn metrics(out: &mut dyn Write, report: &Report, dialect: Dialect) -> io::Result
 }
 
 /// Every series has the cluster id, because node_exporter drops one that another cluster's file also has.
-fn labels(report: &Report, partition: &Partition) -> Labels {
+fn labels(report: &ProbeReport, partition: &Partition) -> Labels {
     let cluster = ("cluster_id", report.cluster_id.clone());
     let topic = partition.topic;
     match &partition.subject {
@@ -145,7 +145,7 @@ fn labels(report: &Report, partition: &Partition) -> Labels {
     }
 }
 
-pub(super) fn histograms(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+pub(super) fn histograms(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> {
     let times = |of: &dyn Fn(&Window) -> Option<u64>| {
         report.windows.iter().filter_map(of).map(Duration::from_millis).collect()
     };
@@ -160,7 +160,7 @@ pub(super) fn histograms(out: &mut dyn Write, report: &Report) -> io::Result<()>
     hlog::write(out, "redrive probe: microseconds per window, in total and by cause", &[interval])
 }
 
-pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+pub(super) fn html(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> {
     let subtitle = format!(
         "Cluster {}, from {} to {} UTC",
         cluster(report),
@@ -208,7 +208,7 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     out.write_all(page.render()?.as_bytes())
 }
 
-fn timeline(report: &Report, topic: Coordinator, origin_ms: u64) -> Bars {
+fn timeline(report: &ProbeReport, topic: Coordinator, origin_ms: u64) -> Bars {
     // Indexed by cause. Kafka's names are too long for a narrow screen.
     const SERIES: [(&str, Color); Cause::ALL.len()] = [
         ("disconnected", Color::Gray),

@@ -21,7 +21,7 @@ use super::elections::Elections;
 use super::loading::{LoadProgress, LoadWatch};
 use super::names::Names;
 use super::question::{Answer, ask, previous_epochs, probe_ids};
-use super::windows::{Cause, DELAY_MS_MAX, Partition, Report, Subject, USUAL_MIN_ISR};
+use super::windows::{Cause, DELAY_MS_MAX, Partition, ProbeReport, Subject, USUAL_MIN_ISR};
 use crate::cluster::{Broker, Client, ClusterError, Leader, Topology, Wait};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
@@ -50,7 +50,7 @@ pub(super) struct PollSettings<'a> {
 }
 
 pub(super) struct PollerState {
-    pub(super) report: Report,
+    pub(super) report: ProbeReport,
     /// Every broker seen so far, and the leaders with the highest epochs.
     pub(super) topology: Topology,
     /// Whether the partitions are named ids.
@@ -94,12 +94,12 @@ pub(super) struct Link {
 
 impl<'a> Poller<'a> {
     pub(super) fn new(client: &'a Client, topology: &Topology, settings: PollSettings<'a>) -> Self {
-        let report = Report {
+        let report = ProbeReport {
             cluster_id: topology.cluster_id.clone(),
             bootstrap_server: client.bootstrap.join(","),
             start_ms: now_ms().unsigned_abs(),
             interval_ms: settings.interval.as_millis() as u64,
-            ..Report::default()
+            ..ProbeReport::default()
         };
         let state = PollerState {
             report,
@@ -386,7 +386,7 @@ impl PollerState {
         self.time_ms(Instant::now())
     }
 
-    pub(super) fn snapshot(&mut self) -> Report {
+    pub(super) fn snapshot(&mut self) -> ProbeReport {
         self.report.snapshot(self.now_ms())
     }
 

@@ -36,7 +36,7 @@ pub(super) enum Cause {
 /// Everything observed so far. Times are Unix time in ms.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Report {
+pub(super) struct ProbeReport {
     pub(super) cluster_id: String,
     pub(super) bootstrap_server: String,
     pub(super) start_ms: u64,
@@ -166,7 +166,7 @@ impl Serialize for Cause {
     }
 }
 
-impl Report {
+impl ProbeReport {
     /// Records that a broker answered for a partition, or why none did.
     pub(super) fn observe(&mut self, partition: usize, at_ms: u64, result: Result<i32, Cause>) {
         let state = &mut self.partitions[partition];
@@ -317,9 +317,12 @@ mod tests {
     use super::Cause::{Disconnected, Loading, NoResponse};
     use super::*;
 
-    fn report(results: impl IntoIterator<Item = (u64, Result<i32, Cause>)>) -> Report {
-        let mut report =
-            Report { partitions: vec![Partition::default()], interval_ms: 100, ..Report::default() };
+    fn report(results: impl IntoIterator<Item = (u64, Result<i32, Cause>)>) -> ProbeReport {
+        let mut report = ProbeReport {
+            partitions: vec![Partition::default()],
+            interval_ms: 100,
+            ..ProbeReport::default()
+        };
         results.into_iter().for_each(|(at_ms, result)| report.observe(0, at_ms, result));
         report
     }
