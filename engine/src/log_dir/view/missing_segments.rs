@@ -327,8 +327,11 @@ impl<'a> Evidence<'a> {
         // A time index entry is a timestamp and a relative offset. Even a small segment gets one when it is closed. Indexes
         // have no checksum, so a plausible timestamp is the best sign that they are not garbage.
         let time_index = segment.path.with_extension("timeindex");
-        let [timestamp @ .., r0, r1, r2, r3] = self.last_entry::<{ TimeIndexEntry::BYTES }>(&time_index)?;
-        if !(0..TIMESTAMP_MS_MAX).contains(&i64::from_be_bytes(timestamp)) {
+        let time_entry = self.last_entry::<{ TimeIndexEntry::BYTES }>(&time_index);
+        let time_entry = time_entry.filter(|&[timestamp @ .., _, _, _, _]| {
+            (0..TIMESTAMP_MS_MAX).contains(&i64::from_be_bytes(timestamp))
+        });
+        if time_entry.is_none() && !self.is_blank(&time_index) {
             return None;
         }
 
@@ -341,7 +344,15 @@ impl<'a> Evidence<'a> {
         {
             return Some((offset, index));
         }
+        let [.., r0, r1, r2, r3] = time_entry?;
         Some((if_absent([r0, r1, r2, r3])?, time_index))
+    }
+
+    /// Whether a time index is absent, empty or filled with zeros.
+    fn is_blank(&self, time_index: &Path) -> bool {
+        let Ok(file) = self.dir.storage().open(time_index) else { return true };
+        let mut entry = [0_u8; TimeIndexEntry::BYTES];
+        read_full_at(&*file, 0, &mut entry).is_ok() && entry == [0; TimeIndexEntry::BYTES]
     }
 
     /// The last entry of an index, or `None` if the file is unreadable, empty, malformed or still preallocated with zeros.
@@ -392,8 +403,15 @@ impl<'a> Evidence<'a> {
                 continue;
             }
 
+            // An emptied segment counts as absent. The cleaner empties segments too, so that needs its checkpoint, or the
+            // transaction log, which it almost never leaves contiguous.
+            let skips_empty = has_checkpoint || log.topic_partition.topic == TRANSACTION_STATE_TOPIC;
+            let with_records =
+                log.segments[..number].iter().rposition(|segment| segment.len > 0 || !skips_empty);
+            let previous_number = with_records.unwrap_or(number - 1);
+            let previous = &log.segments[previous_number];
+
             // Without a cleaner checkpoint, only the snapshot that was taken when the lost segment began is evidence.
-            let previous = &log.segments[number - 1];
             let later = snapshots.partition_point(|name| name.offset < next.base_offset);
             let inner = &snapshots
                 [snapshots.partition_point(|name| name.offset <= previous.base_offset).min(later)..later];
@@ -401,12 +419,12 @@ impl<'a> Evidence<'a> {
                 continue;
             }
 
-            let Some(end) = ends.before(number)?.filter(|end| *end < next.base_offset) else {
+            let Some(end) = ends.before(previous_number + 1)?.filter(|end| *end < next.base_offset) else {
                 continue;
             };
             let gap = end.max(first_dirty)..next.base_offset;
             // The cleaner deletes the snapshot of each segment that it merges into an earlier one.
-            let is_orphan = gap.start == first_dirty && first_dirty > previous.base_offset;
+            let is_orphan = gap.start == first_dirty && first_dirty > log.segments[number - 1].base_offset;
             if let Some(snapshot) = snapshots.iter().find(|name| is_orphan && name.offset == first_dirty) {
                 return Ok(Some(self.missing(log, gap, self.path(snapshot))));
             }
@@ -419,7 +437,7 @@ impl<'a> Evidence<'a> {
             };
             if previous.base_offset.0.abs_diff(end.0) >= CONTIGUOUS_RECORDS_MIN && gap.start.next() < gap.end
             {
-                for segment in log.segments[number - 1..].iter().filter(|segment| segment.len > 0) {
+                for segment in log.segments[previous_number..].iter().filter(|segment| segment.len > 0) {
                     if !is_contiguous(&**self.dir.storage(), segment)? {
                         return Ok(None);
                     }

@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
+use redrive_tests::corpus;
+
 use super::node::{Change, METADATA_LOG, Node, id, segment};
 use super::records::commit;
 use crate::common::{Run, hold, redrive};
@@ -52,11 +54,15 @@ fn read(node: &Node) -> Run {
 
 #[test]
 fn a_segment_that_is_shorter_than_its_index_fails_every_command_and_its_index_is_kept() {
-    let cases: [(&str, Change); 5] = [
+    let cases: [(&str, Change); 6] = [
         ("the first is empty", |node| shorten(node, 0, 0)),
         ("the second lacks a batch", |node| shorten(node, 10, 1)),
         ("the last is empty", |node| shorten(node, 20, 0)),
         ("the last lacks a batch", |node| shorten(node, 20, 1)),
+        ("only the offset index shows it", |node| {
+            shorten(node, 10, 0);
+            remove(node, 10, &["timeindex"]);
+        }),
         ("only the time index shows it", |node| {
             shorten(node, 10, 0);
             node.write(&file(10, "index"), []);
@@ -72,6 +78,16 @@ fn a_segment_that_is_shorter_than_its_index_fails_every_command_and_its_index_is
         assert_eq!(report["startup"], "loses-data", "{condition}");
         assert!(!report.to_string().contains("rm -f"), "{condition}: {report}");
     }
+}
+
+#[test]
+fn an_uncompacted_segment_that_was_emptied_with_its_indexes_is_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = corpus::case("txn-state-expired-0-before").copy_to(dir.path()).unwrap().remove(0);
+    for suffix in ["log", "index", "timeindex"] {
+        fs::write(root.join(format!("__transaction_state-0/{:020}.{suffix}", 61)), []).unwrap();
+    }
+    assert_says(&redrive(["list".into(), root]).expect(1), &["from offset 61 up to 122 are missing"]);
 }
 
 #[test]
