@@ -147,6 +147,16 @@ fn exports(lines: &[Line], content: Content) -> Vec<(&'static str, String)> {
             "logcli",
             rows("", lines, |line| json!({"line": content(line), "timestamp": line.iso()}).to_string()),
         ),
+        (
+            "JSON lines with an unknown time field, and another date",
+            rows("", lines, |line| {
+                json!({"@t": line.iso(), "message": content(line), "pod": {"created": "2026-01-01T00:00:00Z"}}).to_string()
+            }),
+        ),
+        (
+            "CSV without quotes or its last columns",
+            rows("Time,Line,Host,Pod\n", lines, |line| format!("{},{}", line.unix_ms(), content(line))),
+        ),
         ("Elasticsearch", format!("{:#}", json!({"hits": {"total": {"value": lines.len()}, "hits": hits}}))),
         ("Elasticsearch's fields", json!({"hits": {"hits": fields}}).to_string()),
         (
@@ -242,6 +252,11 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
             "it has 22 of the 23 results",
         ),
         (whole[..=whole.rfind("},").unwrap()].to_owned(), "it ends early"),
+        (whole[..whole.rfind("Starting").unwrap()].to_owned() + "\n", "it ends early"),
+        (events.to_string().replace("}]", "},"), "it ends early"),
+        (json!({"timed_out": true, "hits": {"hits": events}}).to_string(), "has timed out"),
+        (json!({"_shards": {"failed": 3}, "hits": {"hits": events}}).to_string(), "failed on some shards"),
+        (json!({"status": "Running", "results": events}).to_string(), "is not Complete"),
         (
             each(&lines, |line| json!({"time": "11/30/2026", "message": line.message})).to_string(),
             "the order of its lines is unknown",
@@ -253,6 +268,10 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
     }
 
     let expected = windows(&plain(&lines));
+    let log4j = each(&lines, |line| json!({"timeMillis": line.unix_ms(), "message": line.message}));
+    assert_eq!(windows(log4j.to_string().trim_end_matches(']')), expected);
+    let message_first = rows("Line,Time\n", &lines, |line| format!("{},{}", line.text(), line.unix_ms()));
+    assert_eq!(windows(&message_first), expected);
     assert_eq!(windows(&(first_page + "\n{\"events\": []}")), expected);
     assert_eq!(windows(&("[".repeat(62) + &events.to_string() + &"]".repeat(62))), expected);
 }

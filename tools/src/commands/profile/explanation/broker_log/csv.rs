@@ -5,7 +5,7 @@ use std::{io, mem};
 use super::json::add_value;
 use super::lines::Line;
 use super::records::{Container, Records, time_rank};
-use super::time::FIELD_BYTES_MAX;
+use super::time::{FIELD_BYTES_MAX, Time};
 
 pub(super) struct CsvReader {
     separator: char,
@@ -39,14 +39,19 @@ impl CsvReader {
 
         let fields = self.split(line.text);
         let names = self.names.get(self.column..).unwrap_or_default();
+        // A message without quotes has been split at its own commas: in its time, or in "…, of which …".
+        let is_piece = |field: &String| {
+            field.starts_with('[') && !field.contains(']') || field.starts_with(" of which ")
+        };
+        let is_split = fields.len() > names.len()
+            || !line.text.contains('"') && fields.len() > 1 && fields.iter().any(is_piece);
         for (name, field) in names.iter().zip(&fields) {
             records.key(name)?;
-            if fields.len() <= names.len() || time_rank(name).is_some() {
+            if !is_split || time_rank(name).is_some() && Time::of_field(field).is_some() {
                 add_value(field, records)?;
             }
         }
-        // A message without quotes has been split at its own commas.
-        if fields.len() > names.len() {
+        if is_split {
             records.text(line.text)?;
         }
 

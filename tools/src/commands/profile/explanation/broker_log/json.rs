@@ -81,6 +81,9 @@ impl JsonReader {
                 }
             };
             if !is_json {
+                if self.outer_depth == 0 {
+                    records.check_break()?;
+                }
                 self.token.clear();
                 self.place = InToken::Bare;
                 records.end_to(self.outer_depth);

@@ -10,6 +10,11 @@ pub(super) struct Pages {
     /// The number of CloudWatch's responses, and of those that point to a further page.
     event_lists: u64,
     next_tokens: u64,
+    /// Whether Elasticsearch says that its search has timed out, or failed on a shard.
+    has_failed_search: bool,
+    /// Whether there is a `status` other than that of a complete query, and a list of `results` as in Logs Insights.
+    has_unfinished_status: bool,
+    has_query_results: bool,
 }
 
 impl Pages {
@@ -21,12 +26,19 @@ impl Pages {
                 self.matches = self.matches.max(value.parse::<f64>().unwrap_or(0.0) as u64);
             }
             ("", "nextToken" | "NextToken") if !["", "null"].contains(&value) => self.next_tokens += 1,
+            ("", "timed_out") => self.has_failed_search |= value == "true",
+            ("_shards", "failed") => self.has_failed_search |= value != "0",
+            ("", "status") => {
+                self.has_unfinished_status |=
+                    ["Scheduled", "Running", "Failed", "Cancelled", "Timeout"].contains(&value);
+            }
             _ => {}
         }
     }
 
     /// Notes an array of `length` objects or arrays, in the field `key`.
     pub(super) fn add_list(&mut self, key: &str, length: u64) {
+        self.has_query_results |= key == "results";
         match key {
             "hits" | "results" => self.results += length,
             "events" => self.event_lists += 1,
@@ -38,6 +50,12 @@ impl Pages {
     pub(super) fn shortfall(&self) -> Option<String> {
         if self.results > 0 && self.results < self.matches {
             return Some(format!("it has {} of the {} results of its search", self.results, self.matches));
+        }
+        if self.has_failed_search && self.results > 0 {
+            return Some("its search has timed out, or failed on some shards".to_owned());
+        }
+        if self.has_unfinished_status && self.has_query_results {
+            return Some("the status of its query is not Complete".to_owned());
         }
         let lacks_last_page = self.event_lists > 0 && self.next_tokens >= self.event_lists;
         lacks_last_page.then(|| "its last page has a nextToken".to_owned())

@@ -35,6 +35,10 @@ const TIME_KEYS: [&str; 12] = [
     "date",
     "instant",
 ];
+/// A date under any other name counts only if its record has none of the [`TIME_KEYS`].
+const OTHER_DATE_RANK: usize = TIME_KEYS.len();
+/// Fields of Log4j's JsonLayout.
+const LOG4J_KEYS: [&str; 3] = ["loggerFqcn", "instant", "timeMillis"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Container {
@@ -67,6 +71,8 @@ pub(super) struct Records<'a> {
     open: Vec<OpenRecord>,
     /// The number of the file's line that is being read.
     pub(super) line: u64,
+    /// Whether the outermost array has Log4j's records. With `complete="true"`, it stays open while the broker runs.
+    is_log4j_array: bool,
 }
 
 /// The index of a field's name in [`TIME_KEYS`].
@@ -76,7 +82,7 @@ pub(super) fn time_rank(key: &str) -> Option<usize> {
 
 impl<'a> Records<'a> {
     pub(super) fn new(pages: &'a mut Pages) -> Self {
-        Self { entries: Entries::default(), pages, open: Vec::new(), line: 0 }
+        Self { entries: Entries::default(), pages, open: Vec::new(), line: 0, is_log4j_array: false }
     }
 
     pub(super) fn depth(&self) -> usize {
@@ -87,9 +93,25 @@ impl<'a> Records<'a> {
         self.open.last().is_some_and(|record| record.container == Container::Object)
     }
 
-    /// Whether a list of records inside a document is open. A broker that is still writing leaves no such list.
+    /// The open lists of records, without one that a broker may still be writing.
+    fn open_lists(&self) -> impl Iterator<Item = &OpenRecord> {
+        let records = self.open.iter().skip(usize::from(self.is_log4j_array));
+        records.filter(|record| record.container == Container::Array && record.children > 0)
+    }
+
     pub(super) fn is_in_search_result(&self) -> bool {
-        self.open.iter().skip(1).any(|record| record.container == Container::Array && record.children > 0)
+        self.open_lists().next().is_some()
+    }
+
+    /// Fails if the JSON breaks off inside a list that has lines about loads, because the rest of that list is unknown.
+    pub(super) fn check_break(&self) -> io::Result<()> {
+        if self.open_lists().any(|list| list.first_entry < self.entries.count()) {
+            let line = self.line;
+            return Err(io::Error::other(format!(
+                "its JSON cannot be parsed, because it ends early in line {line}; export it again"
+            )));
+        }
+        Ok(())
     }
 
     pub(super) fn begin(&mut self, container: Container) -> io::Result<()> {
@@ -114,6 +136,8 @@ impl<'a> Records<'a> {
 
     /// Starts a field of the innermost record.
     pub(super) fn key(&mut self, key: &str) -> io::Result<()> {
+        self.is_log4j_array |= self.open.len() == 2 && LOG4J_KEYS.contains(&key);
+
         let is_name = key.len() <= FIELD_BYTES_MAX;
         if let Some(record) = self.open.last_mut() {
             record.key.clear();
@@ -138,7 +162,9 @@ impl<'a> Records<'a> {
         let is_row = outer.last().is_some_and(|parent| parent.container == Container::Array);
         let rank = match record.container {
             Container::Object if record.key == "value" => record.named_rank,
-            Container::Object => time_rank(&record.key),
+            Container::Object => {
+                time_rank(&record.key).or_else(|| Time::of_date(value).map(|_| OTHER_DATE_RANK))
+            }
             Container::Array if is_row => Some(0),
             Container::Array => time_rank(outer_key),
         };
@@ -188,7 +214,19 @@ impl<'a> Records<'a> {
         if let Some(nanos) = record.nanos {
             time = Time { ms: time.ms + i64::from(nanos) / 1_000_000, is_coarse: false };
         }
+
+        // A record has its line at most twice. Another date around more lines is that of the export.
+        let is_other_date = rank >= OTHER_DATE_RANK;
+        let entries = self.entries.count() - record.first_entry;
+        if is_other_date && entries > 2 {
+            return;
+        }
+
         if let Some(parent) = parent {
+            // Metadata can have dates too, so any date of the parent itself is better.
+            if is_other_date && entries == 0 && parent.container == Container::Object {
+                return parent.offer_time(rank + 1, time);
+            }
             // This record is only the time field of its parent.
             if record.named_rank.is_some() || time_rank(&parent.key).is_some() {
                 return parent.offer_time(rank, time);

@@ -31,7 +31,12 @@ impl Time {
         if value.len() > FIELD_BYTES_MAX {
             return None;
         }
-        civil(value).or_else(|| kibana(value)).or_else(|| unix(value))
+        Self::of_date(value).or_else(|| unix(value))
+    }
+
+    /// Reads a date with a time of day. Unlike a number, it is a time whatever its field is called.
+    pub(super) fn of_date(value: &str) -> Option<Self> {
+        civil(value).or_else(|| kibana(value))
     }
 }
 
