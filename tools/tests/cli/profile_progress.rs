@@ -124,6 +124,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
     let startup =
         format!("[{}] INFO Registered `kafka:type=kafka.Log4jController` MBean\n", utc(START_MS + 20_000));
     let crashed = format!("{log}{startup}");
+    let exited = format!("{log}[{}] INFO [BrokerServer id=1] shut down completed\n", utc(START_MS + 6000));
 
     for (case, log, zone, after_ms, is_running, is_loading) in [
         ("the last line is recent", &log, "UTC0", 60_000, false, true),
@@ -131,6 +132,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
         ("it is recent in this machine's zone", &log, "EST5", 5 * HOUR_MS + 60_000, false, true),
         ("the broker runs, and may log in another zone", &log, "UTC0", -9 * HOUR_MS, true, true),
         ("the broker runs, but the file is days old", &log, "UTC0", 48 * HOUR_MS, true, false),
+        ("the broker has exited", &exited, "UTC0", 60_000, false, false),
         ("the broker has crashed, and is starting again", &crashed, "UTC0", 21_000, true, false),
     ] {
         let _lock = is_running.then(|| hold(&dir.join("data")));
@@ -141,6 +143,12 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
             "{case}: {text}"
         );
     }
+
+    // The directory is that of the log's broker, and no process holds it.
+    let identity = "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
+    fs::write(dir.join("data/meta.properties"), identity).unwrap();
+    let text = unwrapped(&profile(dir, &log, 60_000, "data").expect(0));
+    assert!(!text.contains(LOADING) && text.contains(CUT_OFF), "{text}");
 }
 
 #[test]
@@ -157,6 +165,13 @@ fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
         "{text}"
     );
     assert_eq!(run("--format=json").json().get("loadsInProgress"), Some(&Value::Null));
+
+    // Only a recent broker log rules out a load.
+    let log = broker_log(&[100; 10], 1, 2000);
+    for (after_ms, loads) in [(3000, json!([])), (72 * HOUR_MS, Value::Null)] {
+        let found = profile(dir.path(), &log, after_ms, "data --format=json --runs=0").expect(0).json();
+        assert_eq!(found["loadsInProgress"], loads);
+    }
 }
 
 #[test]

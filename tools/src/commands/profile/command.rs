@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::args::{ProfileArgs, ProfileFlags};
 use super::explanation::broker_log::{self, BrokerLog};
-use super::explanation::logged_load::LoggedLoad;
+use super::explanation::logged_load::{self, LoggedLoad};
 use super::measure::{self, Input};
 use super::presentation::out::Out;
 use super::presentation::report::Report;
@@ -105,9 +105,15 @@ impl Profiler<'_> {
         let is_running = |broker: Option<i32>| {
             running.iter().any(|id| id.zip(broker).is_none_or(|(id, broker)| id == broker))
         };
+
+        // A process that was killed during a load leaves recent lines too.
+        let stopped = measure::stopped_brokers(&self.args.directories);
+        let is_stopped =
+            |broker: Option<i32>| broker.is_some_and(|id| stopped.contains(&id)) && !is_running(broker);
         for &of in self.selected.unwrap_or(&Coordinator::ALL) {
-            self.logged_loads[of as usize] =
-                LoggedLoad::find(&self.logs[of as usize], self.read_ms, is_running);
+            let mut loads = LoggedLoad::find(&self.logs[of as usize], self.read_ms, is_running);
+            loads.retain(|logged| !is_stopped(logged.load.broker));
+            self.logged_loads[of as usize] = loads;
         }
     }
 
@@ -196,7 +202,7 @@ impl Profiler<'_> {
         let token = self.flags.cluster.token_placeholder();
         Situation::new(&Evidence {
             survey,
-            has_broker_log: !self.flags.broker_log.is_empty(),
+            has_recent_broker_log: self.logs.iter().any(|log| logged_load::is_recent(log, self.read_ms)),
             logged: self.logged_loads.iter().flatten().collect(),
             read_ms: self.read_ms,
             now_ms: self.flags.now.unwrap_or_else(now_ms),

@@ -301,6 +301,12 @@ pub(super) fn running_brokers(directories: &[PathBuf]) -> Vec<Option<i32>> {
     held.map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
 }
 
+/// The node ids of the directories that no broker holds.
+pub(super) fn stopped_brokers(directories: &[PathBuf]) -> Vec<i32> {
+    let unheld = open(directories).into_iter().filter(|dir| !dir.is_held());
+    unheld.filter_map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
+}
+
 /// A scan needs up to twice the memory of its partition's map.
 fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
     view.threads_holding(|stats| 2 * stats.map_bytes)

@@ -87,6 +87,11 @@ impl LoggedLoad {
     }
 }
 
+/// Whether a log reaches the present, so that it would show a load in progress.
+pub(crate) fn is_recent(log: &BrokerLog, now_ms: i64) -> bool {
+    log.last_line_ms.values().any(|ms| recent_time(*ms, now_ms).is_some())
+}
+
 /// The state of a window at the log's last line, unless its loads had ended by then, or its process had.
 fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
     let end = |load: &ObservedLoad| load.start_seconds + load.wait_seconds + load.seconds;

@@ -22,7 +22,7 @@ const STALE_MS: i64 = 5000;
 pub(crate) struct Evidence<'a> {
     /// The answers of a live cluster.
     pub(crate) survey: Option<&'a SurveyResult>,
-    pub(crate) has_broker_log: bool,
+    pub(crate) has_recent_broker_log: bool,
     /// The loads of both coordinators that the broker logs end in.
     pub(crate) logged: Vec<&'a LoggedLoad>,
     /// The Unix time in ms at which the broker logs were read, and the present one.
@@ -131,7 +131,7 @@ impl Situation {
                 (Some(loads), Some("The load has ended.".to_owned()), None)
             }
             Some(_) => (Some(loads), None, None),
-            None if evidence.has_broker_log => (Some(loads), None, None),
+            None if evidence.has_recent_broker_log => (Some(loads), None, None),
             None if evidence.has_running_broker => {
                 let sentence = "A running broker's directory does not show an open load window. This does:";
                 (None, Some(sentence.to_owned()), command)

@@ -31,6 +31,8 @@ const MESSAGE_STARTS: [&str; 6] = [
 pub(super) enum Message {
     /// The first line of a process. Log recovery can take long before a coordinator starts.
     ProcessStart,
+    /// The end of a shutdown. After an error, the coordinators may not have logged theirs.
+    ProcessEnd,
     Cleaner(CleanerEvent),
     Coordinator {
         of: Coordinator,
@@ -84,6 +86,9 @@ impl Entries {
 
         if text.contains("kafka:type=kafka.Log4jController") {
             keep(Message::ProcessStart);
+        }
+        if text.contains("] shut down completed") {
+            keep(Message::ProcessEnd);
         }
         if let Some(event) = CleanerEvent::parse(text) {
             keep(Message::Cleaner(event));

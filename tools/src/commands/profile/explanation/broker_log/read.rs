@@ -40,7 +40,7 @@ pub(crate) struct BrokerLog {
     pub(crate) unparsed_lines: u64,
     /// The file and line number of the first.
     pub(crate) first_unparsed_line: Option<String>,
-    /// The time of each broker's last line, in the log's own time zone.
+    /// The time of each broker's last line, in the log's own time zone. A broker that has exited has none.
     #[serde(skip)]
     pub(crate) last_line_ms: BTreeMap<Option<i32>, i64>,
     /// The code of the group coordinator's last load.
@@ -68,6 +68,10 @@ struct Reader {
     brokers: BTreeSet<Option<i32>>,
     /// The time of the entry before the first line of a process, until the coordinator has started.
     before_start: Option<Option<Time>>,
+    /// Whether the current file has had the end of a shutdown since its last event.
+    has_exited: bool,
+    /// The brokers and last times of the files that end in that way.
+    exits: BTreeSet<(Option<i32>, i64)>,
 }
 
 /// Returns the result for each of [`Coordinator::ALL`].
@@ -144,7 +148,10 @@ impl Reader {
     fn add_message(&mut self, message: Message, stamp: Stamp, path: &Path) -> io::Result<()> {
         match message {
             Message::ProcessStart => self.before_start = Some(stamp.previous),
+            Message::ProcessEnd => self.has_exited = true,
             Message::Coordinator { of, broker, event } if of == self.coordinator => {
+                self.has_exited = false;
+
                 // The previous process ended with its last line.
                 let time = match event {
                     Event::Restarted => self.before_start.take().unwrap_or(stamp.previous),
@@ -169,6 +176,11 @@ impl Reader {
                 .clone()
                 .into_iter()
                 .try_for_each(|broker| self.add(broker, order, (at, Event::Restarted)))?;
+        }
+        if mem::take(&mut self.has_exited)
+            && let Some(time) = time
+        {
+            self.exits.extend(self.brokers.iter().map(|broker| (*broker, time.ms)));
         }
         if self.brokers.is_empty() {
             self.quiet_end = self.quiet_end.max(time);
@@ -197,7 +209,8 @@ impl Reader {
                 _ => None,
             });
             log.loader = loader.or(log.loader);
-            log.last_line_ms.extend(events.iter().rev().find_map(|(time, _)| Some((broker, (*time)?.ms))));
+            let last_line = events.iter().rev().find_map(|(time, _)| Some((broker, (*time)?.ms)));
+            log.last_line_ms.extend(last_line.filter(|line| !self.exits.contains(line)));
             log.early_answers.extend(early_answers::find(broker, &events));
             let loads = self.coordinator.choose::<fn(&[Timed]) -> _>(loads, group_loads::loads)(&events);
             log.windows.extend(windows(self.coordinator, broker, loads));
