@@ -1,6 +1,7 @@
 //! A store's topic moves to a real broker and back, by the commands in the guide.
 
 use std::ffi::OsStr;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -15,14 +16,14 @@ type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 const GUIDE: &str = include_str!("../../../docs/embedding/running.md");
 const TOPIC: &str = "money";
 
-/// Runs one of the blocks of commands in the guide's section about moves.
-fn follow_guide(block: usize, run: &Run, store: &Path, log_dir: &Path) -> Outcome {
+/// Runs one of the blocks of commands in the guide's section about moves, and returns whether it has succeeded.
+fn follow_guide(block: usize, work: &Path, store: &Path, log_dir: &Path) -> Outcome<bool> {
     let (_, section) = GUIDE.split_once("## Move topics to Kafka and back").ok_or("no section")?;
     let commands = section.split("```text").nth(block).and_then(|rest| rest.split("```").next());
     let mut shell = Command::new("sh");
-    shell.args(["-e", "-c", commands.ok_or("no commands")?]).current_dir(run.dir.path());
-    assert!(shell.env("STORE", store).env("LOG_DIR", log_dir).env("TOPIC", TOPIC).status()?.success());
-    Ok(())
+    shell.args(["-c", commands.ok_or("no commands")?]).current_dir(work);
+    shell.env("STORE", store).env("LOG_DIR", log_dir).env("TOPIC", TOPIC).env("PARTITIONS", "2");
+    Ok(shell.output()?.status.success())
 }
 
 /// The offsets of the committed records in both partitions.
@@ -49,7 +50,7 @@ fn a_topic_that_moves_as_the_guide_says_is_served_whole_and_comes_back() -> Outc
     store.close()?;
 
     let log_dir = shared::empty_topics(&run);
-    follow_guide(1, &run, &first, &log_dir)?;
+    assert!(follow_guide(1, run.dir.path(), &first, &log_dir)?);
     let broker = run.kafka.start(run.dir.path(), "");
     // The second mode appends before it reads.
     let [served, resumed]: [Vec<Vec<i64>>; 2] = ["read", "resume"].map(|mode| {
@@ -63,7 +64,37 @@ fn a_topic_that_moves_as_the_guide_says_is_served_whole_and_comes_back() -> Outc
     assert_ne!(resumed, ours);
 
     let second = run.dir.path().join("second");
-    follow_guide(2, &run, &second, &log_dir)?;
+    assert!(follow_guide(2, run.dir.path(), &second, &log_dir)?);
     assert_eq!(committed(&Store::open(&second)?)?, resumed);
+    Ok(())
+}
+
+#[test]
+fn a_move_touches_neither_records_nor_directories_with_similar_names() -> Outcome {
+    let work = redrive_tests::scale::scratch_dir()?;
+    let [store, log_dir, back] = ["store", "logs", "back"].map(|name| work.path().join(name));
+    for name in ["money-0", "money-1", "money-2024-0", "money-0.1-stray"] {
+        for (root, records) in [(&store, "ours"), (&log_dir, "")] {
+            fs::create_dir_all(root.join(name))?;
+            fs::write(root.join(name).join("0.log"), records)?;
+            fs::write(root.join(name).join("partition.metadata"), "")?;
+        }
+    }
+    fs::write(log_dir.join("log-start-offset-checkpoint"), "")?;
+    let records = |name: &str| fs::read_to_string(log_dir.join(name).join("0.log"));
+
+    fs::write(log_dir.join("money-1/0.log"), "live")?;
+    assert!(!follow_guide(1, work.path(), &store, &log_dir)?);
+    assert_eq!([records("money-0")?, records("money-1")?], ["", "live"]);
+
+    fs::write(log_dir.join("money-1/0.log"), "")?;
+    assert!(follow_guide(1, work.path(), &store, &log_dir)?);
+    assert_eq!(
+        [records("money-1")?, records("money-2024-0")?, records("money-0.1-stray")?],
+        ["ours", "", ""]
+    );
+
+    assert!(follow_guide(2, work.path(), &back, &log_dir)?);
+    assert_eq!(fs::read_dir(&back)?.count(), 3, "two partitions and the checkpoint");
     Ok(())
 }
