@@ -49,7 +49,7 @@ pub use crate::store::config_file::stored_topics;
 pub use crate::store::partitioner::partition_for as partition_for_key;
 pub use crate::store::recovery::{RecoverOptions, RecoveredLog, StoreRecovery, check_store_recovery};
 pub use crate::store::salvage::{
-    SalvageReport, SalvagedLog, can_salvage, recover_store, refuse_damaged, salvage,
+    SalvageReport, SalvagedLog, can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage,
 };
 pub use crate::store::tombstones::ExpiredTombstones;
 pub use crate::threshold::vary_thresholds;

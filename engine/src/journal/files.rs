@@ -104,9 +104,11 @@ impl JournalFiles {
     /// and so never has more.
     pub(super) fn foreign_files(&self) -> Option<String> {
         (self.numbers.len() > 2).then(|| {
+            let names: Vec<String> = self.numbers.iter().map(|number| format!("{PREFIX}{number}")).collect();
             format!(
-                "the directory has {} journal files, so one copy of the store was written over another, and not into an empty directory",
-                self.numbers.len()
+                "the directory has more than two journal files ({}), so one copy of the store was written over another; if you \
+                 still have the source, copy it again into an empty directory, or use rsync --delete",
+                names.join(", ")
             )
         })
     }

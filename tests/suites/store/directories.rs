@@ -211,6 +211,25 @@ fn a_directory_that_is_only_named_like_a_partition_is_left_alone() -> Outcome {
 }
 
 #[test]
+fn an_unreadable_directory_a_dangling_link_and_a_lone_topic_id_are_no_partitions() -> Outcome {
+    let dir = scratch_dir()?;
+    Store::open(&dir)?.close()?;
+    fs::create_dir(dir.path().join("exports-2026"))?;
+    std::os::unix::fs::symlink("nowhere", dir.path().join("backup-20260101"))?;
+    fs::create_dir(dir.path().join("lone-0"))?;
+    fs::write(dir.path().join("lone-0/partition.metadata"), "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAAAg")?;
+
+    let is_private = |_, path: &Path| match path.ends_with("exports-2026") {
+        true => Err(ErrorKind::PermissionDenied.into()),
+        false => Ok(()),
+    };
+    let storage = redrive_tests::harness::hooked::hooked(Arc::new(redrive::io::FileSystem), is_private);
+    let store = Store::options().storage(storage).open(&dir)?;
+    assert_eq!(store.topics().len(), 1, "only __transaction_state");
+    Ok(store.close()?)
+}
+
+#[test]
 fn a_new_store_adopts_no_empty_directory() -> Outcome {
     let disk = CrashStorage::new(0);
     for path in ["/data", DIR, "/data/store/exports-2026"] {

@@ -101,7 +101,7 @@ fn recover_in_every_format(
             "{real:?}"
         );
         assert_eq!(dry.out != real.out, format == "text");
-        assert_eq!(real.err, "");
+        assert!(real.err.is_empty() || format == "ndjson", "{real:?}");
         assert_eq!(dry.err.contains("nothing was changed"), format == "text");
         let has_refused = real.out.contains("refused:") || real.out.contains("\"outcome\":\"refused\"");
         if !has_refused {
@@ -109,7 +109,7 @@ fn recover_in_every_format(
             let report = json(&again);
             assert_eq!((report["partitionsChanged"].as_u64(), again.status), (Some(0), 0), "{again:?}");
             assert_eq!(report["cleanShutdown"], true);
-            assert!(dry_run(&root, &[]).out.ends_with("\n  nothing to do\n"));
+            assert!(dry_run(&root, &[]).out.ends_with("\n  no repair was needed\n"));
         }
         last = Some((real, dir, root));
     }
@@ -326,7 +326,7 @@ fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
     let run = run(&root, &["--in-place"]);
     assert_eq!((run.status, &run.err[..]), (0, ""));
     assert!(
-        run.out.contains("was cleanly shut down") && run.out.ends_with("  nothing to do\n"),
+        run.out.contains("was cleanly shut down") && run.out.ends_with("  no repair was needed\n"),
         "{}",
         run.out
     );

@@ -241,7 +241,8 @@ fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
     );
     let predicted = recover(dir.path(), &["--dry-run"]).expect(0);
     assert_says(&predicted, &["would be repaired: orders-0/partition.metadata", OTHER_ID]);
-    assert!(!predicted.text().contains("nothing to do"));
+    assert_says(&predicted, &[&format!("write {OTHER_ID} back before you start the broker")]);
+    assert!(!predicted.text().contains("no repair was needed"));
 
     let report = recover_listing_files(dir.path(), &[], 0);
     let orders = &report["partitions"][1];
@@ -339,5 +340,69 @@ fn the_stores_of_every_release_are_recovered_without_a_loss_or_a_repair() -> Out
         }
     }
     assert!(stores >= 17, "{stores}");
+    Ok(())
+}
+
+/// Leaves a closed store whose topic `orders` has two partitions, and a record in the first.
+fn write_closed(root: &Path) -> Outcome {
+    let store = Store::open(root)?;
+    store.topic("orders", TopicConfig::partitions(2))?.append(0, "key", "value")?;
+    Ok(store.close()?)
+}
+
+#[test]
+fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> Outcome {
+    let dir = scratch_dir()?;
+    let root = dir.path().join("store");
+    let backup = redrive_tests::corpus::fixtures().join("released-8f83a6d/backup");
+    assert!(Command::new("cp").arg("-r").arg(backup).arg(&root).status()?.success());
+    fs::remove_dir_all(root.join("orders-1"))?;
+
+    assert!(recover(&root, &["--in-place"]).expect(3).stderr.contains("orders-1 is missing"));
+    assert_says(&finish(command().arg("verify").arg(&root)).expect(1), &["orders-1 is missing"]);
+    let accepted = recover(&root, &["--in-place", "--accept-data-loss"]).expect(1);
+    assert!(accepted.stderr.contains("orders-1 is missing"));
+    Ok(())
+}
+
+#[test]
+fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> Outcome {
+    let dir = scratch_dir()?;
+    write_closed(dir.path())?;
+    let mut older = files(dir.path());
+    older.retain(|path, _| path.to_string_lossy().contains("redrive-journal-"));
+    Store::open(&dir)?.close()?;
+    write_closed(dir.path())?;
+    older.iter().try_for_each(|(path, bytes)| fs::write(path, bytes))?;
+
+    let refused = recover(dir.path(), &["--in-place"]).expect(3).stderr;
+    assert!(refused.contains("(redrive-journal-0, ") && refused.contains("rsync --delete"), "{refused}");
+    let verified = finish(command().arg("verify").arg(dir.path())).expect(1);
+    assert_says(&verified, &["copy the store again into an empty directory"]);
+    assert!(!verified.text().contains("--in-place"), "{}", verified.text());
+    Ok(())
+}
+
+#[test]
+fn ndjson_names_the_changes_outside_the_partitions_on_stderr() -> Outcome {
+    let dir = scratch_dir()?;
+    write_closed(dir.path())?;
+    fs::write(dir.path().join("log-start-offset-checkpoint"), "damaged")?;
+    let run = recover(dir.path(), &["--in-place", "--format", "ndjson"]).expect(0);
+    assert!(run.stderr.contains("modified: log-start-offset-checkpoint"), "{}", run.stderr);
+    Ok(())
+}
+
+#[test]
+fn a_torn_write_and_a_refused_partition_exit_with_1() -> Outcome {
+    for is_torn in [true, false] {
+        let dir = scratch_dir()?;
+        write_closed(dir.path())?;
+        change(dir.path().join("orders-0").join(SEGMENT), |bytes| {
+            let tail = if is_torn { bytes[..30].to_vec() } else { vec![0; 100] };
+            bytes.extend(tail);
+        })?;
+        recover(dir.path(), &["--dry-run"]).expect(1);
+    }
     Ok(())
 }

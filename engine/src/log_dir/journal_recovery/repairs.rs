@@ -290,7 +290,7 @@ impl Search<'_> {
             }
             Some(found) => format!(
                 "it has topic id {found}, but the store's journal has {topic_id}; if you have changed the id to move the \
-                 topic to Kafka, leave the file as it is, and neither open nor recover this directory"
+                 topic to Kafka, each open or recovery restores the store's id, so write {found} back before you start the broker"
             ),
             None => format!("it does not match topic id {topic_id} in the store's journal"),
         };

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{Entry, Storage};
 use crate::log_dir::files::change_file::{self, Action, Change};
-use crate::log_dir::files::layout::{has_log_files, is_partition_file};
+use crate::log_dir::files::layout::{PARTITION_METADATA, has_log_files, is_partition_file};
 use crate::log_dir::files::settings_file;
 use crate::types::TopicPartition;
 
@@ -31,7 +31,15 @@ pub(super) fn find_foreign(
     for name in candidates {
         let path = root.join(name.to_string());
         let is_partition = match list_names(storage, &path) {
-            Ok(entries) => has_log_files(&entries) || is_left_by_change(storage, root, &name, &entries)?,
+            Ok(mut entries) => {
+                // A topic id alone is no log.
+                entries.retain(|entry| entry.name != PARTITION_METADATA);
+                has_log_files(&entries) || is_left_by_change(storage, root, &name, &entries)?
+            }
+            // A dangling symlink, or another user's directory.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+                is_left_by_change(storage, root, &name, &[])?
+            }
             // A symlink to a file.
             Err(error) if error.kind() == ErrorKind::NotADirectory => false,
             Err(error) => return Err(Error::io("list", path)(error)),

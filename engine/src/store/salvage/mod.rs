@@ -23,4 +23,4 @@ mod transactions;
 
 pub use report::{SalvageReport, SalvagedLog};
 pub(super) use salvage::refuse_unfinished;
-pub use salvage::{can_salvage, recover_store, refuse_damaged, salvage};
+pub use salvage::{can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage};

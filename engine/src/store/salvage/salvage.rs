@@ -25,6 +25,7 @@ use crate::io::Storage;
 use crate::io::storage::file_exists;
 use crate::journal::{Contents, Expected, JournalFiles, StoredJournal};
 use crate::log::LogRecovery;
+use crate::log_dir::files::change_file;
 use crate::log_dir::files::layout::META_PROPERTIES;
 use crate::log_dir::{JournalRecovery, LogDir, PartitionDir, create_directory, lock_root, refuse_symlink};
 use crate::store::config::file::ConfigFile;
@@ -70,6 +71,36 @@ pub fn can_salvage(dir: &LogDir) -> Result<bool, Error> {
     Ok(has_journal && !dir.has_file(META_PROPERTIES)?
         || has_witness(dir)?
         || is_unfinished(&**dir.storage(), dir.root())?)
+}
+
+/// Checks that a store's directory has the partitions of its settings file. Kafka's recovery, which a store without a journal
+/// gets, does not read that file.
+///
+/// # Errors
+/// [`Error::Config`] for a missing partition, or an I/O error.
+pub fn check_stored_partitions(dir: &LogDir) -> Result<(), Error> {
+    let storage = &**dir.storage();
+    if dir.has_file(META_PROPERTIES)? {
+        return Ok(());
+    }
+    // A damaged settings file shows nothing about partitions.
+    let settings = ConfigFile::read(storage, dir.root()).unwrap_or_default();
+    for partition in missing_partitions(dir, &settings)? {
+        // The next open completes or undoes an interrupted change of a topic.
+        let changes = change_file::read_unless_damaged(storage, dir.root())?;
+        if changes.iter().any(|change| change.topic == partition.topic) {
+            continue;
+        }
+        let remedy = dir.explain_stray(&partition).unwrap_or_else(|| {
+            format!(
+                "restore it, remove [{}] from {}, or open the store with StoreOptions::accept_data_loss",
+                partition.topic,
+                dir.root().join(StoreFile::Settings.facts().name).display()
+            )
+        });
+        return Err(Error::Config { reason: format!("partition {partition} is missing: {remedy}") });
+    }
+    Ok(())
 }
 
 fn has_witness(dir: &LogDir) -> Result<bool, Error> {

@@ -77,6 +77,7 @@ pub(super) fn recover(
         salvage: SalvageReport::default(),
         repairs: BTreeMap::new(),
         files: BTreeMap::new(),
+        missing_partition: None,
     };
     // The previous broker epoch asserts that nothing is missing.
     let keeps_epoch = report.was_clean && report.partitions.iter().all(PartitionReport::is_fine);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{ChangeTracker, can_salvage};
+use redrive::internals::{ChangeTracker, can_salvage, check_stored_partitions};
 use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::NoticeKind;
 
@@ -23,9 +23,10 @@ use crate::progress::Bar;
 pub const EXIT_STATUS: &str = "\
 Exit status:
   0    no records were lost
-  1    records were lost or would be, or a partition was refused
+  1    records were lost or would be, a torn write was truncated, or a
+       partition was refused
   2    bad usage
-  3    an I/O error, no logs were found, the broker is running, a store was
+  3    an I/O error, no logs were found, the broker is running, a whole store was
        refused, or --memory was too low; it is safe to run --in-place again
   130  interrupted; with --in-place, run it again";
 
@@ -114,13 +115,19 @@ pub(crate) fn run_with(
         index_interval_bytes: args.index_interval_bytes,
         segment_index_bytes: args.segment_index_bytes,
     };
-    let (report, closed) =
-        recover(&args.directory, &settings, console.shows_progress).map_err(|failure| match failure {
-            Failure::Engine(Error::HeldByBroker { path }) => {
-                Failure::Input(format!("a running broker holds {}: stop the broker first", path.display()))
-            }
-            other => other,
-        })?;
+    let (report, closed) = match recover(&args.directory, &settings, console.shows_progress) {
+        Ok(recovered) => recovered,
+        Err(Failure::Engine(Error::HeldByBroker { path })) => {
+            let sentence = format!("a running broker holds {}: stop the broker first", path.display());
+            return Err(Failure::Input(sentence));
+        }
+        // These errors refuse one partition, which has the same status in a store as in a broker's directory.
+        Err(Failure::Engine(error @ (Error::Corrupt { .. } | Error::EndsBelowLogStart { .. }))) => {
+            console.say(Style::Bad, error);
+            return Ok(Status::FoundWrong);
+        }
+        Err(failure) => return Err(failure),
+    };
 
     let wrap = console.wrap();
     let written = match args.format {
@@ -129,6 +136,14 @@ pub(crate) fn run_with(
         Format::Ndjson => json::write_lines(&mut *console.out, &report),
     };
     let status = console.finish(written, status(&report))?;
+    if args.format == Format::Ndjson {
+        for change in text::changes_outside_partitions(&report) {
+            console.say(Style::Dim, change);
+        }
+    }
+    if let Some(sentence) = &report.missing_partition {
+        console.say(Style::Bad, sentence);
+    }
     closed?;
     if args.dry_run && args.format == Format::Text {
         console.say(Style::Dim, "this was a dry run: nothing was changed");
@@ -155,7 +170,15 @@ fn recover(
     let (mut report, closed) = if can_salvage(&found)? {
         (store::recover(&found, &storage, settings, &progress)?, Ok(()))
     } else {
-        broker::recover(&found, &storage, settings, &progress)?
+        let missing = check_stored_partitions(&found).err();
+        if !settings.accepts_loss
+            && let Some(error) = missing
+        {
+            return Err(error.into());
+        }
+        let (mut report, closed) = broker::recover(&found, &storage, settings, &progress)?;
+        report.missing_partition = missing.map(|error| error.to_string());
+        (report, closed)
     };
     report.files = tracker.changes();
     Ok((report, closed))
@@ -165,6 +188,7 @@ fn status(report: &Report) -> Status {
     if report.partitions.iter().all(|partition| partition.is_fine())
         && report.inactive_failed() == 0
         && !report.salvage.has_loss()
+        && report.missing_partition.is_none()
     {
         Status::Fine
     } else {

@@ -43,6 +43,8 @@ pub(super) struct Report {
     pub(super) repairs: BTreeMap<PathBuf, String>,
     /// Every file and directory that the recovery has changed.
     pub(super) files: BTreeMap<PathBuf, FileChange>,
+    /// The error about a partition that a store without a journal still lacks.
+    pub(super) missing_partition: Option<String>,
 }
 
 /// The result for a partition.
@@ -64,7 +66,7 @@ pub(super) struct Recovered {
     pub(super) log_start_offset: Offset,
     pub(super) log_end_offset: Offset,
     pub(super) recovery: LogRecovery,
-    /// Whether a store's journal shows that a truncation has removed no acknowledged record.
+    /// Whether a store's journal shows that a truncation has removed no acknowledged record, and it began with zeros.
     pub(super) is_complete: bool,
     /// Records that were already lost before recovery.
     pub(super) missing: Option<MissingRecords>,

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use redrive::batch::FrameError;
 use redrive::internals::{RecoverOptions, RecoveredLog, recover_store};
 use redrive::io::Storage;
+use redrive::log::LogRecovery;
 use redrive::log_dir::LogDir;
+use redrive::segment::TruncationReason;
 use redrive::{Error, StoreError};
 
 use super::report::{Outcome, PartitionReport, Recovered, Report, Settings, truncated_at};
@@ -35,7 +38,7 @@ pub(super) fn recover(
         let recovered = Recovered {
             log_start_offset: offsets.start,
             log_end_offset: offsets.end,
-            is_complete,
+            is_complete: is_complete && !has_torn_write(&recovery),
             missing: None,
             salvaged: salvage.logs.get(&topic_partition).cloned(),
             truncated_at: truncated_at(storage, &directory, &recovery)?,
@@ -53,7 +56,14 @@ pub(super) fn recover(
         salvage,
         repairs: store.repairs,
         files: BTreeMap::new(),
+        missing_partition: None,
     })
+}
+
+/// Whether a truncation has removed the start of a batch, which was written although never acknowledged. Zeros are no batch.
+fn has_torn_write(recovery: &LogRecovery) -> bool {
+    let mut cuts = recovery.segments.iter().filter_map(|segment| segment.cut.as_ref());
+    cuts.any(|cut| !matches!(cut.reason, TruncationReason::Frame(FrameError::Length { length: 0, .. })))
 }
 
 fn failure(error: StoreError) -> Failure {

@@ -1,6 +1,6 @@
 //! Text output of `recover`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -58,6 +58,9 @@ fn verdict(report: &Report, be: &str, paint: Paint) -> String {
     if report.salvage.has_loss() {
         problems.push(format!("{be}salvaged with losses"));
     }
+    if report.missing_partition.is_some() {
+        problems.push("a partition is missing".to_owned());
+    }
     let truncations: Vec<u64> = report.lossy_truncations().collect();
     if !truncations.is_empty() {
         problems.push(format!(
@@ -80,7 +83,7 @@ fn verdict(report: &Report, be: &str, paint: Paint) -> String {
     if !problems.is_empty() {
         paint.style(Style::Bad, problems.join(" · "))
     } else if report.had_nothing_to_do() {
-        paint.style(Style::Good, "nothing to do")
+        paint.style(Style::Good, "no repair was needed")
     } else {
         paint.style(Style::Good, format!("{be}recovered, no record lost"))
     }
@@ -104,6 +107,24 @@ fn write_files(out: &mut dyn Write, report: &Report, be: &str, wrap: Wrap) -> io
         wrap.write(out, "    ", 6, &format!("{be}{}{place}: {}", participle(change), names.join(", ")))?;
     }
     Ok(())
+}
+
+/// A sentence for each changed file that belongs to none of the reported partitions, and so to no line of ndjson.
+pub(super) fn changes_outside_partitions(report: &Report) -> Vec<String> {
+    let be = if report.is_dry_run { "would be " } else { "" };
+    let partitions: BTreeSet<_> =
+        report.partitions.iter().map(|one| report.root.join(one.topic_partition.to_string())).collect();
+
+    let mut sentences = Vec::new();
+    for (path, change) in &report.files {
+        if path.ancestors().any(|directory| partitions.contains(directory)) {
+            continue;
+        }
+        let name = shown_path(below(&report.root, path));
+        let reason = report.repairs.get(path).map(|reason| format!(": {reason}")).unwrap_or_default();
+        sentences.push(format!("{be}{}: {name}{reason}", participle(*change)));
+    }
+    sentences
 }
 
 fn below<'p>(root: &Path, path: &'p Path) -> &'p Path {

@@ -96,6 +96,16 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
             describe(name.map_or("", |name| &name.topic)),
         )],
         (Kind::UncertainEnd { .. }, _) => Vec::new(),
+        // `recover` refuses both of these directories.
+        (Kind::Journal(text), _) if text.contains("one copy of the store was written over another") => {
+            vec![Step::run(
+                "copy the store again into an empty directory, or use rsync --delete; if the source is gone, see what a salvage keeps",
+                format!("redrive recover {} --dry-run --accept-data-loss", word(dir.root())),
+            )]
+        }
+        (Kind::Journal(text), _) if text.starts_with("a store does not open: partition ") => {
+            vec![Step::new("restore the partition, or take one of the other steps that the error names")]
+        }
         (Kind::Journal(_), _) => vec![Step::run(
             "copy the directory, then restore its logs and small files from the journal; this refuses if records are lost",
             format!("redrive recover {} --in-place", word(dir.root())),

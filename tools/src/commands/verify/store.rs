@@ -1,16 +1,21 @@
 //! Predicts whether a store opens, by running its own recovery in memory.
 
 use redrive::inspect::verify::{Finding, FindingKind, Severity};
-use redrive::internals::{can_salvage, check_store_recovery};
+use redrive::internals::{can_salvage, check_store_recovery, check_stored_partitions};
 use redrive::log_dir::LogDir;
 use redrive::{Error, StoreError};
 
 /// The reason why a store would refuse a directory, unless one of the `known` findings already gives it.
 pub(super) fn refusal(dir: &LogDir, known: &[Finding]) -> Option<Finding> {
-    if dir.is_single_partition() || dir.is_held() || !can_salvage(dir).ok()? {
+    if dir.is_single_partition() || dir.is_held() {
         return None;
     }
-    let reason = match check_store_recovery(dir).err()? {
+    let error = if can_salvage(dir).ok()? {
+        check_store_recovery(dir).err()?
+    } else {
+        StoreError::from(check_stored_partitions(dir).err()?)
+    };
+    let reason = match error {
         // The store has started since.
         StoreError::Locked(_) => return None,
         // An unreadable file has a finding of its own, and shows nothing about the store.
