@@ -26,8 +26,8 @@ Exit status:
   1    records were lost or would be, a torn write was truncated, or a
        partition was refused
   2    bad usage
-  3    an I/O error, no logs were found, the broker is running, a whole store was
-       refused, or --memory was too low; it is safe to run --in-place again
+  3    an I/O error, no logs were found, the broker is running, a whole store
+       was refused, or --memory was too low; it is safe to run --in-place again
   130  interrupted; with --in-place, run it again";
 
 /// Options of `redrive recover`.
