@@ -33,7 +33,7 @@ impl Store {
     /// |---|---|
     /// | overlayfs | a partition in a lower layer cannot be renamed, so its files are removed in place, at once |
     /// | NFS | a partition's directory stays while a `Record` or `Partition` has its files open, and a later retention check removes it |
-    /// | a partition is a mount point | the deletion empties it; unmount and remove it, or the next open finds an empty partition |
+    /// | a partition is a mount point | the deletion empties it, and leaves it to you to unmount and remove |
     /// | copy-on-write, such as btrfs or ZFS | on a full volume, the deletion can fail with [`DiskFull`](StoreError::DiskFull) |
     ///
     /// # Errors
