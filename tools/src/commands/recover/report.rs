@@ -173,7 +173,7 @@ impl Report {
         self.was_clean
             && self.changed() == 0
             && self.repairs.is_empty()
-            && self.files.keys().all(|path| is_written_by_every_run(path))
+            && self.files.iter().all(|(path, change)| is_routine(path, *change))
     }
 }
 
@@ -186,9 +186,14 @@ pub(super) fn participle(change: FileChange) -> &'static str {
     }
 }
 
-fn is_written_by_every_run(path: &Path) -> bool {
+/// Whether a change is one that a startup and a clean shutdown make to a healthy directory.
+fn is_routine(path: &Path, change: FileChange) -> bool {
     use StoreFile::{CleanShutdown, HighWatermarks, Journal, Lock, LogStarts, RecoveryPoints, SpareJournal};
     let kind = path.file_name().and_then(|name| StoreFile::of(name.to_str()?));
+    // These two caches are written whenever they are absent. Replacing or removing one is a repair.
+    if matches!(kind, Some(StoreFile::ProducerSnapshot | StoreFile::AbortCounts)) {
+        return change == FileChange::Created;
+    }
     matches!(
         kind,
         Some(Lock | CleanShutdown | RecoveryPoints | LogStarts | HighWatermarks | Journal | SpareJournal)
