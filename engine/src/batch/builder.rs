@@ -80,7 +80,8 @@ pub struct BatchBuilder {
     max_timestamp: Option<i64>,
     last_offset: Option<i64>,
     base_timestamp: i64,
-    /// The timestamp that the deltas written so far are relative to. `build` checks that the header gets this timestamp.
+    /// The timestamp that the records' timestamp deltas are relative to. The first record fixes it, and `build` fails
+    /// if the header would get a different one.
     reference: Option<i64>,
     records_count: i32,
     /// The next record's offset.
@@ -241,6 +242,8 @@ impl BatchBuilder {
         timestamp: i64,
         marker: EndTransactionMarker,
     ) -> Result<&mut Self, BuildError> {
+        // The key is version 0 and the control type (0 = ABORT, 1 = COMMIT), each an i16. The value is version 0 and the
+        // coordinator epoch.
         let key = [0, 0, 0, u8::from(marker.committed)];
         let [e0, e1, e2, e3] = marker.coordinator_epoch.to_be_bytes();
         let value = [0, 0, e0, e1, e2, e3];
@@ -274,7 +277,7 @@ impl BatchBuilder {
         out.extend_from_slice(&self.base_offset.to_be_bytes());
         out.extend_from_slice(&0i32.to_be_bytes()); // length, below
         out.extend_from_slice(&self.leader_epoch.to_be_bytes());
-        out.push(2);
+        out.push(2); // magic
         out.extend_from_slice(&0u32.to_be_bytes()); // CRC, below
         out.extend_from_slice(&attributes.to_be_bytes());
         out.extend_from_slice(&last_offset_delta.to_be_bytes());

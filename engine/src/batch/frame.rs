@@ -20,7 +20,8 @@ const LENGTH_MIN: i32 = 14;
 /// Smallest legal length field of magic 1, which adds a timestamp.
 const MAGIC_1_LENGTH_MIN: i32 = LENGTH_MIN + 8;
 
-/// The expected bits of a header for [`BatchFrame::plain`], and their mask.
+/// The header pattern that [`BatchFrame::plain`] accepts, as `(expected, mask)`. A header matches if each bit that is
+/// set in the mask has its expected value. So a masked sign bit means that the field must not be negative.
 const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let mut expected = [0; BLOCK];
     let mut mask = [0; BLOCK];
@@ -224,6 +225,7 @@ impl<'a> BatchFrame<'a> {
     #[inline(always)]
     fn check_fields(&self) -> Result<(), FrameError> {
         // The OR of the fields is negative if any field is. Adding 1 makes −1 valid for the fields that allow it.
+        // The last term is the last offset, which is negative if it overflows.
         let signs = self.base_offset().0
             | i64::from(self.last_offset_delta())
             | i64::from(self.records_count())

@@ -235,6 +235,7 @@ impl<'a> LegacyMessage<'a> {
         // In magic 1, the inner offsets are relative, and the wrapper has the absolute offset of the last inner message.
         let last = inner.last().ok_or(LegacyError::Nesting(magic))?.offset().0;
         let outer = self.offset().0;
+        // A wrapper whose offset is 0 has not been given an absolute offset, so its inner offsets stay as they are.
         let shift = if magic == 0 || outer == 0 { 0 } else { outer.wrapping_sub(last) };
         let append_time = self.is_log_append_time().then(|| self.timestamp());
         inner

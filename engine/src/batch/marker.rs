@@ -12,7 +12,7 @@ use crate::types::{Offset, ProducerId};
 pub struct TransactionMarker {
     /// The producer of the transaction.
     pub producer_id: ProducerId,
-    /// The producer's epoch: that of the transaction, or the next one with transaction version 2.
+    /// The producer's epoch. With transaction version 2, it is one above the epoch of the transaction's records.
     pub producer_epoch: i16,
     /// The outcome, and the epoch of the coordinator that decided it.
     pub end: EndTransactionMarker,

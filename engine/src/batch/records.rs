@@ -230,6 +230,7 @@ impl<'a> Records<'a> {
         if self.at.index >= self.at.count {
             return None;
         }
+        // Skip the record's length, attributes and timestamp delta. The offset delta follows.
         let mut bytes = self.bytes;
         read_varint(&mut bytes)?;
         bytes = bytes.get(1..)?;
@@ -240,6 +241,7 @@ impl<'a> Records<'a> {
     /// The key of the next record, without checking what follows it.
     #[inline(always)]
     pub(crate) fn peek_key(&self) -> Option<&'a [u8]> {
+        // Skip the record's length, attributes, timestamp delta and offset delta. The key's length follows.
         let mut bytes = self.bytes;
         read_varint(&mut bytes)?;
         bytes = bytes.get(1..)?;
@@ -328,6 +330,7 @@ impl<'a> Iterator for Records<'a> {
         let index = self.at.index;
         Some(self.read().map_err(|what| {
             let count = self.at.count;
+            // A count of 0 ends the iteration after this error.
             self.at.count = 0;
             RecordError { index, count, what }
         }))

@@ -1,14 +1,14 @@
 //! Sequence numbers of idempotent producers: 0 … 2^31 − 1, after which comes 0 again.
 
-/// The sequence number `increment` after `sequence` (Kafka's DefaultRecordBatch.incrementSequence). Always
-/// 0 … 2^31 − 1.
+/// Adds `increment` to a sequence number, wrapping to 0 after 2^31 − 1 (Kafka's DefaultRecordBatch.incrementSequence).
+/// The result is never negative.
 pub const fn increment_sequence(sequence: i32, increment: i32) -> i32 {
     // Clearing the sign bit gives the remainder modulo 2^31.
     sequence.wrapping_add(increment) & i32::MAX
 }
 
-/// The sequence number `decrement` before `sequence` (Kafka's DefaultRecordBatch.decrementSequence). Always
-/// 0 … 2^31 − 1.
+/// Subtracts `decrement` from a sequence number, wrapping to 2^31 − 1 below 0 (Kafka's
+/// DefaultRecordBatch.decrementSequence). The result is never negative.
 pub const fn decrement_sequence(sequence: i32, decrement: i32) -> i32 {
     sequence.wrapping_sub(decrement) & i32::MAX
 }

@@ -22,10 +22,11 @@ pub(crate) struct SingleRecord {
     pub(crate) value: Option<(usize, usize)>,
 }
 
-/// The expected bits of the header, and their mask.
+/// The header pattern of a single-record batch, as `(expected, mask)`. A header matches if each bit that is set in the
+/// mask has its expected value.
 ///
-/// The base offset, leader epoch and timestamps are not negative; magic 2; no attribute except the timestamp type; last
-/// offset delta 0; producer id, epoch and sequence −1; one record.
+/// A matching header has magic 2, one record, a last offset delta of 0, and no attribute except the timestamp type. Its
+/// base offset, leader epoch and timestamps are not negative. Its producer id, epoch and sequence are −1.
 pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let mut expected = [0; BLOCK];
     let mut mask = [0; BLOCK];
@@ -115,8 +116,9 @@ pub(crate) fn only_record(batch: &[u8]) -> Option<(FieldSpan, Option<FieldSpan>)
     // length follow from the batch's size. One comparison checks them, together with the attributes and both deltas.
     let head = batch.first_chunk::<{ HEADER_LEN + 7 }>()?;
     let size = batch.len();
-    // The header's last byte, and the record's first seven.
+    // `lead` is eight bytes: the header's last byte, and the record's first seven.
     let lead = u64::from_be_bytes(*head.last_chunk()?) as usize;
+    // The record's length takes two bytes if it is 64 or more (the first branch), and one byte if it is less.
     let (key_len, key_at) = if (HEADER_LEN + 66..=SINGLE_BYTES_MAX).contains(&size) {
         let length = 2 * (size - HEADER_LEN - 2);
         if record_prefix(lead, 5) != expected_long_prefix(length) {
@@ -132,13 +134,14 @@ pub(crate) fn only_record(batch: &[u8]) -> Option<(FieldSpan, Option<FieldSpan>)
         short_varint(head, HEADER_LEN + 4)?
     };
 
-    // The key and value are shorter than the record, so their lengths have no third byte.
+    // The key and value are shorter than the record, so their lengths have at most two bytes too.
     let (value_len, value_at) = short_varint(batch, key_at + key_len / 2)?;
-    // The header count is 0 and ends the batch.
+    // The key must not be null (an odd length). After the value, only a header count of 0 may remain.
     if key_len & 1 != 0 || value_at + value_len / 2 + 1 != size || batch[size - 1] != 0 {
         return None;
     }
 
+    // An even length is a value, 1 is a tombstone, and any other negative length is left to the slow path.
     match value_len {
         _ if value_len & 1 == 0 => Some(((key_at, key_len / 2), Some((value_at, value_len / 2)))),
         1 => Some(((key_at, key_len / 2), None)),
@@ -190,7 +193,8 @@ pub(crate) fn first_key_position(batch: &[u8]) -> Option<usize> {
     let lead = lead << (8 * long_record);
     let long_key = lead >> 31 & 1;
 
-    // The record length and both deltas must end with their byte, and a long key length with its second byte.
+    // Check that the top bit is clear in the bytes of the record length and both deltas. If the key length has a second
+    // byte, check that byte too. Any set bit means that a varint is wider than this function assumes.
     let continued = lead & (0x8000_8080 << 32 | long_key << 23);
     (continued == 0).then_some(HEADER_LEN + 5 + (long_record + long_key) as usize)
 }

@@ -23,9 +23,10 @@ use super::frame::BatchFrame;
 use super::records::Records;
 use super::varint::{read_varint, read_varlong};
 
-/// Holds the fields before the key, at their longest on the fast path: 3 + 1 + 5 + 3 + 3 bytes.
+/// The bytes read at the start of a record. They cover the fields before the key at their longest on the fast path:
+/// length (3), attributes (1), timestamp delta (5), offset delta (3) and key length (3).
 const HEAD_LEN: usize = 16;
-/// Holds a value length of three bytes.
+/// The bytes read after the key. They cover a value length of up to three bytes.
 const VALUE_HEAD_LEN: usize = 4;
 /// Null, zigzag-encoded.
 const NULL: usize = 1;
@@ -70,7 +71,7 @@ impl RecordSpan {
 pub(crate) fn all_spans(frame: &BatchFrame<'_>, records: &[u8], mut visit: impl FnMut(&RecordSpan)) -> bool {
     let mut at = 0;
     let mut last_delta = -1;
-    // The count is not trusted, but each record moves the position forward.
+    // A corrupt record count cannot make this loop long: each record consumes bytes, and the loop ends with them.
     for _ in 0..frame.records_count() {
         let delta;
         // The branches are not merged: the compiler would pass a shared `span` through memory, which doubles the loop's

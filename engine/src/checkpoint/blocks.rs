@@ -23,12 +23,12 @@ use crate::machine::crc::crc32c;
 use crate::machine::mapping::prefetch_pages;
 use crate::threshold::Threshold;
 
-/// Log2 of the size of a new file's blocks: one page.
+/// Log2 of the size of a new file's blocks: one page. The values in brackets are alternatives for tests.
 const BLOCK_BITS: Threshold<u8> = Threshold::new(12, &[6, 8]);
 /// The block sizes that an existing file may have, as log2.
 const VALID_BLOCK_BITS: Range<u8> = 6..21;
 const CHECKSUM_LEN: usize = size_of::<u32>();
-/// A long range is requested from the disk in pieces of this size, one piece ahead of its check.
+/// A long range is checked in pieces of this size. The next piece is prefetched while the current one is checked.
 const PREFETCH_BYTES: usize = 2 << 20;
 
 /// A set of block numbers that threads add to without a lock.
@@ -78,6 +78,7 @@ impl BlockLayout {
         self.len.div_ceil(self.block_bytes())
     }
 
+    /// The position in the file at which the contents start, after the checksums and their padding.
     fn contents_at(&self, header_end: usize) -> usize {
         (header_end + self.blocks() * CHECKSUM_LEN).next_multiple_of(self.block_bytes())
     }
@@ -107,7 +108,7 @@ impl BlockChecksums {
         Self { layout: BlockLayout { len: contents.len(), block_bits, digest }, crcs }
     }
 
-    /// Extends a complete header up to the start of the contents.
+    /// Appends the checksums and their padding to a complete header. The contents follow directly in the file.
     pub(crate) fn append_to(&self, header: &mut Vec<u8>) {
         let contents_at = self.layout.contents_at(header.len());
         self.crcs.iter().for_each(|crc| header.put_u32(crc ^ self.layout.digest));
@@ -128,6 +129,7 @@ struct BlockChecks {
     layout: BlockLayout,
     /// The stored checksums, and the padding after them.
     checksums: Region,
+    /// The blocks that have passed their check.
     passed: BlockSet,
 }
 
@@ -190,8 +192,8 @@ impl CheckedBlocks {
         }
     }
 
-    /// Like [`get`](Self::get), for a pass over a long range. It prefetches checked blocks too, because they may have
-    /// been evicted.
+    /// Returns a long range as consecutive pieces, each checked as by [`get`](Self::get). Blocks that were checked
+    /// earlier are prefetched too, because they may have left the page cache since.
     pub(crate) fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = Result<&[u8], Mismatch>> {
         range.clone().step_by(PREFETCH_BYTES).map(move |start| {
             let ahead = start..range.end.min(start + 2 * PREFETCH_BYTES);
@@ -202,7 +204,7 @@ impl CheckedBlocks {
 }
 
 impl BlockChecks {
-    /// The blocks of a range, from the first that has not been checked.
+    /// The numbers of the blocks that a byte range touches, without the leading blocks that have passed their check.
     #[inline(always)]
     fn unchecked(&self, range: Range<usize>) -> Range<usize> {
         let bits = self.layout.block_bits;
@@ -220,7 +222,7 @@ impl BlockChecks {
             &contents[position(blocks.start)..position(blocks.end)]
         };
         if blocks.len() > 1 {
-            // Otherwise each page fault would be a separate disk request.
+            // Without a prefetch, each page fault would be a separate disk request.
             prefetch_pages(bytes_of(blocks.clone()));
         }
         for block in blocks.filter(|block| !self.passed.contains(*block)) {

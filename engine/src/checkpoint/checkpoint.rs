@@ -31,10 +31,11 @@ pub enum Checkpoint {
 /// What is synced when a checkpoint is replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Syncs {
-    /// For a file that is checked whole before any of it is used.
+    /// No sync. This suits a file that is checked whole before use, because a torn copy is then simply ignored.
     Nothing,
-    /// The directory is not synced, because after a power loss the previous file is good enough. The kernel may also
-    /// report a directory's failure to only one sync, and the log's own sync must be the one that sees it.
+    /// The file, but not its directory. A power loss may undo the rename, and the previous file is then good enough.
+    /// A directory sync could also do harm: the kernel may report a failure to only one sync, and the log's own sync
+    /// must be the one that sees it.
     File,
     FileAndDirectory,
 }
@@ -81,7 +82,8 @@ impl Checkpoint {
         self.format().open(storage, path)
     }
 
-    /// Atomically replaces the file with the concatenated parts. The caller keeps the directory in place.
+    /// Atomically replaces the file with the concatenated parts. The caller must ensure that the directory is not
+    /// renamed or deleted during the call.
     pub(crate) fn replace(self, storage: &dyn Storage, path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
         self.replace_with(storage, path, &|file| {
             let mut position = 0;

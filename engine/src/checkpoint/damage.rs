@@ -1,4 +1,4 @@
-//! Records that a checkpoint has turned out to be damaged after it was loaded, which can happen because its blocks are
+//! Remembers that a loaded checkpoint is damaged. Damage can appear after the load, because a checkpoint's blocks are
 //! checked only when they are first read.
 
 use std::fmt::Display;
@@ -41,7 +41,7 @@ impl Damage {
         self.reason.get().cloned()
     }
 
-    /// Returns true once after damage was found. The caller must then replace the file.
+    /// Returns whether the caller must rewrite the file. Only the first call after damage was found returns true.
     pub(crate) fn take_rewrite(&self) -> bool {
         self.is_rewrite_due.swap(false, Ordering::SeqCst)
     }

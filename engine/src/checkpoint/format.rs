@@ -80,6 +80,7 @@ pub(crate) fn count(body: &mut &[u8]) -> Result<u64, Mismatch> {
     if count < COUNT_MAX { Ok(count) } else { Err(Mismatch::Corrupt("a count is too large")) }
 }
 
+/// Reads exactly `len` bytes at a position.
 pub(crate) fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {
     let mut bytes = Vec::new();
     bytes.try_reserve_exact(len as usize).map_err(std::io::Error::from)?;
@@ -87,6 +88,7 @@ pub(crate) fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Ve
     if read_full_at(file, position, &mut bytes)? == bytes.len() { Ok(bytes) } else { Err(TRUNCATED) }
 }
 
+/// Returns `bytes` if their CRC-32C equals `crc`.
 pub(crate) fn checked(bytes: &[u8], crc: u32) -> Result<&[u8], Mismatch> {
     if crc32c(bytes) == crc { Ok(bytes) } else { Err(Mismatch::Corrupt("a checksum is wrong")) }
 }

@@ -1,4 +1,4 @@
-//! The reasons why a checkpoint cannot be used. None of them fails a load, which reads the log instead.
+//! The reasons why a checkpoint cannot be used. None of them is fatal: the load then reads the log instead.
 
 use std::io;
 

@@ -4,7 +4,7 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `store_file` | every file, with its checksum, its tie to the log and the meaning of its damage |
+//! | `store_file` | every kind of file: its checksum, how it is matched to the log, and what its damage means |
 //! | `checkpoint` | the six checkpoints: their names and versions, and how they are opened, replaced and discarded |
 //! | `updates` | appending to a checkpoint |
 //! | `tree_edit` | changing a tree without reading or writing its other blocks |

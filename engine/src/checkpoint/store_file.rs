@@ -46,7 +46,8 @@ pub enum StoreFile {
     ProducerIds,
     /// The topic changes that have begun.
     TopicChanges,
-    /// Shows by its presence that no other program has opened the directory.
+    /// An empty file that a store creates and a broker deletes. While it exists, no other program has opened the
+    /// directory.
     Witness,
     /// Shows by its presence that every log is durable.
     CleanShutdown,
@@ -62,7 +63,7 @@ pub enum StoreFile {
     Reserve,
     /// A segment as it was before the repair of an overlap.
     OverlapBackup,
-    /// Shows by its presence that a salvage is unfinished.
+    /// Shows by its presence that a salvage, which repairs a damaged store, is unfinished.
     Salvaging,
     /// The future contents of a file, during a salvage.
     Staged,
@@ -224,9 +225,10 @@ impl StoreFile {
         }
     }
 
-    /// The kind of a file, also while the file is being replaced or deleted.
+    /// Returns the kind of the file with this name. A temporary suffix such as `.tmp` or `.deleted` is ignored.
     pub fn of(name: &str) -> Option<Self> {
         let listed = Self::ALL.iter().copied().find(|kind| kind.facts().matches(name));
+        // If no kind has this name, remove one temporary suffix and try again.
         listed.or_else(|| Self::of(STAGES.iter().find_map(|stage| name.strip_suffix(stage))?))
     }
 }

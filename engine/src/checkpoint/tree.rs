@@ -85,7 +85,8 @@ impl<S: Summary> Reference<S> {
     }
 }
 
-/// A block of the tree. Once any holder has read it, its content stays in memory for all of them.
+/// A block of the tree. Its content is read on first use, and then stays in memory for everything that shares the
+/// block.
 pub(crate) struct TreeBlock<L: Leaf> {
     pub(super) reference: Reference<L::Summary>,
     pub(super) content: OnceLock<Content<L>>,
@@ -111,6 +112,7 @@ impl<L: Leaf> TreeBlock<L> {
         Self::parse_below(u8::MAX, bytes)
     }
 
+    /// Parses the children of a block of this height.
     fn parse_below(height: u8, mut bytes: &[u8]) -> Option<Blocks<L>> {
         let mut blocks = Vec::new();
         while !bytes.is_empty() {
@@ -220,7 +222,7 @@ pub(crate) struct EncodedTree {
 }
 
 impl<S: Summary> TreeWriter<S> {
-    /// A writer whose new blocks will be stored from position `start` on.
+    /// Creates a writer whose first new block will be stored at position `start`.
     pub(crate) fn at(start: u64) -> Self {
         Self { start, blocks: Vec::new(), level: Vec::new() }
     }
@@ -236,6 +238,7 @@ impl<S: Summary> TreeWriter<S> {
         self.level.push(leaf);
     }
 
+    /// Adds levels of inner blocks until the top level is small enough to be the root.
     pub(crate) fn finish(mut self) -> EncodedTree {
         loop {
             let mut root = Vec::new();

@@ -24,10 +24,12 @@ impl<L: Leaf + Clone + AsRef<Region>> TreeBlock<L> {
 
     /// Divides blocks of one height evenly among unwritten parents.
     pub(crate) fn new_parents(mut children: &[Arc<Self>]) -> Blocks<L> {
-        // Rounding down leaves space to grow. Each parent gets at least two children, so the height stays logarithmic.
+        // `count` is the number of parents: as many whole blocks as the references fill, but at least one. The second
+        // limit gives each parent at least two children, so the height stays logarithmic.
         let count = (Self::encode(children).len() / BLOCK_BYTES.get()).min(children.len() / 2).max(1);
         let mut parents = Vec::new();
         while let Some(first) = children.first() {
+            // Divide the remaining children by the remaining parents.
             let (own, rest) = children.split_at(children.len() / (count - parents.len()));
             let mut summary = first.summary().clone();
             own[1..].iter().for_each(|child| summary.extend(child.summary()));
@@ -102,6 +104,7 @@ impl<L: Leaf + Clone + AsRef<Region>> PlacedTree<L> {
         tree
     }
 
+    /// Gives a block its position, after its children have got theirs. Returns the block with its new reference.
     fn place(&mut self, block: &Arc<TreeBlock<L>>, placement: Placement) -> Arc<TreeBlock<L>> {
         if placement == Placement::Unwritten && block.is_written() {
             return Arc::clone(block);

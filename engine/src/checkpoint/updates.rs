@@ -1,5 +1,7 @@
 //! Updates of a checkpoint file, which write only the blocks that have changed.
 //!
+//! An update appends the changed blocks and a new header. A *link* at a fixed position points to the newest header.
+//!
 //! ```text
 //! │ header │ link │ blocks │ blocks │ newer header │ blocks │ newest header │
 //!
@@ -25,7 +27,7 @@ use crate::machine::crc::crc32c;
 use crate::threshold::Threshold;
 use crate::throttle::Pacer;
 
-/// The position of the first block.
+/// The size of the link. The first block follows the link, so this is also that block's position.
 pub(crate) const LINK_BYTES: u64 = 16;
 /// A new file is written in pieces of about this size, between which it can be throttled or cancelled.
 const WRITE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[300]);
@@ -49,7 +51,8 @@ pub(crate) fn linked_header(source: &BlockSource) -> io::Result<Option<Region>> 
     Ok(source.read(position, len)?.filter(|header| !header.is_empty() && crc32c(header) == crc))
 }
 
-/// The lengths of a checkpoint file as its only writer last left it. It holds no descriptor.
+/// The lengths of a checkpoint file after the last write, which tell the next update where to append. The file has
+/// only one writer, and is not kept open between updates.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Updatable {
     /// The end of the first header.
@@ -97,8 +100,8 @@ impl Updatable {
         Ok(Self { start: first_header.len() as u64, len: header_position + header.len() as u64 })
     }
 
-    /// Opens the file for an update. Returns `None` if another program has deleted or changed it, so that it must be
-    /// written whole.
+    /// Opens the file for an update. Returns `None` if another program has deleted the file or changed its size. The
+    /// caller must then write a whole new file.
     pub(crate) fn open(
         &self,
         storage: &dyn Storage,

@@ -1,8 +1,10 @@
-//! The sweep of a normal compaction pass, which decides by key which records to keep.
+//! The sweep of a normal compaction pass, which decides by key which records to keep. A *sweep* reads a group of old
+//! segments and writes their retained records to new segments, which then replace the group.
 //!
-//! The *dirty range* is the part of the log that no pass has compacted yet. An earlier step has put its keys into the
-//! key map, and has given each of its records *marks* that say whether the record is superseded or a tombstone. The
-//! sweep gives the older records marks too, by looking up their keys, and then copies, rewrites or drops each batch.
+//! The *dirty range* is the part of the log that no pass has compacted yet. An earlier step, the key scan, has put its
+//! keys into the key map. The scan has also given each dirty record *marks* that say whether the record is superseded
+//! or a tombstone. The sweep gives the older records marks too, by looking up their keys, and then copies, rewrites or
+//! drops each batch.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -34,7 +36,8 @@ pub(super) struct ByKeys<'a> {
     map: &'a mut KeyMap,
     reader: &'a mut RecordReader,
     transactions: CleanedTransactions,
-    /// The transaction state at the start of the current group of segments, from which the check before the swap starts.
+    /// The transaction state at the start of the current group. `expected` reads the group again from this state, to
+    /// check the new segments before they replace it.
     transactions_before: CleanedTransactions,
     legacy_tombstones_from_ms: i64,
     /// The byte ranges of live batches that have been prefetched, but not yet passed to the output.
@@ -98,9 +101,9 @@ impl<'a> ByKeys<'a> {
         Ok(marks)
     }
 
-    /// The fast path for consecutive single-record batches from byte `position` on. It drops superseded batches and
-    /// keeps live ones, and stops at a live tombstone or any other batch. `number` is the first record's index in the
-    /// dirty range.
+    /// The fast path for the consecutive single-record batches that start at byte `position`. It drops superseded
+    /// batches and keeps live ones. It stops at a live tombstone, or at a batch of another shape. `number` is the first
+    /// record's index in the dirty range.
     fn sweep_singles(
         &mut self,
         sweep: &mut SegmentSweep<'_, '_, '_>,
@@ -114,6 +117,8 @@ impl<'a> ByKeys<'a> {
         let mut singles = SingleBatchTotals::default();
         while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
             let number = number + singles.records;
+            // Only the dirty records whose keys are in the map have final marks. The batch that ends at the high
+            // watermark is left to the slow path too, because it must keep its header even if it is superseded.
             let is_new = offset >= self.range.first_dirty_offset.0 && number < *known_end;
             let is_in_order = offset >= sweep.next_offset.0;
             if !is_new || !is_in_order || Offset(offset).next() == rules.high_watermark {
@@ -139,8 +144,9 @@ impl<'a> ByKeys<'a> {
         Ok(singles)
     }
 
-    /// Extends `singles` over the following batches without reading them, as far as the key scan has recorded their sizes.
-    /// `number` is the next record's index. The live batches are prefetched and added to `live_ranges`.
+    /// Advances `singles` over the following batches without reading them. That is possible as long as the key scan
+    /// has recorded their sizes. `number` is the next record's index. The live batches are prefetched and added to
+    /// `live_ranges`.
     fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut SingleBatchTotals) {
         let Dirty { marks, sizes, .. } = self.dirty;
         let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
@@ -169,7 +175,8 @@ impl Liveness for ByKeys<'_> {
     }
 
     fn deleted(&mut self) {
-        // The sweep may have skipped markers, so forget all transactions. The next segment adds those that are still open.
+        // Retention has deleted the group during its sweep, which may therefore have missed markers. Forget all
+        // transactions. The next segment adds those that are still open.
         self.transactions = CleanedTransactions::default();
     }
 
@@ -184,8 +191,9 @@ impl Liveness for ByKeys<'_> {
         let base_offset = segment.base_offset();
         self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
         let older = self.mark_older(segment, pace)?;
+        // Tombstones of magic 0 and 1 have not expired yet if their segment was modified recently.
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        // The index of the next record's marks: in `older`, and in the marks of the dirty range.
+        // The index of the next record's marks: `old_number` in `older`, and `number` in the marks of the dirty range.
         let mut old_number = 0;
         let mut number = self.dirty.first_number(base_offset);
 
@@ -272,7 +280,8 @@ impl Liveness for ByKeys<'_> {
     }
 }
 
-/// Magic 0 and 1 have no delete horizon. Their tombstones are kept in segments modified after this time.
+/// Returns the time that decides when tombstones of magic 0 and 1 expire, since those formats have no delete horizon.
+/// Such a tombstone is kept if its segment was modified after this time.
 fn legacy_tombstones_from_ms(
     segments: &[Arc<Segment>],
     range: CleaningRange,

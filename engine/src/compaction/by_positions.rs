@@ -1,5 +1,8 @@
 //! The sweep of a compaction pass whose caller already knows the positions of the live records, as a coordinator's
 //! index does. It needs no key map, and reads only the batches that have a live record.
+//!
+//! A *sweep* reads a group of old segments and writes their retained records to new segments. The *swap* then replaces
+//! the group with those segments, and the caller is told where its records have moved.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,7 +32,7 @@ pub(super) struct ByPositions<'a> {
     pub(super) reader: &'a mut RecordReader,
     /// Called after a group's swap, for each range of batches that has moved.
     pub(super) moved: &'a mut dyn FnMut(Moved),
-    /// Digest of the current group's live records.
+    /// A digest of the current group's live records, which the new segments must match.
     pub(super) expected: Sum,
     /// The group's retained ranges, in order.
     pub(super) spans: Vec<RetainedSpan>,
@@ -45,6 +48,7 @@ pub(super) struct RetainedSpan {
     /// Their byte position in the group's output.
     written: u64,
     is_copied: bool,
+    /// Whether the batch was rewritten after its delete horizon, so that any tombstones in it are gone.
     drops_tombstones: bool,
 }
 
@@ -80,12 +84,14 @@ impl<'a> ByPositions<'a> {
         let mut live = live.iter().peekable();
         let is_due = rules.is_due(&frame);
         self.reader.each(&batch, |record| {
+            // `marks.len()` is the index of this record in its batch.
             let is_live = live.next_if(|live| live.index as usize == marks.len()).is_some();
             marks.push(!is_live, record.value.is_none());
             if is_live && !(is_due && record.value.is_none()) {
                 self.expected.add(&record);
             }
         })?;
+        // A position that is left over names a record that the batch does not have.
         if let Some(last) = live.next_back() {
             let reason = format!("record {} is missing from a batch of {} records", last.index, marks.len());
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
@@ -141,6 +147,7 @@ impl Liveness for ByPositions<'_> {
         let base_offset = segment.base_offset();
         let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
 
+        // `at` counts the live records so far, and `end` is the byte position after the last batch that was read.
         let mut at = 0;
         let mut end = 0;
         for of_batch in live.chunk_by(|one, next| one.position == next.position) {
@@ -203,6 +210,7 @@ impl Liveness for ByPositions<'_> {
         self.reader
     }
 
+    /// Reports each retained span to `moved`, with its segment and position after the swap.
     fn replaced(&mut self, new: &[Arc<Segment>]) {
         let mut new = new.iter().peekable();
         // The position of the current output segment in the group's whole output.
@@ -213,6 +221,7 @@ impl Liveness for ByPositions<'_> {
             while done < len {
                 // A copied run may span output segments.
                 let Some(segment) = new.peek() else { return };
+                // The bytes of this output segment that follow the part of the span already reported.
                 let left = (start + segment.size()).saturating_sub(written + done);
                 if left == 0 {
                     start += segment.size();

@@ -1,8 +1,13 @@
-//! Verifies before a swap that the new segments hold exactly the latest record of each key, unchanged.
+//! Verifies that the segments written by a compaction pass hold exactly the latest record of each key, unchanged. It
+//! runs before they replace the old segments.
 //!
-//! The check looks up each key in the key map itself, and reads the old and the new files again. So it does not depend
-//! on the sweep's marks, rules or writer. It reads the old files with the general record parser, so it also catches a
-//! fault in the single-record parser. The records are compared by order-independent sums of their hashes.
+//! This file computes what the new segments must hold, from a second read of the old files. It looks up each key in the
+//! key map itself, so it does not depend on the marks, rules or writer that produced the new segments. It uses the
+//! general record parser, so it also catches a fault in the single-record parser. The old and new records are compared
+//! by order-independent sums of their hashes.
+//!
+//! The key map covers the *dirty range*, which no pass has compacted yet. It maps a key to the index of its latest
+//! record in that range.
 
 use std::ops::ControlFlow;
 
@@ -44,6 +49,7 @@ impl Check<'_> {
         segment.visit_runs_from(Offset(0), |at, rest| {
             pace.spend(at.size)?;
             let batch = SegmentBatch::checked(segment, at);
+            // Whether the batch's tombstones have expired.
             let is_due = match &batch.frame {
                 Frame::Batch(frame) => frame.delete_horizon_ms().is_some_and(|ms| ms <= self.now_ms),
                 Frame::Legacy(_) => !is_modified_late,
@@ -55,6 +61,7 @@ impl Check<'_> {
 
             let is_old = batch.last_offset() < self.range.first_dirty_offset;
             reader.each(&batch, |record| {
+                // Only dirty records have an index, so an older record does not advance `number`.
                 let own = (!is_old).then_some(number);
                 number += usize::from(!is_old);
                 let is_newest = |key| is_newest(own, self.map.newest(key));
@@ -65,6 +72,7 @@ impl Check<'_> {
                 }
             })?;
 
+            // Let the fast path take the single-record batches that follow, until it consumes no more bytes.
             let mut consumed = 0;
             loop {
                 let run = CheckSingles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
@@ -84,7 +92,8 @@ impl Check<'_> {
     }
 }
 
-/// Whether a record is the latest of its key. `own` is its index in the dirty range, and `newest` is the key map's entry.
+/// Whether a record is the latest of its key. `own` is its index in the dirty range, and `newest` is the key map's
+/// entry. A key without an entry has no dirty record that could supersede this one.
 #[inline(always)]
 fn is_newest(own: Option<usize>, newest: Option<usize>) -> bool {
     newest.is_none() || newest == own
@@ -110,6 +119,7 @@ impl Work for CheckSingles<'_> {
             return 0;
         }
 
+        // Collect the keys of the next batches, so that their lookups can be prefetched together.
         let mut keys = [(0, 0); QUEUE];
         let mut starts = [0; QUEUE + 1];
         let mut len = 0;
@@ -133,6 +143,7 @@ impl Work for CheckSingles<'_> {
 
         let hashes = check.map.hash_all(cpu, bytes, &keys[..len]);
         for (index, hash) in hashes[..len].iter().enumerate() {
+            // The first `old` records are below the dirty range, and have no index in it.
             let own = index.checked_sub(old).map(|index| *number + index);
             // A parse error cannot occur: the record was parsed whole before the sweep.
             if (check.is_unmapped(own) || is_newest(own, check.map.newest_of(*hash)))

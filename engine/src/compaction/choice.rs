@@ -19,7 +19,8 @@ use crate::types::{Offset, TopicPartition};
 pub struct LogToClean {
     /// The range to compact. It ends at a segment boundary, or is empty.
     pub range: CleaningRange,
-    /// Whether the checkpoint is outside the log. If so, the whole log is dirty and the checkpoint must be reset.
+    /// Whether the stored first dirty offset (the `checkpoint` argument) is outside the log. If so, the whole log is
+    /// dirty and the checkpoint must be reset.
     pub is_checkpoint_invalid: bool,
     /// Size of the segments whose base offset is below the first dirty offset.
     pub clean_bytes: u64,
@@ -51,6 +52,7 @@ impl LogToClean {
 
         let segments = log.pinned_segments();
         let last = segments.len().saturating_sub(1);
+        // `holder` returns the index of the segment that holds an offset. `first_dirty..end` are the cleanable ones.
         let holder =
             |offset| segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
         let first_dirty = holder(first_dirty_offset);
@@ -65,6 +67,7 @@ impl LogToClean {
             }
         }
 
+        // Find by how much the oldest dirty segment is overdue. The active segment, at index `last`, does not count.
         let mut compaction_delay_ms = 0;
         let due_until = now_ms.saturating_sub(config.max_compaction_lag_ms);
         if due_until > 0 {
@@ -109,6 +112,7 @@ pub(super) fn next_lag_ms(
     let mut deadlines = Vec::new();
     for pair in log.pinned_segments().windows(2) {
         let segment = &pair[0];
+        // Skip a clean segment: one that ends at or before the first dirty offset.
         if pair[1].base_offset() <= range.first_dirty_offset {
             continue;
         }
@@ -124,8 +128,8 @@ pub(super) fn next_lag_ms(
     Ok(deadlines.into_iter().filter(|due_ms| *due_ms > now_ms).min())
 }
 
-/// Schedules logs dirtiest first, as Kafka does, but only once per round. In Kafka, a few busy logs can starve the
-/// others, even those past `max.compaction.lag.ms`.
+/// Schedules logs dirtiest first, as Kafka does, but gives each log only one turn per round. Without that limit, a few
+/// busy logs could starve the others, even those past `max.compaction.lag.ms`, as they can in Kafka.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     /// Logs already compacted in this round.

@@ -1,8 +1,8 @@
 //! One compaction pass on one log (Kafka's Cleaner).
 //!
-//! A pass first maps the keys of the dirty range. It then divides the segments into *groups*, each small enough to
-//! become one segment. For each group it writes the retained records to new files (the *sweep*), checks them, and swaps
-//! them in.
+//! A pass first maps the keys of the *dirty range*, which no pass has compacted yet. It then divides the segments into
+//! *groups*, each small enough to become one segment. For each group it writes the retained records to new files (the
+//! *sweep*), checks them, and replaces the group with them (the *swap*).
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::types::Offset;
 #[cfg(test)]
 mod tests;
 
-/// Lets tests fill the key map with a few keys.
+/// An extra limit on the size of the key map. Only tests lower it, so that a few keys fill the map.
 const MAP_BYTES_MAX: Threshold<usize> = Threshold::new(usize::MAX, &[128, 512]);
 
 /// Compacts one log at a time. The key map is allocated for each pass and freed afterwards.
@@ -241,7 +241,8 @@ impl Cleaner {
     }
 }
 
-/// Validates live positions. Skipping one would lose a record.
+/// Checks that the positions are in ascending order, and that each names a segment of the log. The sweep would skip
+/// any other position, and so lose its record.
 fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) -> Result<(), Error> {
     let is_rising = live.is_sorted_by(|one, next| one < next);
     let mut of_segments = live.chunk_by(|one, next| one.base_offset == next.base_offset);
@@ -300,6 +301,7 @@ fn groups(
 
         let together: [u64; 3] = std::array::from_fn(|kind| sums[kind] + sizes[kind]);
         let limits = [config.segment_bytes, config.segment_index_bytes, config.segment_index_bytes];
+        // A segment's indexes store offsets relative to its base offset, in 31 bits.
         let is_in_reach = segment.size() == 0 || next.0 - 1 - first.0 <= i64::from(i32::MAX);
         let fits = is_in_reach && together.iter().zip(limits).all(|(sum, limit)| *sum <= limit.into());
         match groups.last_mut() {
@@ -323,8 +325,11 @@ struct Round<'a, L> {
     config: &'a LogConfig,
     high_watermark: Offset,
     kept_tombstones: KeptTombstones,
+    /// Decides which records are live: by their keys, or by their positions.
     live: L,
+    /// Whether this is a dry run.
     is_plan: bool,
+    /// Whether the new segments are verified before each swap.
     is_checked: bool,
     report: CleaningReport,
 }
@@ -359,6 +364,8 @@ impl<L: Liveness> Round<'_, L> {
         }
     }
 
+    /// Writes a group's new segments and swaps them in. `after` is the later segments, whose records may have
+    /// superseded the group's. They must still be in the log.
     fn replace_group(
         &mut self,
         group: &[Arc<Segment>],
@@ -379,6 +386,7 @@ impl<L: Liveness> Round<'_, L> {
         self.report.bytes_before += before;
         let mut output = Output::new(self.log, group, self.is_plan);
         match self.write_group(group, &rules, &mut output, pace) {
+            // `false` means that nothing was written, because the group is one unchanged segment.
             Ok(false) if !self.log.has_segments(group, after) => return Err(Error::Cancelled),
             Ok(false) => {
                 self.report.bytes_after += before;
@@ -407,6 +415,7 @@ impl<L: Liveness> Round<'_, L> {
                 self.report.bytes_after += output.bytes;
                 Ok(())
             }
+            // The segments have changed concurrently, so nothing was replaced.
             Ok(false) => {
                 output.discard();
                 Err(Error::Cancelled)

@@ -1,8 +1,9 @@
 //! Decides when a store's log is mostly *dead* (superseded records and expired tombstones), and then rolls it for a
 //! compaction pass. So the log's size follows its live data.
 //!
-//! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. This rule applies in addition. It
-//! estimates the live bytes from a sample of the keys.
+//! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. So the rule in this file
+//! applies in addition to that ratio. It estimates the live bytes from a sample of the keys. A *run* is the time from
+//! opening the store to closing it.
 //!
 //! A pass is due when the dead bytes exceed the `L` live bytes. The cleaner then writes at most one byte for each
 //! superseded byte, as with Kafka's default ratio on a log of updates. Just before the old segments are freed, the disk
@@ -35,12 +36,14 @@ pub(super) const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 51
 /// The allowance of dead bytes that the logs share, as a multiple of `BYTES_MIN`. A pass takes over a dozen syncs, so a
 /// store with few large logs lets each collect more dead bytes. No share is below `BYTES_MIN`.
 const SHARED_MINIMUMS: Threshold<u64> = Threshold::new(16, &[1, 2]);
-/// This long after the last pass, `BYTES_MIN` of expired tombstones are enough for the next.
+/// Once this long has passed since the last pass, a log need not wait for its full share of dead bytes: `BYTES_MIN` of
+/// expired tombstones are enough.
 const RARE_PASS_MS: i64 = 10_000;
 /// A log of the minimum size gets a sample of this many records.
 const SAMPLED_RECORDS_MIN: u64 = 256;
-/// The first estimate reads the whole log. It starts only if the log is at most this many times as large as its growth
-/// in this run, or as `BYTES_MIN`. So opening a large store does not read its logs.
+/// The bytes that a first estimate may read for each byte that was appended in this run. A first estimate reads the
+/// whole log, so this limit keeps a large store from reading its logs just because it was opened. A log that has grown
+/// by less than `BYTES_MIN` counts as if it had grown by that much.
 const READ_PER_APPENDED: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A running store saves an estimate whenever it has read this multiple of `BYTES_MIN`.
 const SAVED_MINIMUMS: u64 = 8;
@@ -65,7 +68,7 @@ struct Watched {
     learned: Mutex<Option<Learned>>,
 }
 
-/// The state that metrics read, which must not wait for an estimate.
+/// The part of a log's state that metrics read. It has its own lock, so that they do not wait while a log is sampled.
 #[derive(Clone, Copy, Debug, Default)]
 struct EstimateProgress {
     /// The last stable offset when the log was last examined, or `None` if it never was.
@@ -80,7 +83,7 @@ struct EstimateProgress {
 struct Roll {
     /// The offset at which the log was rolled.
     end: Offset,
-    /// The log's count of truncations before that.
+    /// The log's count of truncations before the roll. A later truncation cancels the wait.
     truncations: u64,
 }
 
@@ -130,10 +133,11 @@ impl DeadData {
         is_new
     }
 
-    /// The logs that are larger than the current share, and whose pass may have been waiting for an earlier, larger
-    /// share. It does no I/O.
+    /// The logs to examine again after the share has shrunk. Their pass may have been waiting for the earlier, larger
+    /// share, and be due now. It does no I/O.
     pub(super) fn larger_than_share(&self) -> Vec<Arc<Log>> {
-        // A log above this range that is mostly dead has more dead bytes than any share, so its pass has not waited.
+        // A log below this range is smaller than the share. A log above it has not been waiting: if it is mostly dead,
+        // its dead bytes exceed even the largest share.
         let sizes = self.dead_bytes_min()..2 * SHARED_MINIMUMS.get() * BYTES_MIN.get();
         let mut found = Vec::new();
         for watched in self.logs.lock().values().filter(|watched| watched.is_sharing()) {
@@ -166,6 +170,7 @@ impl DeadData {
         let view = log.view();
         let stable = view.offsets().last_stable_offset;
         let mut progress = *watched.progress.lock();
+        // Forget a roll if the log has been truncated since. While a roll waits for its pass, that pass is due at once.
         progress.rolled.take_if(|roll| roll.truncations != truncations);
 
         let forecast = if progress.rolled.is_some() {
@@ -188,6 +193,7 @@ impl DeadData {
         let mut expired_bytes = 0;
         let mut rare_pass_ms = None;
         let expiries = estimate.sample.expiries(retention_ms, estimate.first_dirty, state.compacted_ms);
+        // The extra first step tests the log as it is, before any tombstone expires.
         for (from_ms, bytes) in [(i64::MIN, 0)].into_iter().chain(expiries) {
             expired_bytes += bytes;
             live_bytes = live_bytes.saturating_sub(bytes);
@@ -205,7 +211,7 @@ impl DeadData {
         rare_pass_ms.map_or(Forecast::Never, Forecast::From)
     }
 
-    /// The dead bytes that justify a pass at any time.
+    /// The current share: the dead bytes that justify a pass at any time.
     fn dead_bytes_min(&self) -> u64 {
         let logs = self.logs.lock();
         let sharing = logs.values().filter(|watched| watched.is_sharing());
@@ -242,9 +248,11 @@ impl DeadData {
         let watched = self.watch(log);
         watched.progress.lock().rolled.take_if(|roll| roll.end <= report.end_offset);
 
-        // A tombstone whose horizon is before `compacted_ms` counts as one that the pass had to keep. With a
-        // `delete.retention.ms` of 0, the horizons that the pass has just set equal its start time, and need another
-        // pass. A pass that changed nothing has set no horizon, so it had to keep the tombstones with that horizon too.
+        // The forecast ignores a tombstone whose horizon is before `compacted_ms`: the pass saw that it had expired,
+        // and still had to keep it. A horizon equal to the start time is a special case:
+        // - With a `delete.retention.ms` of 0, the pass may have just set that horizon. The tombstone needs another
+        //   pass, so `compacted_ms` is the start time.
+        // - A pass that replaced nothing has set no horizon, so it had to keep that tombstone too. Add 1 ms.
         let compacted_ms = started_ms.saturating_add((report.replaced == 0).into());
         let mut learned = watched.learned(log);
         learned.state = CleanerState { compacted_ms, ..CleanerState::default() };
@@ -281,7 +289,8 @@ impl DeadData {
         }
     }
 
-    /// The size that a log had when a run first ended before the cleaner had dealt with it.
+    /// The log's size when it became *neglected*, or `None` if it is not. A log is neglected if a run has ended before
+    /// the cleaner could deal with it.
     pub(super) fn neglected_bytes(&self, log: &Arc<Log>) -> Option<u64> {
         self.watch(log).learned(log).state.neglected_bytes
     }
@@ -297,6 +306,7 @@ impl DeadData {
         }
     }
 
+    /// Returns a log's entry. A new log gets a new entry, even if it has the name of a deleted one.
     fn watch(&self, log: &Arc<Log>) -> Arc<Watched> {
         let mut logs = self.logs.lock();
         let known = logs.get(log.topic_partition());
@@ -364,8 +374,8 @@ impl Learned {
 
     /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
     fn save(&mut self, log: &Log) {
-        // The gate keeps a deletion from moving the directory. Do not wait for it: its holder may be writing a large
-        // checkpoint.
+        // Entering the log's compaction gate keeps a deletion from moving the directory. Skip the save if the gate is
+        // taken, because its holder may be writing a large checkpoint.
         let Some(_gate) = log.compaction.try_enter() else { return };
         self.unsaved_bytes = 0;
         let has_contents = self.state.estimate.is_some() || self.state.neglected_bytes.is_some();

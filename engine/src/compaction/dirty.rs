@@ -1,8 +1,9 @@
 //! The first step of a pass: scans the *dirty range*, which no pass has compacted yet, and builds the key map (Kafka's
 //! Cleaner.buildOffsetMap).
 //!
-//! The data records are numbered in log order. When a key is seen again, its earlier record is marked as superseded at
-//! once. The sweep then needs only these marks, and does not hash the dirty range's keys again.
+//! The data records are numbered in log order, and each gets *marks* that say whether it is superseded or a tombstone.
+//! When a key is seen again, its earlier record is marked as superseded at once. The next step, the *sweep*, copies the
+//! retained records. It needs only these marks, and does not hash the dirty range's keys again.
 
 use std::ops::ControlFlow;
 
@@ -30,8 +31,9 @@ const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 pub(super) struct Dirty {
     /// Marks for data records, starting at the batch with the first dirty offset.
     pub(super) marks: Marks,
-    /// The size of each record's batch, by record index, if the sweep can skip that batch without reading it. Otherwise 0. Such a
-    /// batch has one record, which is not a tombstone, and the batches before and after it are single-record batches too.
+    /// The size of each record's batch, by record index, which lets the sweep step over the batch without reading it.
+    /// The size is 0 if the sweep must read the batch. A batch gets a size only if it has one record that is not a
+    /// tombstone, and its two neighbours are single-record batches too.
     pub(super) sizes: Vec<u16>,
     /// Each segment's base offset and the index of its first record.
     starts: Vec<(Offset, usize)>,
@@ -95,6 +97,7 @@ pub(super) fn find_keys(
                     dirty.marks.push(false, false);
                 })?,
                 BatchRole::Data => reader.each(&batch, |RecordFields { offset, key, value, .. }| {
+                    // A record without a key is marked dead at once.
                     let number = dirty.marks.push(key.is_none() && !is_full, value.is_none());
                     let Some(key) = key else {
                         dirty.invalid_records += 1;
@@ -182,6 +185,7 @@ impl Work for ScanSingles<'_> {
                     }
                     dirty.sizes.push(previous_size);
                 }
+                // The first batch of this run gets no size, and neither does a tombstone or a batch of 64 KiB or more.
                 previous_size = u16::try_from(size).ok().filter(|_| at > 0 && value.is_some()).unwrap_or(0);
                 at += size;
                 count += 1;

@@ -30,7 +30,8 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 /// The contents of the file.
 #[derive(Debug)]
 pub(super) struct CleanerState {
-    /// The log's size when a run first ended before the cleaner had dealt with it.
+    /// The log's size when the store was first closed before the cleaner had dealt with the log. `None` if no such
+    /// work is left over.
     pub(super) neglected_bytes: Option<u64>,
     /// The Unix time in ms of the last pass. A tombstone that had expired before then and still exists could not be removed.
     pub(super) compacted_ms: i64,
@@ -40,6 +41,7 @@ pub(super) struct CleanerState {
 /// An estimate of a log's live bytes. It is valid until the next pass.
 #[derive(Debug)]
 pub(super) struct Estimate {
+    /// The offset at which the last pass ended.
     pub(super) first_dirty: Offset,
     pub(super) sample: LiveSample,
     /// The size of the batches that the sample has read.
@@ -84,8 +86,8 @@ impl Estimate {
         self.sample.bytes().saturating_add_signed(self.correction.unwrap_or(0))
     }
 
-    /// Whether the log still has as many bytes below the sample's end as were read. It may have changed since the file was
-    /// written, by a crash or by another program.
+    /// Whether the estimate still describes the log: the log must reach the sample's end, and have as many bytes below
+    /// that offset as were sampled. A crash or another program may have changed the log since the file was written.
     fn matches(&self, view: &LogView) -> bool {
         let end = self.sample.next_offset();
         end <= view.offsets().log_end_offset
@@ -113,13 +115,13 @@ impl CleanerState {
         Some(state)
     }
 
-    /// Replaces a log's file. The caller keeps the directory in place.
+    /// Replaces a log's file. The caller must ensure that the directory is not renamed or deleted during the call.
     pub(super) fn write(&self, log: &Log) -> Result<(), Error> {
         let path = Checkpoint::CleanerEstimate.path_in(&log.directory());
         Checkpoint::CleanerEstimate.replace(&*log.storage(), &path, &[&self.encode()])
     }
 
-    /// Removes a log's file. The caller keeps the directory in place.
+    /// Removes a log's file. The caller must ensure that the directory is not renamed or deleted during the call.
     pub(super) fn remove(log: &Log) -> Result<(), Error> {
         Checkpoint::CleanerEstimate.discard(&*log.storage(), &log.directory())
     }

@@ -66,12 +66,14 @@ impl BatchMarks<'_> {
 }
 
 impl Rules<'_> {
-    /// Whether a batch's delete horizon has passed, and no table needs its tombstones.
+    /// Whether a batch's tombstones or marker may be removed now. Its delete horizon must have passed, and it must not
+    /// have tombstones that a table still needs to hide a value in another partition.
     pub(super) fn is_due(&self, frame: &BatchFrame<'_>) -> bool {
         frame.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.now_ms)
             && !self.kept_tombstones.has(frame)
     }
 
+    /// Returns the action for a batch.
     pub(super) fn decide(
         &self,
         frame: &BatchFrame<'_>,
@@ -81,6 +83,8 @@ impl Rules<'_> {
         let count = records.numbers.len();
         let is_due = self.is_due(frame);
         let horizon_ms = frame.delete_horizon_ms();
+        // Count the records to keep, and note whether any is a tombstone. `MarkerOfNothing` is a marker whose
+        // transaction has no data left. Plain records are all live, and none is a tombstone.
         let (kept, has_tombstone) = match role {
             BatchRole::AbortedData => (0, false),
             BatchRole::MarkerOfNothing if is_due || self.drops_markers && self.is_superseded(frame) => {
@@ -98,6 +102,7 @@ impl Rules<'_> {
 
         if kept == 0 {
             return match self.needs_header(frame) {
+                // An earlier pass has already emptied this batch.
                 true if count == 0 && horizon_ms.is_none() => BatchVerdict::Keep,
                 true => BatchVerdict::Empty,
                 false => BatchVerdict::Drop,
@@ -122,6 +127,7 @@ impl Rules<'_> {
 
     /// Whether an empty batch must be kept: it is its producer's last, or the log would end below the high watermark.
     fn needs_header(&self, frame: &BatchFrame<'_>) -> bool {
+        // A producer's last batch is its last data batch or, if it has none, a marker of its current epoch.
         let is_last =
             self.last_records.get(frame.producer_id()).is_some_and(|last| match last.last_data_offset {
                 Some(offset) => offset == frame.last_offset(),

@@ -12,8 +12,8 @@ use crate::log_dir::files::layout::PARTITIONS_ADDED;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
-/// Returns the tombstones that the store has found to be needed, by reading the other partitions. Without that information,
-/// every tombstone of a topic that has grown is kept.
+/// Returns the tombstones that a pass must keep. The store may have found them already, by reading the topic's other
+/// partitions. If it has not, every tombstone of a topic that has grown is kept.
 pub(super) fn kept_tombstones(log: &Log) -> Result<KeptTombstones, Error> {
     if let Some(found) = log.compaction.kept_tombstones.lock().clone() {
         return Ok(found);
@@ -21,6 +21,7 @@ pub(super) fn kept_tombstones(log: &Log) -> Result<KeptTombstones, Error> {
     Ok(if has_grown(log)? { KeptTombstones::All } else { KeptTombstones::None })
 }
 
+/// Whether partitions were added to the log's topic. An added partition has a `PARTITIONS_ADDED` file.
 fn has_grown(log: &Log) -> Result<bool, Error> {
     let topic = &log.topic_partition().topic;
     // The key of a coordinator's record never moves.

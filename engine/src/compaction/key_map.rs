@@ -4,8 +4,11 @@
 //! collision probability is at most 2⁻¹²⁶ per pair, and each cleaner has a new hash key, so collisions cannot be
 //! crafted. Kafka uses 24 bytes per entry and unkeyed MD5.
 //!
-//! The table grows on demand, so a small one stays in cache. Operations are queued, prefetched and then applied in
-//! order.
+//! The table uses linear probing. It grows on demand, so a small one stays in cache. Operations are queued, prefetched
+//! and then applied in order.
+//!
+//! A record is identified by its index, `number`. When the map finds that a record is superseded, it marks that index
+//! as dead in the caller's `Marks`. `own` is the hash or slot of the key in hand.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -69,6 +72,7 @@ impl KeyMap {
             lines: Lines::default(),
             slots: 0,
             slots_reserved: 0,
+            // `bytes × IN_LINE / line size`, in two terms so that the product cannot overflow.
             slots_max: bytes / size_of::<Line>() * IN_LINE
                 + bytes % size_of::<Line>() * IN_LINE / size_of::<Line>(),
             load_factor,
@@ -133,7 +137,8 @@ impl KeyMap {
         self.queue.clear();
     }
 
-    /// Grows the table in place, up to the reservation. Keys keep nearly the same order.
+    /// Grows the table in place, up to the reservation. A key's first line rises with its hash, so the keys keep nearly
+    /// the same order.
     fn grow(&mut self, factor: usize) {
         let before = self.lines_used().len() * IN_LINE;
         self.resize(factor * self.slots);
@@ -226,7 +231,7 @@ impl KeyMap {
                 let mut hashes = [[0; 2]; QUEUE];
                 let lines = self.lines_used();
                 for (hash, &(at, len)) in hashes.iter_mut().zip(keys) {
-                    // With the bytes after it, a key is hashed without a copy.
+                    // Pass the bytes after the key too, so that the hasher can read past its end instead of copying it.
                     *hash = self.hasher.two_digests(cpu, &bytes[at..], len);
                     prefetch(lines, *hash);
                     // Hashing leaves the memory bus idle, so prefetch the log's next records.
@@ -250,7 +255,8 @@ impl KeyMap {
     fn make_room(&mut self, marks: &mut Marks) -> bool {
         self.finish_puts(marks);
         if self.len + QUEUE > self.usable && self.slots < self.slots_reserved {
-            // While nearly every key is new, small steps would mostly move entries.
+            // If at least 15 of 16 records so far had a new key, many more keys are likely. Grow by a large step then,
+            // because each step moves every entry.
             self.grow(if self.len >= marks.len() / 16 * 15 { 8 } else { 2 });
         }
         self.len < self.usable
@@ -319,6 +325,7 @@ fn put(lines: &[Line], records: impl Iterator<Item = ([u64; 2], usize)>, marks: 
 fn find(lines: &[Line], own: [u64; 2]) -> usize {
     let mut line = home(own, lines.len());
     loop {
+        // Bit `at` is set if that slot of the line is free or has the hash.
         let ends_probe = |at: usize| {
             let (hash, number) = slot(std::slice::from_ref(&lines[line]), at);
             u32::from((number == 0) | ((hash[0] ^ own[0]) | (hash[1] ^ own[1]) == 0)) << at
@@ -331,7 +338,7 @@ fn find(lines: &[Line], own: [u64; 2]) -> usize {
     }
 }
 
-/// Maps a hash to its first line, preserving order.
+/// The line at which the probe for a hash starts. A larger hash never has an earlier line.
 #[inline(always)]
 fn home(own: [u64; 2], lines: usize) -> usize {
     ((u128::from(own[0]) * lines as u128) >> 64) as usize

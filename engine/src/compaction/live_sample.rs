@@ -1,8 +1,9 @@
 //! Estimates the bytes that compaction would keep, from a sample of the keys.
 //!
-//! A key's hash gives it a fixed rank between 0 and 1. Its latest record is in the sample if its size exceeds
-//! `rank × threshold`, and then stands for `max(size, threshold)` bytes. The sum is unbiased whatever the sizes are, and a
-//! few large values among many small ones are counted exactly (threshold sampling).
+//! This is threshold sampling. A key's hash gives it a fixed rank between 0 and 1. The key's latest record is in the
+//! sample if the record's size exceeds `rank × threshold`. So a record of at least `threshold` bytes is always sampled,
+//! and counts with its own size. A smaller record is sampled with probability `size / threshold`, and counts as
+//! `threshold` bytes. The sum is unbiased whatever the sizes are.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -79,7 +80,7 @@ impl LiveSample {
         self.next_offset
     }
 
-    /// The size of the latest records, including tombstones.
+    /// The estimated size of the latest records of all keys, including tombstones.
     pub(super) fn bytes(&self) -> u64 {
         self.records.values().map(|record| self.threshold.max(record.bytes)).sum()
     }
@@ -154,7 +155,8 @@ impl LiveSample {
         Ok(())
     }
 
-    /// Divides the batch's stored size among its records, by their lengths. `keys` is scratch space.
+    /// Offers a batch's records to the sample. Each gets a part of the batch's stored size, in proportion to its length.
+    /// `keys` is scratch space.
     fn add_batch(
         &mut self,
         batch: &SegmentBatch<'_>,
@@ -199,6 +201,7 @@ impl LiveSample {
             // This record is too small for the sample, but it may supersede a larger record that is in it.
             self.records.remove(&hash);
         }
+        // Raise the threshold until the sample is small enough again.
         while self.records.len() > RECORDS_MAX.get() {
             self.threshold += self.threshold / 4 + 1;
             self.records.retain(|hash, record| is_sampled(*hash, record.bytes, self.threshold));
@@ -259,6 +262,7 @@ impl LiveSample {
     }
 }
 
+/// Whether `bytes > rank × threshold`, where the rank is `hash / 2^64`.
 fn is_sampled(hash: u64, bytes: u64, threshold: u64) -> bool {
     u128::from(bytes) > (u128::from(hash) * u128::from(threshold)) >> u64::BITS
 }

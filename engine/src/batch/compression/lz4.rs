@@ -111,8 +111,8 @@ pub(super) fn decompress(
             return Err(damaged("block checksum does not match"));
         }
 
-        // One input byte extends a match by at most 255 bytes, so a small block needs less space than the frame's block
-        // size.
+        // `most` bounds the block's decompressed size. One input byte yields at most 255 bytes of output, so a small
+        // block does not need space for the frame's whole block size.
         let most =
             if plain { block.len() } else { block_bytes_max.min(block.len().saturating_mul(255) + 64) };
         if out.len() < len + most {

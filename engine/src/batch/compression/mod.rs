@@ -185,7 +185,8 @@ impl CompressionError {
 #[derive(Debug, Default)]
 pub struct Decompressor {
     buffer: Vec<u8>,
-    /// The length of the last output. The LZ4 decoder never shrinks the buffer, so that each byte is zeroed only once.
+    /// The length of the last output, which may be less than the length of `buffer`. The LZ4 decoder needs initialised
+    /// space to write to, and never shrinks the buffer, so that it need not zero that space again for each batch.
     len: usize,
     #[cfg(feature = "zstd")]
     zstd: zstd::ZstdContext,
@@ -267,6 +268,7 @@ fn read_bounded(
 ) -> Result<(), CompressionError> {
     use std::io::Read;
     let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
+    // Ask for one byte more than fits, to tell output that is exactly at the limit from output that exceeds it.
     let read = reader
         .take((capacity as u64).saturating_add(1))
         .read_to_end(out)

@@ -45,7 +45,8 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
 
 fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     let promised = snap::raw::decompress_len(block).map_err(damaged)?;
-    // A copy element yields at most 64 bytes, so a larger size is corrupt under any limit.
+    // No element of a snappy block expands by more than 64 times. A block that declares more is corrupt, and must not
+    // be reported as merely over the limit.
     if promised / 64 > block.len() {
         return Err(damaged(format!("{} bytes cannot expand to {promised}", block.len())));
     }

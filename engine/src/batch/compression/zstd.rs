@@ -43,8 +43,8 @@ impl ZstdContext {
         limits: &Limits,
     ) -> Result<(), CompressionError> {
         let decoded = self.decode(stored, out, limits);
-        // The library allocates its window with `malloc`, which fails under the process's memory bound. That is not
-        // corruption.
+        // The library allocates its window with `malloc`, which fails when the process reaches its memory bound.
+        // Report that as a lack of memory, so that a valid batch is not called corrupt.
         if decoded.as_ref().is_err_and(|error| error.to_string().contains(ALLOCATION_ERROR)) {
             refuse_if_bounded();
         }
@@ -58,6 +58,7 @@ impl ZstdContext {
         decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
         read_bounded(Compression::Zstd, &mut decoder, out, limits)?;
         drop(decoder);
+        // Keep the context for the next batch, unless a large window has made it grow.
         self.0 = (context.sizeof() <= KEPT_BYTES_MAX).then_some(context);
         Ok(())
     }
