@@ -242,8 +242,8 @@ impl BatchBuilder {
         timestamp: i64,
         marker: EndTransactionMarker,
     ) -> Result<&mut Self, BuildError> {
-        // The key is version 0 and the control type (0 = ABORT, 1 = COMMIT), each an i16. The value is version 0 and the
-        // coordinator epoch.
+        // The key is version 0 and the control type (0 = ABORT, 1 = COMMIT), each an i16. The value is version 0 and
+        // the coordinator epoch.
         let key = [0, 0, 0, u8::from(marker.committed)];
         let [e0, e1, e2, e3] = marker.coordinator_epoch.to_be_bytes();
         let value = [0, 0, e0, e1, e2, e3];

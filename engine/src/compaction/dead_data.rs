@@ -2,7 +2,7 @@
 //! compaction pass. So the log's size follows its live data.
 //!
 //! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. So the rule in this file
-//! applies in addition to that ratio. It estimates the live bytes from a sample of the keys. A *run* is the time from
+//! is used in addition to that ratio. It estimates the live bytes from a sample of the keys. A *run* is the time from
 //! opening the store to closing it.
 //!
 //! A pass is due when the dead bytes exceed the `L` live bytes. The cleaner then writes at most one byte for each

@@ -155,7 +155,7 @@ impl LiveSample {
         Ok(())
     }
 
-    /// Offers a batch's records to the sample. Each gets a part of the batch's stored size, in proportion to its length.
+    /// Offers a batch's records to the sample. They share the batch's stored size, in proportion to their lengths.
     /// `keys` is scratch space.
     fn add_batch(
         &mut self,
