@@ -22,6 +22,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 
 const BATCH_BYTES: usize = 16 << 10;
 
+/// Each append case writes `append_bytes` per round, and the log that is read and recovered has `recovery_bytes`.
 pub(crate) fn measure(b: &mut Bench, append_bytes: u64, recovery_bytes: u64) -> Outcome {
     for _ in b.rounds() {
         follower(b, append_bytes)?;
@@ -39,12 +40,13 @@ fn pwrite(b: &Bench, bytes: &[u8], count: u64) -> Outcome<f64> {
             timed(|| (0..count).try_for_each(|n| file.write_all_at(bytes, n * bytes.len() as u64)));
         Ok(written.map(|()| seconds)?)
     };
-    // Pages that were just freed are cheaper in a VM. The log reuses the pages of this file, so the baseline runs twice to get
-    // such pages too.
+    // In a VM, pages that were just freed are cheaper to get than others. The log will reuse the pages that this file
+    // frees. To give the baseline the same advantage, run it twice and time the second pass.
     pass()?;
     pass()
 }
 
+/// Compares a follower's appends of 16 KiB batches with `pwrite`.
 fn follower(b: &mut Bench, bytes: u64) -> Outcome {
     let dir = b.temp_dir()?;
     let mut batch = logs::batch(BATCH_BYTES)?;
@@ -62,6 +64,7 @@ fn follower(b: &mut Bench, bytes: u64) -> Outcome {
     Ok(())
 }
 
+/// Compares appends of `count` coordinator records at a time with `pwrite`.
 fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     let dir = b.temp_dir()?;
     let mut batches = CoordinatorBatches::new(Offset(0), 0);

@@ -1,6 +1,7 @@
-//! Two `redrive` executables, which take turns on the same logs.
+//! Compares the load times of an old and a new `redrive` executable, which take turns on the same logs.
 //!
-//! Both are started from their files. The CLI inside `bench` has another allocator, so it cannot stand in for either.
+//! Both run as separate executables. The CLI built into `bench` has another allocator, so it cannot stand in for
+//! either.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -133,7 +134,7 @@ fn take_turns(b: &mut Bench, programs: [&Path; 2], workload: &BinaryWorkload<'_>
             let load = load?;
             let what = format!("the ids and records of \"{}\" and of the generator", loads[side]);
             b.same_answer(what, (load.ids, load.records), (workload.ids, workload.records))?;
-            // Recording consumes the reason, which applies to both samples.
+            // `b.invalid` is set if the cache was not warm. Recording a sample clears it, so restore it for the second.
             let invalid = b.invalid.clone();
             b.record(&loads[side], Unit::Seconds, load.seconds);
             b.invalid = invalid;

@@ -1,4 +1,6 @@
-//! Loads from index checkpoints.
+//! Times loads of `__transaction_state` from index checkpoints, against full replays.
+//!
+//! The *tail* is the records that were appended after the checkpoint, which the load must still replay.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -23,8 +25,9 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([1, 23], [2, 4])
 .child(load);
 
-/// Unfinished transactions and tail records per partition, where logs of different sizes are compared.
+/// The unfinished transactions per partition, when logs of different sizes are compared.
 const UNFINISHED: usize = 100;
+/// The tail records per partition in that comparison.
 const TAIL: usize = 200;
 
 /// The ways in which [`load`] treats checkpoints: using them, ignoring them, and using them without counting the states.
@@ -73,7 +76,8 @@ fn run(b: &mut Bench) -> Outcome {
     by_size(b)
 }
 
-/// The counts by state read the covered record of each id in the tail. Here no two of those share a page.
+/// Measures a tail that updates every hundredth id. To count the states, a load must read each such id's older record,
+/// which the checkpoint covers. Here no two of those records share a page.
 fn scattered(b: &mut Bench, data: &Dataset) -> Outcome {
     let dir = prepare(b, data, None, 0)?;
     for outcome in redrive::replay(dir.path())?.run()?.partitions {
@@ -87,6 +91,7 @@ fn scattered(b: &mut Bench, data: &Dataset) -> Outcome {
     Ok(())
 }
 
+/// Compares loads of a small and a large log that have the same tail and the same number of unfinished transactions.
 fn by_size(b: &mut Bench) -> Outcome {
     let sizes = b.size([100, 1_000], [100_000, 2_000_000], [1_000_000, 100_000_000]);
     let cases = sizes.map(|ids| format!("{} ids", count(ids as f64)));
@@ -96,7 +101,7 @@ fn by_size(b: &mut Bench) -> Outcome {
     }
     for round in b.rounds_within(0) {
         for (case, dir) in alternating(round, cases.iter().zip(&dirs)) {
-            // The larger log may not fit in the page cache. This caches the pages that a load reads.
+            // The larger log may not fit in the page cache, so an untimed load caches just the pages that a load reads.
             b.in_child::<(LoadAnswer, f64)>(&[&dir.path().to_string_lossy(), "auto"])?;
             measure(b, case, dir.path(), "auto")?;
         }
@@ -172,7 +177,7 @@ fn prepare(b: &Bench, data: &Dataset, unfinished: Option<usize>, tail: usize) ->
         link.parent().map(fs::create_dir_all).transpose()?;
         fs::hard_link(&file, link)?;
     }
-    // Buffered reads of one partition at a time fetch it from the disk only once.
+    // Prepare one partition at a time, through the page cache, so that each is read from the disk only once.
     let replay = redrive::replay(dir.path())?.io(redrive::replay::IoChoice::Mmap);
     for partition in 0..partitions(b) as i32 {
         let load =
@@ -192,6 +197,7 @@ fn prepare(b: &Bench, data: &Dataset, unfinished: Option<usize>, tail: usize) ->
     Ok(dir)
 }
 
+/// Appends a new record for each of the partition's first `records` ids.
 pub(crate) fn append_tail(outcome: &ReplayedPartition, records: usize) -> Outcome {
     append(outcome, outcome.map().into_iter().flat_map(|map| map.iter()).take(records), true)
 }
@@ -211,7 +217,8 @@ fn append(
         batches.push(0, &key, has_values.then(|| entry.value()))?;
     }
     if !batches.bytes().is_empty() {
-        // An empty segment of this name would be a link into the shared dataset.
+        // Replace the file instead of writing to it: an empty segment of this name would be a hard link into the shared
+        // dataset, which must not change.
         let path = outcome.directory.join(format!("{:020}.log", end.0));
         redrive::internals::replace_file(&redrive::io::FileSystem, &path, batches.bytes())?;
     }

@@ -1,4 +1,7 @@
-//! Starting on a table that is not in the page cache, and looking up keys in it.
+//! Measures the startup and the lookups of a table that is not in the page cache.
+//!
+//! Each step runs in a child process: `fill` creates the table, `start` opens it and gets one key, and `gets` looks up
+//! random keys.
 
 use std::path::PathBuf;
 use std::thread;
@@ -130,7 +133,8 @@ fn child(arguments: &[String]) -> Outcome {
 }
 
 impl ColdCase {
-    /// `started` and `read_before` are from before the engine was opened.
+    /// Gets one key, and then waits until the engine has stopped reading in the background. `started` and `read_before`
+    /// were taken before the engine was opened.
     fn get_and_wait(
         &self,
         engine: &dyn Engine,

@@ -1,4 +1,7 @@
-//! Reading all of a topic that is not in the page cache.
+//! Times full scans of a topic that is not in the page cache, against a plain read of its files.
+//!
+//! `gib` gives the disk space and then the memory needed, each at the default and the full size. `b.size` picks a value
+//! for a smoke, default or full run.
 
 use std::hint::black_box;
 use std::num::NonZero;
@@ -26,7 +29,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 )
 .gib([2, 2], [2, 2]);
 
-/// The records of an iteration for each lookup beside it.
+/// The iteration with gets looks up one random key after every this many records.
 const RECORDS_PER_GET: u64 = 1000;
 
 const PLAIN_READ: &str = "plain read";
@@ -73,6 +76,7 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Evicts the files and runs a case. Dropping its result is not measured.
 fn measure<T>(b: &mut Bench, name: &str, dir: &Path, case: impl FnOnce() -> Outcome<T>) -> Outcome {
+    // `not_cold` is the reason to exclude the samples, if some pages stayed in the cache.
     let not_cold = page_cache::bring_and_check(&page_cache::files_below(dir)?, Cache::Cold)?.err();
     let before = StorageReads::now(dir)?;
     let started = Instant::now();

@@ -33,7 +33,7 @@ struct CommitShape {
     records: u64,
 }
 
-/// A storage engine with one partition, table or keyspace for each of a load's partitions.
+/// A storage engine under test. It has one partition, table or keyspace for each partition of the `CommitShape`.
 trait Subject: Sized + Sync {
     fn open(dir: &Path, load: CommitShape) -> Outcome<Self>;
     /// Durably and atomically adds the keys to every partition.
@@ -112,7 +112,8 @@ fn measure<S: Subject>(b: &Bench, load: CommitShape) -> Outcome<f64> {
     Ok(seconds)
 }
 
-/// Returns the number of commits. Keys start with `phase`, to keep them unique.
+/// Lets every producer commit for `time`, and returns the number of commits. Keys start with `phase`, so that those of
+/// the warm-up and of the measurement differ.
 fn commit_for(subject: &impl Subject, load: CommitShape, phase: u128, time: Duration) -> Outcome<u64> {
     let started = Instant::now();
     let produce = |producer: usize| -> Outcome<u64> {
@@ -135,6 +136,7 @@ fn commit_for(subject: &impl Subject, load: CommitShape, phase: u128, time: Dura
     })
 }
 
+/// The topic, and a producer for each thread.
 struct RedriveCommitter(Topic, Vec<Producer>);
 
 impl Subject for RedriveCommitter {

@@ -1,4 +1,5 @@
-//! Consumer reads and header scans, compared with memory latency and bandwidth.
+//! Times three operations on a log of transactions: scanning its batch headers, opening it, and consuming it. The
+//! baselines are memory latency, plain reads of the files, and `read_uncommitted`.
 
 use std::fs;
 use std::hint::black_box;
@@ -45,6 +46,7 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
         let (log, opened) = timed(|| logs::open(dir.path(), name, true));
         assert!(log.last_stable_offset() <= log.log_end_offset() && !log.ongoing_transactions().is_empty());
 
+        // Take the fastest of three scans.
         let (batches, scan_seconds) =
             (0..3).map(|_| scan_headers(&log)).min_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_default();
         let [first, repeated] =
@@ -57,6 +59,7 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
         b.record(&first_read, Unit::Seconds, first / batches);
         b.speedup(open, first_read);
 
+        // With large batches, each header is a cache miss, so latency limits the scan. With small ones, bandwidth does.
         if name == "large-0" {
             b.record("memory latency", Unit::Seconds, chain.chase());
             b.speedup(scan, "memory latency");
@@ -76,6 +79,7 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
     let log = logs::open(dir, name, true);
     let value: Vec<u8> = (0..batch_bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
     let mut data: Vec<Vec<u8>> = (0..PRODUCERS).map(|producer| batch(producer, Some(&value), true)).collect();
+    // Each producer has a COMMIT marker, followed by an ABORT marker.
     let mut markers: Vec<Vec<u8>> =
         (0..2 * PRODUCERS).map(|number| batch(number / 2, None, number % 2 == 0)).collect();
 

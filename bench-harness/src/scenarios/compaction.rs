@@ -30,7 +30,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 )
 .gib([1, 2], [2, 3]);
 
-/// Versions of each key where 95 % are dead.
+/// Records per key in the logs in which 95% of the records are superseded.
 pub(crate) const VERSIONS: usize = 20;
 const PIECE: usize = 1 << 20;
 /// Directory names of the logs compacted by key and by known position.
@@ -90,7 +90,8 @@ fn against_copy<'b>(
     write(dir, name, bytes, versions);
 
     // The pass rewrites the log, so the two cannot alternate: the copy always runs first.
-    // An earlier copy pays for memory that a hypervisor has not yet backed, and compaction would not.
+    // Copy twice and keep the second time. The first copy touches memory that a hypervisor may not have backed yet,
+    // which is a cost that the compaction would not pay.
     copy(&dir.join(name), dir)?;
     let [copied, synced] = copy(&dir.join(name), dir)?;
     let (seconds, bytes) = pass(dir);
@@ -197,6 +198,7 @@ fn clean_known(dir: &Path) -> (f64, f64) {
     (started.elapsed().as_secs_f64(), bytes_before(&report, VERSIONS))
 }
 
+/// Returns the log's size before a pass. If the log had superseded records, checks that the pass removed most of it.
 fn bytes_before(report: &CleaningReport, versions: usize) -> f64 {
     assert!(versions == 1 || report.bytes_after * 10 < report.bytes_before, "{report:?}");
     report.bytes_before as f64
@@ -213,7 +215,7 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
         started.elapsed().as_secs_f64()
     };
 
-    // The compacted logs are other files than the replayed one, so that the two share only the machine.
+    // Compact other logs than the one being replayed, so that the two compete only for the machine.
     let dirty = [LOG, "log-1", "log-2", "log-3"];
     for name in dirty {
         write(dir, name, bytes, VERSIONS);

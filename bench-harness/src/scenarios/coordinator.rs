@@ -1,4 +1,5 @@
-//! Transaction coordinator throughput and latency.
+//! Measures the transaction coordinator: the cost of a state change, durable commits, the load after an election, and
+//! the longest pause of a request while idle ids expire.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -247,7 +248,8 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
     [commits.as_secs_f64() / count, synced as f64 * 1000.0 / count]
 }
 
-/// Returns seconds per id for the load window and for a replay.
+/// Returns two times per id, in seconds: from a coordinator's election until all partitions are loaded, and that of a
+/// plain replay of the same log.
 fn windows(dir: &Path, ids: u64) -> [f64; 2] {
     let replay = redrive::replay(dir).expect("a log directory");
     let loaded = replay.run().expect("a load");
@@ -283,7 +285,8 @@ pub(super) fn no_leader(_: &TopicPartition) -> Result<LedLog, MarkerError> {
     Err(MarkerError::NotLeaderOrFollower)
 }
 
-/// Returns the maximum request latency in seconds during expiry in the same partition, in another, and in none.
+/// Returns the longest request latency in seconds in three situations: while ids expire in the same partition, while
+/// they expire in another partition, and while nothing expires.
 fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 3] {
     let roots = dirs.map(root);
     let logs = roots.each_ref().map(|root| root.logs().remove(0));
@@ -302,7 +305,7 @@ fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 3] {
     [longest_pause(&own, &own, expire), beside, idle].map(|pause| pause.as_secs_f64())
 }
 
-/// Times requests to `asked` while `work` runs on `removed`.
+/// Returns the longest time of a request to the shard `asked`, while `work` runs on the shard `removed`.
 fn longest_pause(asked: &Shard, removed: &Shard, work: impl FnOnce(&Shard) + Send) -> Duration {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -321,7 +324,8 @@ fn longest_pause(asked: &Shard, removed: &Shard, work: impl FnOnce(&Shard) + Sen
         let mut longest = Duration::ZERO;
         // The loop makes at least one request, because short work can be over before this thread runs.
         loop {
-            // Without a pause, this thread could be preempted while it holds the partition's lock, and that wait would count.
+            // Sleep between requests. A thread that never sleeps could be preempted while it holds the partition's
+            // lock, and that delay would count as a pause.
             thread::sleep(Duration::from_micros(50));
             let started = Instant::now();
             let _ = asked.describe(b"probe").expect("the leader");

@@ -2,6 +2,10 @@
 //!
 //! Group commit lets many appends share a sync, and different files sync in parallel. Each row is compared with the
 //! sync latency of the same round, because disk speed drifts.
+//!
+//! An append returns a *ticket*, which completes when the append is durable. Throughput is measured in a *closed loop*,
+//! which keeps a fixed number of appends in flight. Latency is measured in an *open loop*, whose appends arrive on a
+//! fixed schedule.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -64,7 +68,7 @@ pub(crate) const CASES: [&str; 11] = [
 pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
     for _ in b.rounds_within(0) {
         let dir = b.temp_dir()?;
-        // Otherwise the first sync would pay for deleting the last round's files.
+        // Sync the deletion of the last round's files now, so that the first measured sync does not pay for it.
         File::open(&b.options.scratch)?.sync_all()?;
         round(b, dir.path(), time)?;
     }
@@ -163,6 +167,7 @@ pub(super) fn syncs_in_turn(parent: &Path, files: usize, time: Duration) -> Outc
     syncs_of(1, parent, files, time)
 }
 
+/// Like `syncs_in_turn`, with `records` records in each write.
 fn syncs_of(records: usize, parent: &Path, files: usize, time: Duration) -> Outcome<Vec<Duration>> {
     let mut batch = CoordinatorBatches::new(Offset(0), 0);
     for _ in 0..records {
@@ -211,7 +216,8 @@ fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -
     })
 }
 
-/// Measures append latency at a fixed arrival rate, from each scheduled start, to avoid coordinated omission.
+/// Measures append latency at a fixed arrival rate. Each latency counts from the scheduled start, so that a stall also
+/// counts against the appends that it has delayed (which avoids coordinated omission).
 fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
     let (sender, latencies) = mpsc::channel();
     for due in arrivals(interval, time) {
@@ -245,7 +251,7 @@ fn plain_open_loop(parent: &Path, interval: Duration, time: Duration) -> Outcome
         });
         for (due, position) in arrivals(interval, time).zip((0..).step_by(batch.bytes().len())) {
             file.write_all_at(batch.bytes(), position)?;
-            // The other thread returns the reason why it has ended.
+            // A send fails only if the sync thread has ended, and `join` below returns its error.
             let _ = sender.send(due);
         }
         drop(sender);

@@ -1,4 +1,5 @@
-//! Transactions through `Store`, against the same parts wired by hand.
+//! Measures the overhead of `Store`. It compares transactions through `Store` with the same transactions on logs, a
+//! syncer and a coordinator that are assembled directly from the low-level API ("hand-wired").
 
 use std::num::NonZero;
 use std::path::Path;

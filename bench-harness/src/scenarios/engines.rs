@@ -1,4 +1,5 @@
-//! The key-value engines behind one interface, each with its default options.
+//! redrive, fjall and redb behind one key-value interface, each with its default options. fjall and redb are the
+//! *peers*, which only a build with the `peers` feature has.
 
 use std::path::Path;
 
@@ -24,7 +25,7 @@ pub(super) fn topic_name(number: u32) -> String {
 pub(crate) trait Engine: Send + Sync {
     /// Writes the records atomically and durably.
     fn commit(&self, records: &[Record]) -> Outcome;
-    /// Copies the value, so that a mapped one is really read.
+    /// Returns a key's latest value. It is copied, so that a value in a mapped file is really read.
     fn get(&self, key: &Key) -> Outcome<Option<Vec<u8>>>;
     fn count_keys(&self) -> Outcome<u64>;
     /// Shuts down cleanly.

@@ -1,4 +1,6 @@
-//! The cost of visiting every id after a replay, as a broker does that keeps them in structures of its own.
+//! Measures the cost of decoding every id after a replay. A broker pays it if it keeps the ids in its own structures.
+//!
+//! The baselines are *floors*: bare loops that check and decode every record of the files.
 
 use std::hint::black_box;
 use std::ops::ControlFlow;

@@ -1,4 +1,7 @@
 //! Kills the coordinator of a three-node cluster, and times each phase until clients commit again.
+//!
+//! The *outage* runs from the kill to the first new commit. The *window* is the part of it after the election. In the
+//! *re-drive* phase, the new coordinator completes the transaction that the kill has interrupted.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -35,7 +38,8 @@ const OUTAGE: &str = "kill to first commit";
 const SMALL: &str = "redrive with 1,000 ids";
 /// The node id of Kafka's controller, which follows those of the three brokers.
 const CONTROLLER: i32 = 4;
-/// The most invalid samples of Kafka that are taken again. A sample is invalid if a broker misses its heartbeats during the setup.
+/// The most extra attempts that replace invalid samples of Kafka. A sample is invalid if a running broker misses its
+/// heartbeats and so loses its session.
 const KAFKA_REPEATS_MAX: usize = 2;
 
 /// The end of each phase, in seconds after the kill.
@@ -96,8 +100,8 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// The failure timeout of both sides. The defaults are 1 s in redrive and 9 s in Kafka, whose JVMs can miss a second of
-/// heartbeats when they share few processors.
+/// The time after which a node counts as failed, for both redrive and Kafka. The defaults are 1 s in redrive and 9 s in
+/// Kafka. The comparison uses 3 s, because JVMs that share few processors can miss a second of heartbeats.
 fn timeout_ms(b: &Bench) -> u32 {
     let is_quick_test = b.options.size == Size::Smoke && b.options.kafka.is_none();
     if is_quick_test { 1000 } else { 3000 }
@@ -125,6 +129,7 @@ fn record(b: &mut Bench, name: &str, timeline: PhaseEnds, invalid: Option<&str>)
         b.record(format!("{name}, {case}"), Unit::Seconds, seconds);
     };
     if name != SMALL {
+        // A phase starts where the previous one ends, and the first starts at 0.
         for ((phase, end), start) in PHASES.iter().zip(timeline).zip([0.0].into_iter().chain(timeline)) {
             record(phase, end - start);
         }
@@ -238,6 +243,7 @@ impl Trial {
         })?;
 
         self.check()?;
+        // Take the producer with the median time to its new commit.
         times.sort_by(|a, b| a[2].total_cmp(&b[2]));
         let [loaded, redriven, committed] = times[times.len() / 2];
         let [detected, elected] = events.map(|event| first_logged(logs, event, *killed.wait(), loaded));
@@ -280,7 +286,8 @@ impl FailoverClient {
         Ok(self.producer.end(commit)?)
     }
 
-    /// Commits the open transaction, and returns the end of the last three phases.
+    /// Commits the open transaction across the kill. Returns the seconds after the kill at which the last three phases
+    /// ended: load, re-drive and next transaction.
     fn fail_over(&mut self, answered: &mpsc::Sender<()>, killed: &OnceLock<f64>) -> Outcome<[f64; 3]> {
         // The first attempt must not retry, because the kill waits for its answer.
         self.producer.client.retry_timeout = Duration::ZERO;

@@ -59,7 +59,8 @@ impl Activity {
         Ok(read(UsageWho::RUSAGE_SELF)?.without(&this_thread))
     }
 
-    /// The kernel rounds each time separately, so a difference can be slightly negative.
+    /// Subtracts `part`. The CPU time is clamped at 0: the kernel rounds each time separately, so a difference can be
+    /// slightly negative.
     fn without(&self, part: &Self) -> Self {
         Self {
             wake_ups: self.wake_ups - part.wake_ups,

@@ -13,7 +13,7 @@
 //! again after each broker figure, so both see the same machine conditions.
 //!
 //! On a busy machine, wall time favours the broker's many threads, so the CPU time of both processes is reported too.
-//! The broker's includes opening the transactions and excludes its clients.
+//! The broker's CPU time includes opening the transactions, and excludes the CPU time of its clients.
 //!
 //! `MarkerDriver.java` generates the load, and fails unless the logs grow by the markers it counted.
 

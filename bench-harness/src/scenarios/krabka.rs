@@ -1,4 +1,5 @@
-//! The comparison with the krabka-log crate, whose side is the package in `bench-harness/krabka`.
+//! Compares replay, appends and reads with the krabka-log crate. Its half of each measurement runs in a separate
+//! executable, the *peer*, which is built from `bench-harness/krabka`.
 
 #[path = "../../krabka/src/workload.rs"]
 mod workload;
@@ -23,6 +24,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 )
 .gib([2, 2], [2, 2]);
 
+/// A log, and the batch that is appended to it again and again.
 struct RedriveLog(Log, Vec<u8>);
 
 impl workload::Subject for RedriveLog {
@@ -99,6 +101,7 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
     let batch_file = dir.path().join("batch");
     fs::write(&batch_file, &batch)?;
 
+    // Returns the CRC of the written segment, and deletes the log so that the next run starts empty.
     let take_checksum = || -> Outcome<u32> {
         let mut crc = crc32c::Crc32cWriter::new(io::sink());
         io::copy(&mut fs::File::open(log_dir.join("00000000000000000000.log"))?, &mut crc)?;
@@ -106,7 +109,8 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
         Ok(crc.crc32c())
     };
 
-    // A virtual machine returns free pages to its host every few seconds, which doubles the next run's append time.
+    // A virtual machine returns free pages to its host every few seconds, which doubles the next run's append time. So
+    // keep the best of three runs. `best` has redrive's and the peer's time for each of the three phases.
     let mut best = [[f64::MAX; 2]; 3];
     for _ in 0..3 {
         let log = logs::open(dir.path(), "log-0", true);

@@ -1,4 +1,4 @@
-//! A replay of ten times as many ids as the standard log has.
+//! Times a replay of 20 M ids, ten times as many as the standard log has at the default size.
 
 use super::replay;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, Writer};

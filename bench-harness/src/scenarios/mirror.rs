@@ -38,8 +38,8 @@ fn run(b: &mut Bench) -> Outcome {
     cluster.broker(1).wait_for("the load", LOAD_LIMIT, is_loaded)?;
     let bootstrap = cluster.bootstrap();
 
-    // The log grows while the broker completes prepared transactions, so it is mirrored until two copies have as many records.
-    // Those copies also warm up the broker's fetch path.
+    // The log grows while the broker completes prepared transactions. So mirror it until two consecutive copies have
+    // the same number of records. Those copies also warm up the broker's fetch path.
     let mut previous = None;
     let records = wait_for("a quiet log", LOAD_LIMIT, || {
         let (records, _) = mirror(b, &bootstrap, data.ids).map_err(std::io::Error::other)?;

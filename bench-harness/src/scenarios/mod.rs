@@ -2,6 +2,15 @@
 //!
 //! `engines`, `nodes`, `offsets_logs`, `raft_engine_peer` and `table_logs` are helpers that several scenarios share.
 //! To add a scenario, declare its module and list it in `registry!`.
+//!
+//! The scenarios share some idioms:
+//!
+//! | idiom | meaning |
+//! |---|---|
+//! | `.gib([a, b], [c, d])` | the GiB needed: of disk space at the default and full size, and then of memory |
+//! | `b.size(a, b, c)` | a value for each size of run: smoke, default and full |
+//! | `b.rounds_within(seconds)` | enough rounds for a confidence interval, and more while the time budget lasts |
+//! | `b.speedup(..)`, `b.cost(..)` | a ratio to report, with `required` and `goal` as its targets |
 
 pub(crate) mod append;
 mod as_used;

@@ -1,4 +1,5 @@
-//! A cluster of three servers, and the times of the events in servers' logs.
+//! Runs a cluster of three `redrive-server` processes for failover scenarios, and finds the times of events in the logs
+//! that servers and brokers print.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -60,8 +61,10 @@ impl Nodes {
         self.settle(b, 10)
     }
 
-    /// Waits until the standbys are warm, and then for up to `steps` quarters of a second until the nodes are idle. A new node still
-    /// catches up and writes checkpoints, on the processors and the disk that all nodes share, and that must not run during the next kill.
+    /// Waits until the standbys are warm, and then for up to `steps` quarters of a second until the nodes are idle.
+    ///
+    /// A new node goes on to catch up and to write checkpoints. All nodes share the processors and the disk, so that
+    /// work would slow the next failover.
     fn settle(&self, b: &Bench, steps: u32) -> Outcome {
         until_logged(&self.logs, WARM, 3)?;
         until_idle(
@@ -84,7 +87,8 @@ impl Nodes {
     }
 }
 
-/// Syncs the measured disk, because the writeback of copied or replayed logs would slow the syncs in a window.
+/// Syncs the measured disk, except in a smoke run. Pending writeback of copied or replayed logs would slow the syncs
+/// that are measured next.
 pub(super) fn finish_writeback(b: &Bench) -> Outcome {
     if b.size(false, true, true) {
         output(Command::new("sync").arg("-f").arg(b.temp_dir()?.path()))?;
@@ -92,7 +96,8 @@ pub(super) fn finish_writeback(b: &Bench) -> Outcome {
     Ok(())
 }
 
-/// Returns the seconds from the Unix time `since` until a node first logged `event`, which must be at most `limit`.
+/// Returns the seconds from the Unix time `since` until a node first logged `event`. Lines more than `limit` seconds
+/// after `since` are ignored.
 pub(super) fn first_logged(logs: &[PathBuf], event: &str, since: f64, limit: f64) -> Outcome<f64> {
     let text = read_logs(logs)?;
     let delays = text.lines().filter(|line| line.contains(event)).filter_map(|line| delay(line, since));
@@ -105,7 +110,8 @@ pub(super) fn now() -> f64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
 }
 
-/// The seconds from a Unix time to a line's ISO 8601 timestamp. Working modulo 15 minutes cancels any time zone.
+/// The seconds from a Unix time to a line's ISO 8601 timestamp, modulo 15 minutes. Every time zone's offset is a
+/// multiple of 15 minutes, so the line's zone does not matter, and only its minutes and seconds are parsed.
 fn delay(line: &str, since: f64) -> Option<f64> {
     let (minutes, seconds) = line.split([' ', 'Z']).next()?.get(14..)?.split_once(':')?;
     let time = minutes.parse::<f64>().ok()? * 60.0 + seconds.replace(',', ".").parse::<f64>().ok()?;

@@ -82,6 +82,7 @@ fn load_seconds(line: &str) -> Option<f64> {
         let digits = rest.split_once(word)?.1.split(|c: char| !c.is_ascii_digit()).next()?;
         digits.parse::<f64>().ok()
     };
+    // The total time follows " in ". The wait follows " where " in 4.x, and " of which " in 3.9.
     Some((number_after(" in ")? - number_after(" where ").or_else(|| number_after(" of which "))?) / 1e3)
 }
 

@@ -1,5 +1,5 @@
-//! Checks `redrive profile`'s model of the group coordinator's load time against brokers, and at the full size fits it
-//! again.
+//! Checks `redrive profile`'s model of the group coordinator's load time against Kafka 4.x and 3.9. These two
+//! *generations* have different coordinators. A run at the full size also fits the model's coefficients again.
 
 use std::path::Path;
 
@@ -23,7 +23,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const HEAP_MIB: u64 = 4096;
 /// The last release with the old group coordinator.
 const OLD_VERSION: &str = "3.9.1";
-/// The model's terms. All but two are fields of `work`.
+/// The quantities from which the model computes a load time. Each is a field of `work` in the profile's JSON, except
+/// for `SCATTERED` and `SCRUBBED`, which are computed from such fields.
 const TERMS: [&str; 9] = [
     "records",
     "bytes",

@@ -1,4 +1,4 @@
-//! The cost of `redrive profile`, in replays.
+//! Times `redrive profile`, as a multiple of the time of `redrive replay` on the same log.
 
 use serde_json::Value;
 

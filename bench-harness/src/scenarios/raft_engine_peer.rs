@@ -1,4 +1,4 @@
-//! raft-engine, TiKV's log engine, as a peer of `commits` and `reopen`.
+//! The settings and entry format of raft-engine, TiKV's log engine, for the scenarios that compare redrive with it.
 
 use std::path::Path;
 
@@ -7,7 +7,8 @@ use raft_engine::{Config, MessageExt, ReadableSize};
 
 use crate::suite::Outcome;
 
-/// An eighth of the default. Recovery gives each thread whole files, so a log in one file would get one thread.
+/// The size of raft-engine's log files, an eighth of its default. Its recovery gives each thread whole files, so a log
+/// in a single file would be recovered by only one thread.
 pub(super) const FILE_SIZE: ReadableSize = ReadableSize::mb(16);
 
 const INDEX_BYTES: usize = size_of::<u64>();

@@ -56,6 +56,8 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
+/// Recovers the directory, and makes one durable append. If `resumes` is set, recovery starts at the checkpoint.
+/// Without it, recovery checks the whole segment.
 fn restart(dir: &Path, resumes: bool) -> Outcome<LogManager> {
     let open = if resumes { LogManager::open_resuming } else { LogManager::open_checked };
     let (root, _) = open(Arc::new(FileSystem), dir, &logs::options(), &|_| Ok(()))?;

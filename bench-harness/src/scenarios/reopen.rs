@@ -38,9 +38,9 @@ struct Reopened {
 /// A storage engine, and a way to find a record in it.
 struct Subject {
     case: &'static str,
-    /// Commits the records below a number, and leaks the engine, so that the process ends as in a crash.
+    /// Commits the given number of records, and leaks the engine, so that the process ends as in a crash.
     write: fn(&Path, u64) -> Outcome,
-    /// Opens the engine, and reads the last of a number of records.
+    /// Opens the engine, and reads the last record. It gets the same number of records as `write`.
     reopen: fn(&Path, u64) -> Outcome<Reopened>,
 }
 

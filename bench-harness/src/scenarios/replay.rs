@@ -1,4 +1,5 @@
-//! A full replay, compared with Kafka, a plain loader and the read limit.
+//! Times a full replay of `__transaction_state`. The baselines are Kafka, a plain `HashMap` loader, and reads of the
+//! files. The scenario also compares thread counts, CPU paths and I/O modes.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -120,7 +121,8 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset, seconds: u64) -> Outcome {
     Ok(())
 }
 
-/// Returns a load and both plain reads for each power of two of threads, and for all threads. Declares their ratios.
+/// Returns three cases for each thread count: a load, a first read and a checked read. The counts are the powers of two
+/// below the number of processors, and that number itself. Also declares the ratios of these cases.
 pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
     let all = b.threads();
     let fewer = (1..all.get()).filter(|count| count.is_power_of_two()).filter_map(NonZero::new);

@@ -18,6 +18,7 @@ fn run(b: &mut Bench) -> Outcome {
         let data = b.dataset(Writer::Distinct, ids, 50)?;
         let size = count(ids as f64);
         let x = ids as f64;
+        // The most rounds with a cold and with a warm cache.
         let (cold, warm) = if ids > CACHED_IDS_MAX { (1, 0) } else { (3, u32::MAX) };
         let mut memory = 0;
         for (cache, line, rounds) in [(Cache::Warm, "warm", warm), (Cache::Cold, "cold", cold)] {

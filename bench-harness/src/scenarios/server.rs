@@ -52,6 +52,7 @@ fn run(b: &mut Bench) -> Outcome {
         loads.push(("Kafka", load));
     }
 
+    // The empty name matches every thread, so `before` has the time of the compiler threads and of the whole JVM.
     let jvm_time = |threads| kafka.as_ref().map_or(Duration::ZERO, |kafka| cpu_time(kafka.pid(), threads));
     let before = [JIT_THREADS, ""].map(jvm_time);
     let round_time = Duration::from_millis(b.size(50, 1000, 2000));
@@ -133,8 +134,10 @@ impl Clients {
         Ok(load)
     }
 
-    /// Runs until the JIT compiler is almost idle or `limit` has passed, and returns the time taken. The full load makes
-    /// methods hot, but starves the compiler on few processors. So the full load alternates with a light one, which keeps those methods queued for compilation.
+    /// Warms up Kafka's JVM until its JIT compiler is almost idle or `limit` has passed, and returns the time taken.
+    ///
+    /// The full load makes methods hot, but on few processors it starves the compiler. So it alternates with a light
+    /// load, which leaves the compiler time and still keeps those methods in its queue.
     fn warm_up_jit(&mut self, pid: u32, limit: Duration, step: Duration) -> Outcome<Duration> {
         let started = Instant::now();
         let mut idle_steps = 0;

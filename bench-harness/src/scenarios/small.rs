@@ -1,4 +1,4 @@
-//! The fixed costs of a short life: opening a nearly empty store, writing to it and closing it.
+//! Measures the fixed costs of a short *life*: a process that opens a nearly empty store, writes to it and closes it.
 
 use std::fs;
 use std::path::PathBuf;

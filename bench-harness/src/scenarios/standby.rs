@@ -1,4 +1,7 @@
-//! Warm standby and background checkpoints.
+//! Measures a *warm standby*: a follower that keeps the transaction state in memory, and writes checkpoints of it.
+//!
+//! The cases are its takeover after an election, the latency of appends during a checkpoint, and the bytes that
+//! checkpoints write.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, OnceLock};
@@ -40,7 +43,7 @@ fn run(b: &mut Bench) -> Outcome {
     bytes_written(b)
 }
 
-/// Notes when a partition is served.
+/// Records the time at which the coordinator starts to serve the partition with this number.
 struct ServedAt(i32, OnceLock<Instant>);
 
 impl CoordinatorObserver for ServedAt {
@@ -98,7 +101,7 @@ fn takeover(b: &mut Bench) -> Outcome {
         let full = b.replay(&data, b.threads(), Cache::Warm)?;
         b.record("full replay", Unit::Seconds, full.seconds);
 
-        // The standby then falls behind by a known number of records.
+        // Let a standby catch up, and then append records that it has not applied.
         let served = Arc::new(ServedAt(last, OnceLock::new()));
         let coordinator = follower(&logs, &StandbyConfig::default(), Arc::clone(&served) as _)?;
         logs.iter().try_for_each(|log| append(log, round * each..(round + 1) * each).map(drop))?;
@@ -178,6 +181,7 @@ fn append_latency(b: &mut Bench) -> Outcome {
             })?;
 
             coordinator.standby_status()[&0].checkpoint_offset.ok_or("no checkpoint was written")?;
+            // The baseline: as many appends again, without a checkpoint.
             b.latencies(name, during.iter().map(|_| sample()).collect::<Outcome<Vec<_>>>()?);
             b.latencies(format!("{name} during a checkpoint"), during);
         }

@@ -1,4 +1,5 @@
-//! The CPU time of `Store` for ten times the topics, partitions, segments and ids.
+//! Checks that `Store` scales linearly. It measures CPU time with some number of topics, partitions, segments or ids,
+//! and again with ten times as many.
 
 use std::path::Path;
 

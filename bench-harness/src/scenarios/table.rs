@@ -1,4 +1,5 @@
-//! The table of a keyed topic: its load, memory and lookups, and what it costs a writer.
+//! Measures a *table*, the key-value view of a compacted topic: its load time, memory and lookups, and how much it
+//! slows a writer.
 
 use std::collections::HashMap;
 use std::fs;
@@ -26,15 +27,15 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 
 const CHECKPOINT: &str = "redrive-table-checkpoint";
 
-/// What a fresh process measured.
+/// The cost of one pass over the topic, as a fresh process measured it.
 #[derive(Serialize, Deserialize)]
 struct PassCost {
     seconds: f64,
     /// The time to count the keys afterwards.
     count_seconds: f64,
-    /// The growth of its anonymous memory.
+    /// The growth of the process's anonymous memory.
     bytes: f64,
-    /// The keys of a load, or else the records.
+    /// The number of keys, if the pass loaded a table or map. For the other passes, the number of records.
     count: u64,
 }
 
@@ -106,7 +107,7 @@ fn updates(b: &mut Bench, records: u64) -> Outcome {
         let cases = ["load, 10 records per key", "HashMap, 10 records per key"];
         b.pair(cases, Unit::Seconds, [table.seconds, map.seconds]).required(5.0).goal(15.0);
     }
-    // Fails if compaction has removed updates.
+    // Check that the log still has all its records. If compaction had removed any, the loads would have had less work.
     measure(b, dir.path(), "iterator", records)?;
     Ok(())
 }
@@ -356,6 +357,7 @@ mod peers {
         txn.commit()?;
         let table = database.begin_read()?.open_table(TABLE)?;
         Ok(Box::new(move |key| {
+            // The closure must own the database, to keep it open.
             let _open = &database;
             Ok(table.get(key)?.ok_or("a key is missing")?.value()[READ_AT])
         }))

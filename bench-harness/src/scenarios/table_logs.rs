@@ -1,4 +1,5 @@
-//! The keyed topic of the `table` scenario and of its hot path.
+//! Writes the compacted topic that the `table` and `reopen` scenarios and the table's hot path read. Each key and value
+//! is computed from a record's number.
 
 use std::io::Write;
 use std::ops::Range;
@@ -73,7 +74,8 @@ pub(super) fn commit(producer: &Producer, topic: &Topic, numbers: Range<u64>, ke
 /// Appends records to the store in a directory, in commits of 100. `codec` is a value of `compression.type`.
 pub(crate) fn write(dir: &Path, codec: &str, numbers: Range<u64>, keys: u64) -> Outcome {
     let store = Store::options().durability(Durability::PageCache).open(dir)?;
-    // Setting Kafka's default segment size keeps the store from compacting the updates before they are loaded.
+    // Setting `segment.bytes`, even to Kafka's default, keeps the store from compacting the updates before they are
+    // loaded.
     let config = topic_config().set("compression.type", codec).set("segment.bytes", "1073741824");
     let topic = store.topic(TOPIC, config)?;
     let producer = store.producer("writer")?;

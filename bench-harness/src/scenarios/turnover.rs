@@ -72,7 +72,7 @@ fn create_ids(store: &Store, orders: &Topic, first: usize, count: usize) -> Outc
     })
 }
 
-/// Waits until the store has the expected ids and all are idle, and returns their number.
+/// Waits up to a minute until the store has `expected` ids and no commit is pending. Returns the number of ids.
 fn count_ids(store: &Store, expected: usize) -> usize {
     let started = Instant::now();
     loop {

@@ -1,4 +1,6 @@
-//! Runs the commands, and checks their answers against the generator's counts.
+//! Runs and times `redrive` commands on a generated log, and checks their output against the generator's counts.
+//!
+//! No real broker runs. Holding the log directory's lock makes a command behave as if one did.
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,4 +1,4 @@
-//! The five logs, and the state of their files in the page cache.
+//! Generates the five logs on which whole commands are timed, and controls how their files are held in the page cache.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -57,7 +57,8 @@ impl LogWorkload {
     }
 }
 
-/// The size of a file's writes. It bounds the size of its folios in the page cache, and small folios are slower to map.
+/// The size of the writes that create a file. It limits the size of the file's *folios*: runs of pages that the page
+/// cache manages as one unit. Small folios are slower to map.
 #[derive(Clone, Copy)]
 pub(super) enum Writes {
     Small,
@@ -129,7 +130,8 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Like [`Bench::cache`], but writes an evicted segment again, because a read would choose its own folio size.
+    /// Brings the log into the page cache, like [`Bench::cache`]. An evicted segment is written again instead of read,
+    /// because a read would not restore the size of its folios.
     pub(super) fn warm(&self, b: &mut Bench) -> Outcome {
         for segment in &self.segments {
             if page_cache::check(slice::from_ref(segment), Cache::Warm).is_err() {
@@ -153,6 +155,6 @@ fn rewrite_file(path: &Path, writes: Writes) -> io::Result<()> {
     for chunk in bytes.chunks(writes.bytes()) {
         file.write_all(chunk)?;
     }
-    // Otherwise writeback would disturb a measurement.
+    // Sync now, so that no later writeback disturbs a measurement.
     file.sync_data()
 }

@@ -1,4 +1,5 @@
-//! The cases, their order within a round, and their targets.
+//! Times whole `redrive` commands on five logs, against a plain read of the same files. With `--binaries`, an old and a
+//! new executable take turns. This file has the cases, their order within a round, and their targets.
 
 use super::commands::{Program, Task};
 use super::files::{LogFiles, LogWorkload, Writes};
@@ -123,7 +124,8 @@ fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outc
             b.record(case(mode), Unit::Seconds, seconds);
         }
     }
-    // Each mode is a baseline of its own. The better time of each round would count noise against the default.
+    // Compare the default with each fixed mode separately. Comparing it with the faster mode of each round would be
+    // unfair, because the minimum of two noisy times is biased low.
     let [default, fixed @ ..] = IO_MODES.map(|(mode, _)| case(mode));
     for baseline in fixed {
         b.cost(&default, baseline).required(1.08).goal(1.0);
@@ -131,7 +133,8 @@ fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outc
     Ok(())
 }
 
-/// Records each round's geometric mean over the logs. The ratio of two such means is the mean of the ratios.
+/// Records each round's geometric mean of the profile times over the five logs. The ratio of the new to the old mean
+/// then equals the geometric mean of the five ratios.
 fn record_profile_means(b: &mut Bench, sides: &[Side<'_>]) {
     // Without a time budget, every log has had the same number of rounds.
     for round in b.rounds_within(0) {

@@ -1,6 +1,8 @@
 //! An application reads its own event log: whole, in pages, at random offsets and as a table.
 //!
-//! `events` defines the records and the reads, `stores` writes them to redrive in several shapes, and `peers` to the other engines.
+//! `events` defines the records and the reads. `stores` writes the records to redrive in several *shapes*, which differ
+//! in their commits and codecs. `peers` writes them to the other engines. A *floor* is a bare loop that checks and
+//! decodes the same files, as a baseline for redrive.
 
 mod events;
 #[cfg(feature = "peers")]
@@ -26,7 +28,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([3, 5], [3, 5]);
 
 const PAGE_RECORDS: usize = 100;
-/// The last offsets of a log may have only markers and aborted records.
+/// Random reads avoid this many offsets at the end of a log, which may have only markers and aborted records.
 const UNSOUGHT_OFFSETS: u64 = 100;
 
 const SHAPES: [(&str, CommitShape); 6] = [
@@ -125,7 +127,8 @@ fn measure(b: &mut Bench, case: String, records: u64, read: impl FnOnce() -> Out
     Ok(())
 }
 
-/// `end` is the position after the last event.
+/// Times three ways to read a log: in one call, in pages, and single records at random positions. `end` is the position
+/// after the last event.
 fn measure_reads(
     b: &mut Bench,
     name: &str,

@@ -16,8 +16,9 @@ pub(super) const PEERS: [(&str, Open); 3] =
 
 const EVENTS: redb::TableDefinition<u64, &[u8]> = redb::TableDefinition::new("events");
 const RAFT_GROUP: u64 = 1;
-/// The entries of one write, and the most of one fetch.
+/// The entries in one write to raft-engine.
 const RAFT_WRITE_ENTRIES: u64 = 10;
+/// The most entries in one fetch.
 const RAFT_FETCH_ENTRIES: u64 = 1000;
 
 fn open_redb(dir: &Path, records: u64) -> Outcome<Box<dyn EventLog>> {

@@ -1,4 +1,5 @@
-//! The shapes of log that an application writes to a `Store`.
+//! Writes the same events to a `Store` in several shapes: plain appends, commits of a fixed size, or interleaved
+//! transactions. It also reads them back. The codec `producer` means no compression here.
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +28,7 @@ pub(super) enum CommitShape {
 }
 
 impl CommitShape {
-    /// Whether the log has neither compressed batches nor aborted transactions.
+    /// Whether the baseline loops can read the log. They support neither compressed batches nor aborted transactions.
     pub(super) fn suits_a_bare_loop(self) -> bool {
         matches!(self, Self::Appends | Self::Commits { codec: "producer", .. })
     }
@@ -68,7 +69,8 @@ impl CommitShape {
     }
 }
 
-/// Writes the partition as a broker's clients would. A store's own producers do not write what they abort.
+/// Writes the partition's batches directly, as a broker's clients would. A store's own producers could not create this
+/// log, because they do not write the records of a transaction that they abort.
 fn write_interleaved(dir: &Path, records: u64) -> Outcome {
     let log = logs::open(dir, &format!("{TOPIC}-0"), true);
     let mut committed = 0;

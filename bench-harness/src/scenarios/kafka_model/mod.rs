@@ -1,4 +1,5 @@
-//! Checks `redrive profile`'s model of Kafka's load time against a broker, and at the full size fits it again.
+//! Checks `redrive profile`'s model of Kafka's load time against a broker. A run at the full size also fits the model's
+//! coefficients again.
 //!
 //! `shapes` writes the logs, `scenario` has a broker load them, and `fit` finds the model's coefficients from those times.
 

@@ -1,4 +1,5 @@
-//! Runs the broker and compares its load times with the estimates.
+//! Has a broker load logs of several shapes, and compares its load times with the estimates of `redrive profile`. A run
+//! at the full size also tries a small heap, and fits the model's coefficients again.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -25,7 +26,7 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
 const HEAP_MIB: u64 = 6144;
 /// The validation logs fill almost nine tenths of this heap.
 const SMALL_HEAP_MIB: u64 = 660;
-/// The model's terms, as fields of `work`.
+/// The quantities from which the model computes a load time. Each is a field of `work` in the profile's JSON.
 const TERMS: [&str; 5] = ["records", "bytes", "topicPartitions", "ids", "liveTopicPartitions"];
 
 /// An estimated or observed load in `profile.json`.
@@ -76,7 +77,8 @@ fn run(b: &mut Bench) -> Outcome {
     refit(b, &kafka)
 }
 
-/// Records Kafka's times, and declares the longer of them and the estimate as a cost, so that the targets bound the error on both sides.
+/// Records Kafka's times, and declares their ratio to the estimate. The longer time is always the numerator, so the
+/// same targets limit an estimate that is too high and one that is too low.
 pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
     let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
     for seconds in &times {

@@ -1,4 +1,5 @@
-//! The logs for fitting and for validation. Each becomes one partition, so one broker start measures a whole set.
+//! Writes the transaction logs on which the model of Kafka's load time is fitted and validated. Each *shape* of log
+//! becomes one partition, so one broker start measures a whole set.
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +24,8 @@ pub(super) enum Shape {
     Generated(Writer, u64, ValueVersions),
 }
 
-/// Each shape stresses one or two terms of the model.
+/// The logs for fitting. Each stresses one or two terms of the model. The arguments of `Uniform::new` are the ids, the
+/// records per id, and a transaction's topics and partitions per topic.
 pub(super) fn for_fitting() -> Vec<(&'static str, Shape)> {
     let shapes = [
         ("small records", Uniform::new(1000, 1500, (0, 0))),
@@ -63,7 +65,8 @@ impl Shape {
         let volume = Volume::Ids(ids);
         let partitions = 1.try_into()?;
         let mut spec = Spec { volume, partitions, value_versions, ..Spec::new(writer, 1, now_ms()) };
-        // The broker would complete a prepared transaction in the partition that its id hashes to, and not in this one.
+        // Leave no prepared transactions. The broker would complete each in the partition that its id hashes to, which
+        // need not be this one.
         spec.ends.prepare_commit = 0.0;
         spec.ends.prepare_abort = 0.0;
 

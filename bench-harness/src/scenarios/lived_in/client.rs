@@ -1,4 +1,8 @@
-//! The client of `redrive-server` and of Kafka. In both clusters, one node leads every partition.
+//! The client with which restarts and failovers of `redrive-server` and of Kafka are timed. In both clusters, one node
+//! leads every partition.
+//!
+//! The client resumes a *history*, the transactions that have filled the store. It reads a *position*, which is a
+//! group's committed offset, and then commits a record.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -49,7 +53,7 @@ impl Application {
         let name = self.history.topic_name();
         let mut client = self.client();
         client.create_topic(name, self.history.partitions, 1, &[])?;
-        // A partition can be read once its directory exists.
+        // Wait until every partition exists, by reading each of them.
         for partition in 0..self.history.partitions {
             client.read_committed(name, partition)?;
         }

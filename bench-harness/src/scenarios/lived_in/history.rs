@@ -1,6 +1,7 @@
 //! The transactions that fill a store, and the first requests after a restart.
 //!
-//! A transaction's number determines its id, its reader and its partitions, and is the position that it commits.
+//! A *reader* is a consumer group, and a *position* is its committed offset. A transaction's number determines its id,
+//! its reader and its partitions. The number is also the position that the transaction commits.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -16,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::suite::{Outcome, timed};
 
-/// The number of writing threads. It divides the number of readers and that of reused ids, so that each reader and id has one writer,
-/// and a reader's position only rises.
+/// The number of writing threads, which take the transaction numbers in turn. The numbers of readers and of reused ids
+/// are multiples of it. So each reader and each id is used by only one thread, and a reader's position only rises.
 pub(super) const WRITERS: usize = 8;
 pub(super) const VALUE: [u8; 100] = [7; 100];
 
@@ -191,8 +192,10 @@ impl History {
         Ok(Restarted { store, position, open_seconds, seconds: started.elapsed().as_secs_f64() })
     }
 
-    /// Fails if the store lacks an acknowledged commit, after [`Self::restart`] has added one. Otherwise also counts the
-    /// commits that a kill left unacknowledged, so that they cannot hide a later loss.
+    /// Fails if the store lacks an acknowledged commit. It must follow [`Self::restart`], which has added one record.
+    ///
+    /// It then sets the acknowledged records to the number in the store. A kill can leave commits that were never
+    /// acknowledged, and if those stayed uncounted, they could hide a later loss.
     pub(super) fn check(&self, store: &Store, acknowledged: &mut Acknowledged) -> Outcome {
         let topic = self.topic(store)?;
         for &number in acknowledged.last.iter().flatten() {

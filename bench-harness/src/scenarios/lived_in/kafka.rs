@@ -1,6 +1,7 @@
-//! A Kafka broker on copies of used stores.
+//! Times restarts of a Kafka broker on copies of the stores that the scenario has filled, and measures its heap.
 //!
-//! The broker creates the topics, and its files are then replaced while it is stopped.
+//! The broker first creates the topics. While it is stopped, its files are then replaced with the store's. A *history*
+//! is the transactions that have filled a store, and a *position* is a group's committed offset.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -76,7 +77,8 @@ impl Peer {
             HistoryShape::Streams => b.size(0, 0, all),
         };
 
-        // `create_topic` reads the topic, and would wait for the transaction that earlier restarts have left open in it.
+        // Create the topic only once. `create_topic` also reads it, and would wait for the transaction that earlier
+        // restarts have left open.
         if !self.broker().log_dir().join(format!("{}-0", used.history.topic_name())).exists() {
             application.create_topic()?;
         }
@@ -110,8 +112,11 @@ impl Peer {
         Ok(self.broker().log()?.matches(IGNORED_LOAD).count())
     }
 
-    /// Like [`Application::resume`], but returns `None` if Kafka answered before it had loaded, as it can after two quick elections.
-    /// Kafka then logs that it ignored the load. An old position is an error unless the log shows more than `ignored_before` such loads.
+    /// Like [`Application::resume`], but returns `None` if Kafka answered before it had loaded, so that the times are
+    /// not valid.
+    ///
+    /// After two quick elections, Kafka can answer with an old position, and later logs that it ignored a load. So an
+    /// old position is tolerated only if the log comes to show more than `ignored_before` ignored loads.
     fn resume(&mut self, application: &Application, mut ignored_before: usize) -> Outcome<Option<[f64; 2]>> {
         let mut is_first_answer = true;
         loop {
@@ -198,7 +203,8 @@ impl Peer {
             b.speedup(format!("{}, heap per {item}", used.history), baseline);
         }
 
-        // The collection may have outlasted the broker's session, and so have caused another load.
+        // Measuring the heap forces a full garbage collection, which may have outlasted the broker's session and so
+        // caused another load. Wait until the broker serves again.
         thread::sleep(HEARTBEAT_INTERVAL);
         self.resume(application, ignored_loads)?;
         Ok(())

@@ -1,4 +1,5 @@
-//! The clock and the cases that the restarts of `redrive-server` and of Kafka share.
+//! Times a restart from the launch of the process to the client's first commit. `redrive-server` and Kafka share this
+//! code, so that both sides have the same conditions and case names.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use crate::suite::{Bench, Cache, Outcome, Unit};
 
 pub(super) const SERVER: &str = "server";
 pub(super) const KAFKA: &str = "Kafka";
-/// Takes the place of a shape in the cases of a log directory without data.
+/// In a case's name, this replaces the name of the store's contents if the log directory has no data.
 pub(super) const EMPTY: &str = "empty";
 /// The client's pause between attempts. A shorter one would take processor time from Kafka's load.
 pub(super) const BACKOFF: Duration = Duration::from_millis(10);

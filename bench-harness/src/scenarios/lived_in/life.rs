@@ -1,4 +1,7 @@
-//! One process of a store, from its start until it closes or is killed.
+//! Runs one *life* of a store: a child process, from its start until it closes the store or kills itself.
+//!
+//! The parent sends a `Life` as JSON, and the child prints its measurements as JSON. The `History` defines the
+//! transactions that the child commits.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
@@ -168,7 +171,8 @@ impl Life {
 }
 
 fn compact(store: &Store) -> Outcome {
-    // The transaction log is last, so that the store has no time to replace the index checkpoint of the old segments.
+    // Compact the transaction log last. The kill then follows at once, before the store can replace the index
+    // checkpoint, which still describes the old segments.
     for name in [CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC] {
         store.get_topic(name).ok_or(format!("the store has no {name}"))?.compact()?;
     }

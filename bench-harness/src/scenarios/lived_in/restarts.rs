@@ -1,4 +1,7 @@
-//! Fills a store, and restarts it after kills and clean shutdowns.
+//! Fills a store, and times its restarts after kills and clean shutdowns.
+//!
+//! A `History` defines the store's transactions, and a `Life` is one process that opens the store. The processes form a
+//! chain: the way in which each ends decides which kind of restart the next one measures.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,7 +19,7 @@ use crate::{data, logs, page_cache};
 
 pub(super) const CLEAN: &str = "clean restart";
 pub(super) const KILLED: &str = "restart after a kill";
-/// The end of the names of a cold restart's cases for its reads.
+/// Ends the names of the cases that count a cold restart's reads.
 pub(super) const SPAN: &str = "until the first commit";
 const COMPACTED: &str = "restart after a compaction and a kill";
 
@@ -81,8 +84,8 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
     Ok(Used { history, dir, ids, position })
 }
 
-/// Measures a store with a tenth of the transactions, as the baseline for the bytes that a clean restart of `history` reads, and
-/// for its time after a kill.
+/// Measures a store with a tenth of the transactions, to show how a restart grows with the store. It is the baseline
+/// for two figures of `history`: the bytes that a cold, clean restart reads, and the time of a restart after a kill.
 pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
     let dir = b.temp_dir()?;
     let tenth = History { transactions: history.transactions / 10, ..history };
@@ -126,7 +129,8 @@ pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
 /// How each process ends, and the page cache that the next one finds. The forced compactions come late, so that the other
 /// restarts find the logs as the cleaner keeps them.
 fn endings(b: &Bench) -> Vec<(Ending, Cache)> {
-    // At the default size, this time covers the interval of the recovery checkpoints. At the full size, it covers every checkpoint's interval.
+    // The kills must find checkpoints of every age. At the default size, the longest delay spans the interval between
+    // recovery checkpoints. At the full size, it spans the interval of every kind of checkpoint.
     let longest_ms = b.size(20, 1500, 6000);
     let kill = |round| Ending::Kill(random_delay(round, longest_ms));
     let mut endings = Vec::new();
@@ -150,7 +154,7 @@ pub(super) fn prepare_cache(b: &Bench, dir: &Path, cache: Cache) -> Outcome<Opti
     finish_writeback(b)?;
     let mut files = data::files_below(dir)?;
     if cache == Cache::Warm {
-        // A kill leaves gigabytes of padding in the index files, which no restart reads.
+        // Skip sparse files. A kill leaves gigabytes of padding in the index files, which no restart reads.
         files.retain(|file| file.metadata().is_ok_and(|it| it.blocks() * 512 >= it.len()));
     }
     Ok(page_cache::bring_and_check(&files, cache)?.err())
@@ -188,7 +192,7 @@ fn record_restart(b: &mut Bench, history: History, kind: &str, restart: &Restart
     }
 }
 
-/// Records a restart's time, and beside it the reads, which carry over to other disks.
+/// Records a cold restart's time and its reads. Unlike the time, the reads also hold for other disks.
 pub(super) fn record_cold(
     b: &mut Bench,
     case: &str,

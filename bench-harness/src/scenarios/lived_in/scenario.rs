@@ -1,4 +1,5 @@
-//! The sizes and the order of the measurements.
+//! The `lived-in` scenario. It fills two stores with transactions (a *history* each), and then times restarts of the
+//! library, of `redrive-server` and of Kafka on them. This file has the sizes and the order of the measurements.
 
 use super::history::{History, HistoryShape, WRITERS};
 use super::kafka::Peer;

@@ -1,4 +1,6 @@
-//! `redrive-server` on copies of a used store.
+//! Times restarts and failovers of `redrive-server`, on copies of a store that the scenario has filled.
+//!
+//! After each, a client reads a *position* (a group's committed offset) with OffsetFetch, and commits a record.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -159,7 +161,7 @@ pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
         Ok(seconds)
     };
 
-    // Only a server's first start has to adopt the directory.
+    // The first start is not timed, because only that start has to adopt the directory.
     start_and_fetch(b)?;
 
     let cold = format!("{history}, server start to first OffsetFetch");

@@ -37,6 +37,7 @@ struct Times {
 
 fn run(b: &mut Bench) -> Outcome {
     let ids = b.size(2_000, 2_000_000, 10_000_000);
+    // The skewed log has half of its ids in partitions 0 to 48, and the other half in partition 49.
     let skewed = b.temp_dir()?;
     link(&b.dataset(Writer::Distinct, ids / 2, 49)?.root, skewed.path(), None)?;
     link(&b.dataset(Writer::Distinct, ids / 2, 1)?.root, skewed.path(), Some(49))?;
@@ -53,7 +54,7 @@ fn run(b: &mut Bench) -> Outcome {
                 b.in_child::<Times>(&[&root.to_string_lossy(), &threads.to_string()])
             };
 
-            // The simulation of this machine is checked against the load that it was traced from.
+            // Check the simulation itself: with this machine's number of cores, it must predict the measured time.
             let one = load(b, 1)?;
             let real = load(b, b.threads().get())?;
             let [simulated, measured] =

@@ -1,4 +1,10 @@
-//! Runs the tasks of a load on any number of cores, by the rules of the engine's scheduler and locks.
+//! Simulates a load on any number of cores, from the traced times of its tasks. It follows the rules of the engine's
+//! scheduler and locks.
+//!
+//! A load first lists the partitions' directories. Each partition then has three kinds of task: one that opens it, one
+//! for each *chunk* (a part of a segment), and one that finishes it. A segment's chunks are parsed in parallel, but
+//! each must wait for its *turn*, in log order, before it applies its records to the partition's hash table. Growing
+//! that table takes an exclusive lock, and can be split into *pieces* that other cores help with.
 
 use std::collections::VecDeque;
 
@@ -142,6 +148,7 @@ impl Simulation<'_> {
             Some(Step::Run(seconds)) => core.now += *seconds,
             Some(Step::AwaitTurn) => {
                 let Some(Task::Chunk(chunk)) = core.task else { unreachable!("only chunks take turns") };
+                // A chunk waits for the previous one, unless it is the first of its segment.
                 if !self.partitions[core.partition].chunks[chunk].0 && !progress.turns[chunk - 1] {
                     core.now += POLL;
                     core.waited += POLL;
@@ -209,6 +216,7 @@ impl Simulation<'_> {
                 Some(latest) if self.progress[latest].is_open => {
                     (latest, Task::Chunk(self.progress[latest].claimed))
                 }
+                // That partition is still being opened, so look again later.
                 Some(_) => return self.cores[number].now += POLL,
                 None => return self.help(number),
             }

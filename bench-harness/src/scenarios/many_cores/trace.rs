@@ -1,4 +1,5 @@
-//! Records the engine's trace spans with the CPU time of their threads, and turns them into the tasks of a load.
+//! Records the engine's trace spans with the CPU time of their threads. It then turns the spans into the tasks of a
+//! load, which the simulation schedules on more cores.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ impl Trace {
         });
     }
 
-    /// The tasks so far. `opening` is the serial time before the first span.
+    /// Converts the spans recorded so far to the tasks of a load. `opening` is the serial time before the first span.
     pub(super) fn load(&self, opening: f64) -> Outcome<TracedLoad> {
         let spans = self.spans();
         let named = |name| spans.iter().filter(move |span| span.name == name);
@@ -87,6 +88,8 @@ impl Trace {
             steps
         };
 
+        // A span's numbers are its partition and, for a chunk, its segment and its index in that segment. Sorting by
+        // them puts the chunks in log order.
         let partition = |open: &Span| {
             let own = |span: &&Span| span.numbers[0] == open.numbers[0];
             let chunks: BTreeMap<_, _> =
@@ -118,6 +121,7 @@ fn add_steps(spans: &[Span], span: &Span, steps: &mut Vec<Step>) {
         _ => steps.push(Step::Run(span.seconds)),
     }
     children.for_each(|child| add_steps(spans, child, steps));
+    // The table's growth holds the lock until its child spans have ended.
     steps.extend((span.name == "grow").then_some(Step::Unlock));
 }
 

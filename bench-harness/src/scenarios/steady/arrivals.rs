@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::suite::{Outcome, latency_histogram};
 
-/// The points of a timeline.
+/// A run is divided into this many intervals, each of which becomes one point of a chart over time.
 const INTERVALS: u32 = 40;
 
 /// The measured part of a run.
@@ -19,14 +19,14 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Yields once in each period until the window ends, and without a pause while the caller lags. The item is the end
-    /// of the current interval of the timeline, in seconds.
+    /// Returns an iterator that yields once per `period` until the window ends. If the caller falls behind, it yields
+    /// without a pause until the caller has caught up. Each item is the end of the current interval, in seconds.
     pub(super) fn ticks(self, period: Duration) -> impl Iterator<Item = f64> {
         let interval = self.length / INTERVALS;
         let mut due = Duration::ZERO;
         std::iter::from_fn(move || {
             thread::sleep(due.min(self.length).saturating_sub(self.start.elapsed()));
-            // Even a thread that starts late measures something.
+            // The first tick always counts as on time, so that even a thread that starts late measures something.
             let now = if due.is_zero() { due } else { self.start.elapsed() };
             due += period;
             let intervals = now.div_duration_f64(interval) as u32 + 1;
@@ -47,9 +47,9 @@ pub(super) struct Latencies {
 impl Latencies {
     /// Makes a request at each of the [ticks](Window::ticks). `request` returns the time that it spent in the engine.
     ///
-    /// A latency also has the time from the scheduled arrival until the engine would have served the earlier requests,
-    /// so a stall counts against every request that arrives during it. That wait is computed instead of read from the
-    /// clock, because a timer fires later than a whole `get` takes.
+    /// A latency includes the request's wait for earlier requests, so a stall counts against every request that arrives
+    /// during it. That wait is computed from the earlier latencies, not read from the clock. The clock would add the
+    /// timer's own delay, which is longer than a whole `get`.
     pub(super) fn measure(
         ticks: impl Iterator<Item = f64>,
         period: Duration,
@@ -65,6 +65,7 @@ impl Latencies {
             wait = latency.saturating_sub(period);
             interval.saturating_record(latency.as_nanos() as u64);
             whole.saturating_record(latency.as_nanos() as u64);
+            // This was the last request of its interval.
             if ticks.peek() != Some(&end) {
                 latencies.p99.push((end, interval.value_at_percentile(99.0) as f64 / 1e9));
                 latencies.longest.push((end, interval.max() as f64 / 1e9));

@@ -1,4 +1,7 @@
-//! The two processes of a case: one runs the workload until it is killed, and the other restarts the engine.
+//! Runs one case of the `steady` scenario in two child processes. The first fills a table, updates and reads it on a
+//! fixed schedule, and kills itself. The second restarts the engine and checks that no acknowledged commit was lost.
+//!
+//! The `Model` knows the values that each read may return.
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::ExitStatusExt;
@@ -91,8 +94,9 @@ impl Life {
         model.check_read(0, |key| engine.get(key))?;
         let measured = self.measure(&*engine, &model, own_heap)?;
 
-        // The writer continues until the kill, because an idle engine would catch up and then restart sooner.
-        // It pauses only for a check that takes too long beside it, which could otherwise fill the disk.
+        // Keep writing until the kill, because an idle engine would finish its background work and so restart sooner.
+        // If checking all keys takes more than half the run's length, pause the writer until the check is done, so that
+        // it cannot fill the disk.
         let is_checked = AtomicBool::new(false);
         let endless = Window { start: Instant::now(), length: Duration::MAX };
         let may_write = || is_checked.load(Ordering::Relaxed) || endless.start.elapsed() < self.length / 2;
@@ -168,6 +172,7 @@ impl Life {
         Ok((latencies, cpu_max))
     }
 
+    /// Prints the figures, waits a random time, prints the number of acknowledged commits, and kills this process.
     fn reply_and_die(&self, model: &Model, measured: &SteadyFigures) -> Outcome {
         println!("{}", serde_json::to_string(measured)?);
 

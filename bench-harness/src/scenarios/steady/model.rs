@@ -1,7 +1,7 @@
-//! The records of each commit, and the values that a read may return.
+//! The reference model of a key-value table: the records of each commit, and the values that a read may return.
 //!
-//! Commits are numbered from 1, and their keys and values follow from the number. A value starts with that number, its
-//! version. The fill writes version 0.
+//! Keys are numbered from 0, and commits from 1. A commit's number determines its keys and values. Each value starts
+//! with the number of its commit, which is called its *version*. The initial fill writes version 0 of every key.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -29,7 +29,7 @@ impl Workload {
         records as f64 * (size_of::<Key>() + self.value_bytes) as f64
     }
 
-    /// The value does not compress.
+    /// Returns a key's record at a version. The value is pseudo-random, so that it does not compress.
     pub(crate) fn record(&self, number: u64, version: u64) -> Record {
         let seed = scramble(scramble(number) ^ version);
         let mut value = Vec::with_capacity(self.value_bytes.next_multiple_of(8));
@@ -95,7 +95,8 @@ impl Model {
         self.versions[number as usize].load(Ordering::SeqCst)
     }
 
-    /// Checks a read beside the writer. It must return the last acknowledged value, or that of a concurrent commit.
+    /// Checks a read that runs concurrently with the writer. It must return the value that was last acknowledged before
+    /// the read, or the value of a commit that overlapped the read.
     pub(super) fn check_read(
         &self,
         number: u64,

@@ -12,7 +12,7 @@ use crate::suite::Outcome;
 
 const DESCRIPTORS: &str = "/proc/self/fd";
 
-/// The end of each interval in seconds, and the highest sample in it.
+/// The use of each resource over time. A point is the end of an interval in seconds, and the highest sample in it.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Resources {
     pub(super) disk: Vec<(f64, f64)>,
@@ -55,7 +55,7 @@ impl DiskUse {
         Ok(Self { dir: dir.canonicalize()?, sizes: HashMap::new() })
     }
 
-    /// Files that disappear during the sample are skipped.
+    /// Returns the allocated bytes now. Files that disappear during the sample are skipped.
     fn bytes(&mut self) -> Outcome<u64> {
         let earlier = std::mem::take(&mut self.sizes);
         let mut directories = vec![self.dir.clone()];
@@ -69,6 +69,7 @@ impl DiskUse {
             }
         }
 
+        // Add the files that are still open, which may have been unlinked.
         for link in fs::read_dir(DESCRIPTORS)?.flatten().map(|entry| entry.path()) {
             let is_inside = fs::read_link(&link).is_ok_and(|path| path.starts_with(&self.dir));
             if let Some(metadata) =
@@ -78,7 +79,8 @@ impl DiskUse {
             }
         }
 
-        // Only a privileged process can stat a file through its mapping, so such a file keeps its last known size.
+        // Add the unlinked files that are only mapped. Only a privileged process can stat a file through its mapping,
+        // so use each one's size from the previous sample.
         let dir = self.dir.to_string_lossy();
         let maps = fs::read("/proc/self/maps")?;
         for mapping in String::from_utf8_lossy(&maps).lines().filter(|line| line.contains(&*dir)) {

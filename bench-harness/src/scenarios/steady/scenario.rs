@@ -1,4 +1,5 @@
-//! The sizes of the cases, and the figures that they report.
+//! The `steady` scenario: updates and reads a table at fixed rates, for each engine and value size. This file chooses
+//! the sizes and records the figures. A `Life` is one such case, which runs in processes of its own.
 
 use std::time::Duration;
 
@@ -72,7 +73,8 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// At the default rate, both shapes write as much as their live data every ten seconds.
+/// Returns the number of keys and the commit size for a value size. At the default rate, the commits write as many
+/// records as the table has keys every ten seconds.
 fn workload(b: &Bench, value_bytes: u32) -> Workload {
     let keys = if value_bytes < 500 { 1_000_000 } else { 250_000 };
     let commit_records = keys / 1250;

@@ -92,7 +92,8 @@ fn measure(b: &mut Bench, data: &Data, engine: &str, open: Open) -> Outcome {
     data.load(subject)?;
     for (workload, threads) in loads() {
         let name = case(engine, workload, threads);
-        // It runs the workloads without increments too, so that all engines have the same history.
+        // Locks matter only for increments, so the engine with locks records only those workloads. It runs the others
+        // too, so that all engines have had the same writes.
         let is_recorded = engine != WITH_LOCKS || workload.increments();
         let before = data.sum_counters(subject)?;
         let (done, seconds) = timed(|| data.run(subject, workload, threads, time));

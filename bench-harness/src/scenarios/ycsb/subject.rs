@@ -1,4 +1,5 @@
-//! What the workloads need of an engine, and redrive's two ways of updating a value.
+//! `Subject`, the interface through which the YCSB workloads use an engine, and redrive's two implementations of it.
+//! One increments a value in an optimistic transaction, and the other under a lock.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -14,7 +15,7 @@ const LOCKS: usize = 1024;
 /// An engine with default options. Every write is durable when it returns.
 pub(super) trait Subject: Sync {
     fn write(&self, thread: usize, records: &[Record]) -> Outcome;
-    /// Copies the latest value, so that a mapped one is really read.
+    /// Returns a key's latest value. It is copied, so that a value in a mapped file is really read.
     fn read(&self, key: &Key) -> Outcome<Vec<u8>>;
     /// Replaces a value by the [incremented] one, and loses no concurrent increment.
     fn increment(&self, thread: usize, key: &Key) -> Outcome;
@@ -67,7 +68,8 @@ impl Subject for Redrive {
     }
 }
 
-/// The program holds a key's lock from before its read until the commit has returned.
+/// A store that increments under the program's own locks. A key's lock is held from before the read until the commit
+/// has returned.
 pub(super) struct WithLocks {
     store: Redrive,
     locks: Vec<Mutex<()>>,

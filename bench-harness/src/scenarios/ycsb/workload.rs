@@ -1,4 +1,4 @@
-//! The data, and the requests of each workload.
+//! Generates the keys, values and requests of the YCSB workloads, and runs the requests on several threads.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::hint::black_box;
@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 1000;
 const LOAD_BATCH: usize = 1000;
 /// The exponent of YCSB's Zipfian distribution.
 const SKEW: f64 = 0.99;
-/// The length of the sequence of requests, which the threads divide and repeat.
+/// The sequence of requests has this many for each key, on average. The threads divide that sequence and repeat it.
 const REQUESTS_PER_KEY: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -166,6 +166,7 @@ impl Data {
 
             let started = std::mem::replace(&mut now, Instant::now());
             done.requests += 1;
+            // Only the latencies of writes are kept.
             done.write_latencies.extend(is_write.then(|| now - started));
             if now >= end {
                 break;
