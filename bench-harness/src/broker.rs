@@ -14,8 +14,8 @@
 //! suspended until its controller fences the broker. On resuming, the broker loses its partitions, is re-elected and
 //! loads them again with compiled code, as after a failover.
 //!
-//! The broker uses the collector and compilers of Kafka's start script, and like it sets `-Xms` equal to `-Xmx`. The
-//! heap is larger: ten million ids do not fit in the default 1 GB.
+//! The broker uses the same garbage collector and compilers as Kafka's start script, and also sets `-Xms` equal to
+//! `-Xmx`. Its heap is larger than the script's: ten million ids do not fit in the default 1 GB.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -47,8 +47,8 @@ pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
     Ok(kafka.with_jvm(Jvm::Production { heap_mib: crate::facts::memory_bytes() >> 21 }))
 }
 
-/// Runs a broker in `dir` on a copy of `root`, and checks its answers against a replay. Returns the seconds of both
-/// loads, and the reason if the page cache was not warm.
+/// Runs a broker in `dir` on a copy of `root`, and checks its answers against a replay. Returns the seconds of the
+/// first load and of the load after re-election. If the page cache was not warm, it also returns the reason.
 pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2], Option<String>)> {
     let expected = Expected::of(root)?;
     let count = format!("transaction.state.log.num.partitions={}", expected.partitions);
@@ -91,14 +91,16 @@ impl Expected {
             loaded.partitions.iter().map(|one| one.topic_partition.partition as usize + 1).max().unwrap_or(0);
         let ongoing = loaded.maps().flat_map(|map| map.in_states(&[TransactionState::Ongoing]));
         Ok(Self {
-            // One broker of a cluster may hold only some partitions. Kafka's default count is 50.
+            // If the partition numbers have gaps, the directory is from one broker of a cluster, and the real count is
+            // unknown. Assume at least Kafka's default of 50.
             partitions: if end == loaded.partitions.len() { end } else { end.max(50) },
             ids: loaded.maps().map(|map| map.len() as u64).sum(),
             ongoing: ongoing.map(|entry| Ok(entry?.id().into_owned())).collect::<Outcome<_>>()?,
         })
     }
 
-    /// Returns the seconds of the broker's load with this zero-based index.
+    /// Waits until every partition has finished its `nth` load (from 0), checks the loaded state, and returns the load
+    /// time in seconds.
     fn wait_for_load(&self, cluster: &mut Cluster, nth: usize) -> Outcome<f64> {
         let finished =
             |log: &str| Some(nth_loads(&loads(log), nth)).filter(|loads| loads.len() == self.partitions);
@@ -223,7 +225,7 @@ pub(crate) fn loaded_ids(log: &str) -> Option<u64> {
     loads(log).last().map(|load| load.ids)
 }
 
-/// Returns each partition's load with this zero-based index, if any.
+/// Returns the `nth` load (from 0) of each partition that has been loaded that often.
 fn nth_loads(loads: &[LoggedLoad], nth: usize) -> Vec<LoggedLoad> {
     let earlier = |at: usize| loads[..at].iter().filter(|load| load.partition == loads[at].partition).count();
     (0..loads.len()).filter(|&at| earlier(at) == nth).map(|at| loads[at].clone()).collect()

@@ -1,15 +1,15 @@
-//! Detects regressions between two runs.
+//! Detects regressions between two benchmark runs: an earlier run A and a later run B.
 //!
-//! Each row is a sample of times. If both runs measured read bandwidth, times are divided by the read time of the same
-//! round, so that a slower machine is not a regression. Each row gets:
+//! A *row* is one measured case, with a time per repeat. If both runs measured read bandwidth, each time is divided
+//! by the read time of the same round, so that a slower machine is not a regression. Each row gets:
 //!
-//! 1. A slowdown with its 95% interval: the median of all ratios of a time in B to a time in A, as for any two cases that did
-//!    not run in the same rounds.
-//! 2. A p-value from the one-sided Mann–Whitney test, from which that interval comes, with Holm's correction for the number of rows.
+//! 1. A slowdown with its 95% interval. The slowdown is the median of all ratios of a time in B to a time in A.
+//! 2. A p-value from the one-sided Mann–Whitney test, which also gives that interval. Testing many rows makes a false
+//!    alarm more likely, so the p-value has Holm's correction for the number of rows.
 //!
-//! A regression is a slowdown of at least 2 % with p below 5 %. The interval has no such correction, so among many rows a few
-//! intervals may exclude 1 without a regression. Detecting a regression takes at least 4 repeats per run for one
-//! row, and 5 for up to twelve rows. The verdict names rows with too few.
+//! A regression is a slowdown of at least 2 % with p below 5 %. The interval is not corrected, so among many rows a few
+//! intervals may exclude 1 without a regression. Detecting a regression takes at least 4 repeats per run for one row,
+//! and 5 for up to twelve rows. The verdict names the rows that have too few repeats.
 
 use std::fmt::Write as _;
 
@@ -242,7 +242,8 @@ fn test_rows(rows: Vec<RowTimes>) -> (Vec<Change>, Vec<MedianRatio>) {
     (changes, ratios)
 }
 
-/// Returns the valid times, relative to the read baseline if the row has one.
+/// Returns a row's valid times. If `is_relative` is set and the row has a read baseline, each time is a multiple of
+/// that baseline's time in the same round.
 fn times(run: &RunResult, row: &Row, is_relative: bool) -> Vec<f64> {
     match run.read_for(&row.key).filter(|_| is_relative) {
         Some(read) => row.times_faster_than(read).into_iter().map(|share| 1.0 / share).collect(),

@@ -51,13 +51,14 @@ fn together(threads: NonZero<usize>) -> Duration {
     })
 }
 
-/// A core has one or two multipliers of 64 by 64 bits. No vector unit can take this over: the upper half is needed.
+/// Keeps the core's multiplier busy. A core has only one or two multipliers of 64 by 64 bits. The compiler cannot move
+/// the work to vector units, because they do not give the upper half of such a product.
 fn multiply() -> u64 {
     let mut chains: [u64; CHAINS] = std::array::from_fn(|chain| black_box(chain as u64 + 3));
     for _ in 0..STEPS / CHAINS as u32 {
         for chain in &mut chains {
             let product = u128::from(*chain) * 0x9E37_79B9_7F4A_7C15;
-            // Both halves, so that neither is left out.
+            // Use both halves of the product, so that the compiler must compute both.
             *chain = (product >> 64) as u64 ^ product as u64;
         }
     }

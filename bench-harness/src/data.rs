@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{BenchError, Outcome};
 
-/// Maximum age of cached data in ms. A broker expires ids by their timestamps.
+/// Maximum age of cached data in ms. Older data is generated again, because a broker expires ids by their timestamps.
 const AGE_MAX_MS: i64 = 14 * 86_400_000;
 
 /// The log directory of a scenario, as `redrive generate` makes it.
@@ -49,7 +49,7 @@ fn prefix() -> Named<IdShape> {
     Named(IdShape::Prefix)
 }
 
-/// A value that is written as the command line names it.
+/// An enum value that is serialised under the name that it has on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Named<T>(pub T);
 

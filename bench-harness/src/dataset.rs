@@ -1,4 +1,5 @@
-//! The `txn-state-50` fixture as input for the Criterion benchmarks.
+//! Provides input for the Criterion benchmarks from the `txn-state-50` fixture. That fixture is a log directory that
+//! ships with the repository, with 50 partitions of `__transaction_state`.
 
 use std::fs;
 use std::io;

@@ -208,8 +208,8 @@ impl Job {
         serde_json::from_slice(&output.stdout).map_err(BenchError::content("the answer of a process"))
     }
 
-    /// Prepares the page cache, does the work in a new process and checks that it found `totals`: the log's bytes, ids and
-    /// records. Also returns the reasons why the sample is invalid.
+    /// Prepares the page cache, and does the work in a new process. Fails unless the work found `totals`: the log's
+    /// bytes, ids and records. Returns the measurement, and any reasons to exclude it as invalid.
     pub(crate) fn sample(
         &self,
         program: &Path,
@@ -385,7 +385,7 @@ fn naive_once(root: &Path) -> Result<(Once, BTreeMap<i32, NaiveMap>), BenchError
 fn found(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pending: usize) -> Once {
     Once {
         seconds: elapsed.as_secs_f64(),
-        // States without an id are not worth a line, and the two loaders list them differently.
+        // Omit the states that have no id, which the two loaders would list differently.
         by_state: by_state
             .into_iter()
             .filter(|(_, count)| *count > 0)
@@ -397,7 +397,7 @@ fn found(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pending: usiz
     }
 }
 
-/// `VmHWM` of this process.
+/// The peak resident memory of this process in bytes (`VmHWM`).
 pub(crate) fn resident_bytes_peak() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();

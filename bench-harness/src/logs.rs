@@ -40,6 +40,7 @@ pub(crate) fn options() -> OpenOptions<'static> {
 
 /// Builds a batch of one record and about `bytes` bytes.
 pub(crate) fn batch(bytes: usize) -> Outcome<Vec<u8>> {
+    // The batch header, the key and the record's framing take about 75 bytes.
     let value: Vec<u8> = (0..bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
     let mut builder = BatchBuilder::new(Offset(0));
     builder

@@ -49,7 +49,8 @@ pub(crate) fn evict_in_use(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Warms or evicts the files and verifies the result. The inner error describes a mismatch.
+/// Warms or evicts the files, and verifies the result. The inner result is an error, with the reason, if the page cache
+/// did not reach that state.
 ///
 /// # Errors
 /// [`BenchError::Io`].

@@ -1,8 +1,9 @@
 //! Read bandwidth, the upper bound for any loader.
 //!
-//! Warm segments are mapped and summed with the CPU's widest loads, in two streams because one leaves a few percent of
-//! memory bandwidth unused. The result is checked against memcpy in the same process. Cold files are read with direct
-//! I/O on several threads.
+//! Warm segments are mapped, and their bytes are XORed ("summed") with the CPU's widest loads. Each block is read as
+//! two interleaved halves, because a single stream leaves a few percent of memory bandwidth unused. memcpy is timed in
+//! the same process, so that the caller can check that the read is really an upper bound. Cold files are read with
+//! direct I/O on several threads.
 
 use std::fs::{File, OpenOptions};
 use std::hint::black_box;
@@ -66,7 +67,8 @@ pub fn warm(files: &[PathBuf], threads: NonZero<usize>) -> Result<WarmRead, Benc
     Ok(WarmRead { bytes, first, best, copied: copy(bytes, threads), sum })
 }
 
-/// Returns the seconds of a first read through a fresh mapping: the limit for a load, which pays the same faults.
+/// Returns the seconds of a first read through a fresh mapping. No load can be faster, because it takes the same page
+/// faults.
 pub(crate) fn first(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64, BenchError> {
     Ok(first_pass(files, threads)?.2.as_secs_f64())
 }
@@ -147,6 +149,7 @@ fn sum_by<S: Simd>(simd: S, bytes: &[u8]) -> u8 {
         #[inline(always)]
         || {
             let lane = S::u8s::LEN;
+            // Each half is a whole number of vector pairs. The bytes left over are the tail.
             let half = bytes.len() / 2 / (2 * lane) * (2 * lane);
             let (left, rest) = bytes.split_at(half);
             let (right, tail) = rest.split_at(half);
@@ -289,7 +292,7 @@ fn sum_on_threads(
     })
 }
 
-/// Only the last piece of a file is short.
+/// Reads one piece and returns its length. A single read is enough, because only the last piece of a file is short.
 fn read_piece(file: &File, start: u64, buffer: &mut [u8]) -> io::Result<u64> {
     loop {
         match file.read_at(buffer, start) {
@@ -307,7 +310,7 @@ pub(crate) fn through_cache(path: &Path) -> io::Result<u64> {
     io::copy(&mut File::open(path)?, &mut Discard(vec![0; BLOCK_BYTES]))
 }
 
-/// A sink that copies its input: `io::sink` would let the kernel skip the work.
+/// A sink that copies its input. With `io::sink`, the file's pages might never really be read.
 struct Discard(Vec<u8>);
 
 impl io::Write for Discard {

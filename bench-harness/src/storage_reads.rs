@@ -1,4 +1,4 @@
-//! The bytes and requests that reach the device. Unlike times, they carry over to other disks.
+//! Counts the bytes and requests that are read from storage. Unlike times, these counts also hold for other disks.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -42,7 +42,8 @@ impl StorageReads {
         Self { bytes: self.bytes / operations, requests: self.requests.map(|requests| requests / operations) }
     }
 
-    /// Records "`subject`, read `span`" and "`subject`, requests `span`". `invalid` is the reason to exclude them, if any.
+    /// Records two cases, named "`subject`, read `span`" and "`subject`, requests `span`". `span` says what the counts
+    /// cover, such as "per get". `invalid` is the reason to exclude the samples, if any.
     pub(crate) fn record(self, b: &mut Bench, subject: &str, span: &str, invalid: &Option<String>) {
         b.invalid.clone_from(invalid);
         b.record(format!("{subject}, read {span}"), Unit::Bytes, self.bytes);

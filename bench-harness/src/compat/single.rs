@@ -1,5 +1,8 @@
 //! The single-scenario subcommands, such as `bench store`. Each runs a scenario in this process, at a given size and
 //! in a temporary directory under `dir`, and presents its results as rows of nanoseconds.
+//!
+//! These subcommands are kept for programs that were written against earlier releases. In their format, a row's
+//! baseline is called its *limit*.
 
 use std::fmt::Write as _;
 use std::num::NonZero;
@@ -25,11 +28,13 @@ fn measure(
     let scratch = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let mut bench = Bench::standalone(scratch.path(), repeats);
     run(&mut bench).map_err(|error| {
+        // Pass a `BenchError` on unchanged, and wrap any other error.
         error.downcast().map_or_else(|other| BenchError::Load(other.to_string()), |own| *own)
     })?;
     Ok(bench.finish())
 }
 
+/// Converts the case `name` and its baseline `limit` to a row. A throughput becomes nanoseconds per MiB.
 fn row(results: &Results, name: &str, limit: &str) -> Row {
     let nanos = |name| {
         let Some(case) = results.case(name) else { return Vec::new() };
@@ -177,9 +182,11 @@ pub mod durable {
     pub fn run(dir: &Path, size: &DurableSize) -> Measured {
         use scenarios::durable::{CASES, SYNC};
         let results = measure(dir, size.repeats, |b| scenarios::durable::measure(b, size.row_time))?;
+        // The rows keep their released order. The first is the median sync latency, which is every row's baseline.
         let mut rows = vec![row(&results, SYNC[0], "")];
         rows[0].limit_nanos = rows[0].nanos.clone();
         rows.extend(CASES.map(|case| row(&results, case, SYNC[0])));
+        // The p99 of a durable append appears a second time, against the p99 of a sync.
         rows.insert(10, row(&results, CASES[8], SYNC[1]));
         Ok(StoreResult { facts: results.machine, rows })
     }

@@ -1,4 +1,7 @@
-//! The CRC-32C of a batch. On x86-64 it is inlined into the floor's loop, because a call per small batch would raise the floor.
+//! The CRC-32C of a batch, for the *floors*: the plainest read loops, which serve as baselines for the engine.
+//!
+//! On x86-64 the checksum is inlined into the loop. A call for each small batch would make the baseline slower, and so
+//! flatter the engine.
 
 /// Computes checksums in the fastest way that this file has for the CPU.
 #[derive(Clone, Copy)]

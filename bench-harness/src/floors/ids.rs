@@ -1,7 +1,8 @@
-//! The floor for visiting every id after a replay: decoding each record of `__transaction_state` in the order of the files.
+//! The *floor* for visiting every id after a replay: the plainest loop that does this work, as a baseline for the
+//! engine. It decodes each record of `__transaction_state` in the order of the files.
 //!
-//! It takes values of version 1, as the generator writes them. Without an index it cannot skip superseded records, so it suits only
-//! a compacted log.
+//! It accepts only values of version 1, which the generator writes. It has no index and so cannot skip superseded
+//! records. The comparison is therefore fair only on a compacted log.
 
 use std::hint::black_box;
 use std::path::PathBuf;
@@ -122,6 +123,7 @@ fn parse_tagged_fields(value: &mut Cursor<'_>) -> Option<[i64; 4]> {
     let mut fields = [-1, -1, 0, -1];
     for _ in 0..value.unsigned_varint()? {
         let field = fields.get_mut(value.unsigned_varint()? as usize)?;
+        // The producer ids have 8 bytes, and the other fields 2.
         let len = value.unsigned_varint()?;
         *field = if len == 8 { value.i64()? } else { value.i16()?.into() };
     }

@@ -1,4 +1,5 @@
-//! The floor for `read_committed`: a checked walk over the records of uncompressed segments without aborted transactions.
+//! The *floor* for `read_committed`: the plainest loop that checks and reads each record, as a baseline for the engine.
+//! It supports neither compressed batches nor aborted transactions.
 
 use std::hint::black_box;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ const UNUSED_HEADER_BYTES: usize = 8 + 8 + 8 + 2 + 4;
 /// The result of one pass over some segments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FloorPass {
-    /// The time, with mapping the files but without unmapping them, as for the engine.
+    /// The time of the pass. Like the engine's time, it includes mapping the files but not unmapping them.
     pub(crate) seconds: f64,
     /// The records, without markers.
     pub(crate) records: u64,
@@ -39,7 +40,8 @@ pub(crate) fn borrowed_records(segments: &[PathBuf]) -> Outcome<FloorPass> {
     visit_records(segments, consume)
 }
 
-/// Like [`borrowed_records`], but each record also holds a reference count, as one that may outlive its iterator must.
+/// Like [`borrowed_records`], but also takes and releases a reference count for each record. A record that may outlive
+/// its iterator needs such a count to keep its segment mapped.
 pub(crate) fn counted_records(segments: &[PathBuf]) -> Outcome<FloorPass> {
     let owner = Arc::new(());
     visit_records(

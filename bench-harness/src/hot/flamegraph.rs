@@ -44,10 +44,12 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
         perf.args([hertz, "-o"]).arg(&samples).arg("--");
         perf
     };
+    // Try perf on a trivial command first. The argument of `perf` is its sampling frequency in Hz.
     stdout_of(perf("99").arg("true"))
         .map_err(|error| format!("{error}; install perf and set kernel.perf_event_paranoid to 1"))?;
 
-    // A hot path prints its measured sections. A scenario counts from start to end.
+    // A hot path prints its sections: the time ranges in which it did the measured work. For a scenario, one section
+    // covers all time.
     let sections = if let Ok(path) = HotPath::from_str(name, false) {
         let input = path.prepare(scratch, 4_000_000)?;
         let mut perf = perf("997");
@@ -65,7 +67,7 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
     };
 
     let mut script = Command::new("perf");
-    // perf's inlined frames can replace the real one.
+    // With inlined frames, perf can report an inlined function in place of the one that really ran.
     script.args(["script", "-F", "comm,tid,time,event,ip,sym,dso", "--no-inline", "-i"]).arg(&samples);
     let script = within(&String::from_utf8_lossy(&stdout_of(&mut script)?), &sections);
 
@@ -80,6 +82,7 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
 fn shorten(line: &str) -> Option<String> {
     let (stack, samples) = line.rsplit_once(' ')?;
     let frames: Vec<_> = stack.split(';').map(without_type_arguments).collect();
+    // The first frame is the process's name. Start at the first later frame of redrive, if there is one.
     let first =
         frames.iter().skip(1).position(|frame| frame.contains("redrive")).map_or(0, |index| index + 1);
     Some(format!("{} {samples}\n", frames[first..].join(";")))
@@ -103,6 +106,7 @@ fn within(script: &str, sections: &[Section]) -> String {
 fn hottest(stacks: &str) -> String {
     let mut functions = BTreeMap::new();
     for (stack, samples) in stacks.lines().filter_map(|line| line.rsplit_once(' ')) {
+        // Charge a stack to its system call, or else to its outermost kernel frame, or else to its innermost frame.
         let kernel = stack.split(';').filter(|frame| frame.ends_with("_[k]"));
         let entry = kernel.clone().find(|frame| frame.contains("_sys_")).or(kernel.clone().next());
         let function = entry.or(stack.rsplit(';').next()).unwrap_or_default();

@@ -1,4 +1,6 @@
-//! `bench gate`: compares callgrind's instruction counts with a baseline.
+//! `bench gate`: counts the instructions of each hot path with callgrind, and compares them with a stored baseline.
+//!
+//! Only a path's *sections* are counted: the parts that it marks as measured work, without its setup.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +16,8 @@ use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::suite::stdout_of;
 
-/// The accepted change in either direction. An unrecorded gain would hide a later loss.
+/// The accepted change in either direction. A gain fails too: if it were not recorded in the baseline, a later loss of
+/// the same size would go unnoticed.
 const TOLERANCE: f64 = 0.03;
 const REPEATS: u32 = 10;
 const RECORDS: u64 = 100_000;
@@ -62,7 +65,7 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
         );
     }
 
-    // One repeat more than the baseline's ten is the planted 10%.
+    // The self-test runs eleven repeats against the baseline's ten, which is 10% more work.
     let (repeats, expected) = if mode == Mode::SelfTest { (REPEATS + 1, SLOWER) } else { (REPEATS, OK) };
     let mut has_passed = true;
     for &path in HotPath::value_variants().iter().filter(|path| path.is_counted()) {
@@ -122,8 +125,8 @@ fn count(path: HotPath, repeats: u32, scratch: &Path) -> Outcome<u64> {
     Ok(typical_total(&totals[..sections.len()], repeats))
 }
 
-/// Returns the total of the sections as if every repeat had the median count. A few hash seeds in a hundred make a table
-/// overflow and grow once more, and one such repeat would put a plain sum outside the tolerance.
+/// Returns the total of the sections as if every repeat had the median count. A plain sum would be unstable: with a few
+/// random hash seeds in a hundred, a table overflows and grows once more. One such repeat would exceed the tolerance.
 fn typical_total(sections: &[u64], repeats: u32) -> u64 {
     let per_repeat = sections.len() / repeats as usize;
     let mut counts: Vec<u64> = sections.chunks(per_repeat).map(|repeat| repeat.iter().sum()).collect();

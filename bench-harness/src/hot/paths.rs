@@ -1,4 +1,7 @@
-//! The workloads that are profiled and counted.
+//! The *hot paths*: workloads that `bench flamegraph` profiles and `bench gate` counts.
+//!
+//! `prepare` writes a path's input, and `run` repeats the path under a profiler. Only the work inside a call of
+//! `section` is measured.
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -6,7 +6,8 @@ use std::time::SystemTime;
 /// The start and end of a section, in seconds of Unix time.
 pub(crate) type Section = [f64; 2];
 
-/// Runs `work` as a section. perf's samples are selected by time, and callgrind watches for the two markers.
+/// Runs `work` as a measured section, which each profiler recognises in its own way. perf's samples are filtered by the
+/// times in `sections`. callgrind watches for calls of the marker functions `begin` and `end`.
 pub(crate) fn section<T>(sections: &mut Vec<Section>, work: impl FnOnce() -> T) -> T {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
     let start = now();

@@ -1,4 +1,4 @@
-//! `bench run`: replays one log over a matrix of threads, I/O modes, identities and page cache states.
+//! `bench run`: replays one log with every combination of thread count, I/O mode, id comparison and page cache state.
 //!
 //! `scenario` says what to measure, `run` measures it, `result` is the file that it writes, and `table` formats that file.
 

@@ -1,4 +1,6 @@
-//! The format of `result.json`, which holds every sample of a run.
+//! The format of `result.json`, which holds every sample of one `bench run`.
+//!
+//! A run measures each configuration once per *round*. A *row* has the samples of one configuration.
 
 use std::fmt;
 use std::fs;
@@ -180,7 +182,8 @@ impl Row {
 }
 
 impl RunResult {
-    /// Returns the read baseline for `key`.
+    /// Returns the row of the read baseline for `key`. A warm baseline must have the same number of threads. There is
+    /// only one cold baseline.
     pub fn read_for(&self, key: &RowKey) -> Option<&Row> {
         let is_cold = key.cache == Cache::Cold;
         self.rows.iter().find(|row| {

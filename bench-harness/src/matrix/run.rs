@@ -1,4 +1,5 @@
-//! Runs a scenario in interleaved rounds, so that machine noise affects all rows alike.
+//! Measures a scenario of `bench run`. Each configuration is a *row* of the result. Each round measures every row once,
+//! in fresh processes, so that machine noise affects all rows alike.
 
 use std::fs;
 use std::num::NonZero;
@@ -61,6 +62,7 @@ pub fn run_supervised(scenario: &Scenario, settings: &Settings, cpu: CpuPath) ->
     }
 }
 
+/// The measuring process of `run_supervised`: reads the request, measures it and writes the result.
 fn run_requested(b: &mut Bench) -> Outcome {
     let options = &b.options;
     let request = fs::read(options.shared.join(REQUEST_FILE))?;
@@ -128,6 +130,7 @@ fn measure(
     let threads: Vec<_> = result.scenario.measure.threads.iter().copied().filter(|n| n.get() > 1).collect();
     let rounds = result.scenario.measure.repeats.get();
     for round in 0..rounds {
+        // Probe whether each thread has a core of its own in this round.
         for &threads in &threads {
             let ratio = cores::ratio(threads);
             progress(&format!(
@@ -161,7 +164,7 @@ fn measure(
     Ok(result)
 }
 
-/// Plans a round and adds its rows to the result.
+/// Returns the processes to start in each round, and adds an empty row to the result for each of their loads.
 fn steps(result: &mut RunResult) -> Vec<PlannedProcess> {
     let measure = result.scenario.measure.clone();
     let mut steps: Vec<PlannedProcess> = Vec::new();

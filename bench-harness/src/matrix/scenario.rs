@@ -1,4 +1,5 @@
-//! Load scenarios. The files in `scenarios/` are compiled into the program.
+//! The scenarios of `bench run`: TOML files that say which log to generate and which configurations to measure. The
+//! files in `scenarios/` are compiled into the program.
 
 use std::fmt;
 use std::fs;

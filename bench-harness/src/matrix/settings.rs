@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// Run settings that are not part of the scenario.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The program that answers to [`SUBCOMMAND`](crate::job::SUBCOMMAND).
+    /// The executable that is started for each measurement. It must implement [`SUBCOMMAND`](crate::job::SUBCOMMAND).
     pub program: PathBuf,
     /// Where log directories are kept.
     pub data: PathBuf,

@@ -1,4 +1,4 @@
-//! Formats a run's table and `percentiles.txt`.
+//! Formats the result of `bench run`: a table with a row for each configuration, and `percentiles.txt`.
 
 use std::fmt::Write as _;
 use std::num::NonZero;
@@ -85,7 +85,8 @@ fn figure(number: f64) -> String {
     }
 }
 
-/// Formats the memory of the index if it is known, and otherwise of the process.
+/// Formats the bytes per id of the index, with its peak in parentheses. If the index size is unknown, it formats only
+/// the process's peak.
 fn bytes_per_id(row: &Row) -> String {
     let Some(once) = row.valid().next().map(|sample| &sample.once).filter(|once| once.ids > 0) else {
         return "—".to_owned();
@@ -187,6 +188,7 @@ fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
         ));
     }
 
+    // Compare each row with the same configuration on one thread.
     let is_good_round = |round: u32| probes.iter().any(|probe| probe.round == round && probe.is_enough);
     for row in result.rows.iter().filter(|row| row.key.threads == threads) {
         let alone = result.rows.iter().find(|alone| {
@@ -213,7 +215,7 @@ fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
     notes
 }
 
-/// Microseconds of each row at some percentiles, by an HdrHistogram of three digits.
+/// Formats each row's times in microseconds at five percentiles, with a precision of three digits.
 pub fn percentiles(result: &RunResult) -> String {
     const SHOWN: [f64; 5] = [0.0, 25.0, 50.0, 75.0, 100.0];
     let mut out = String::from("microseconds at percentiles of the valid samples\n");

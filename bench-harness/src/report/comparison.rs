@@ -1,4 +1,5 @@
-//! The one style in which every output states a ratio: a factor of at least 1 and its direction.
+//! Puts a measured ratio into words, such as `2.5× slower`. Every output uses this style: a factor of at least 1, and a
+//! direction. A ratio compares a *case* with its *baseline*, and its *bounds* are its confidence interval or its range.
 
 use std::fmt;
 
@@ -11,10 +12,11 @@ const ESTIMATE: &str = ", estimate";
 /// A ratio such as `2.5× slower (95% CI 2.1–3)`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Comparison {
-    /// The ratio, turned so that its median is at least 1.
+    /// The ratio, inverted if necessary so that its median is at least 1.
     pub(super) factor: MedianRatio,
+    /// The word that follows the factor, such as `faster`.
     pub(super) direction: &'static str,
-    /// The direction of a bound that is below 1.
+    /// The opposite word, for a lower bound below 1.
     opposite: &'static str,
     /// Whether the case is faster or smaller than its baseline. For an estimate, that means too low.
     pub(super) is_better: bool,
@@ -28,7 +30,7 @@ impl Comparison {
         Self::of(results, ratio, results.median_ratio(ratio)?)
     }
 
-    /// Words `value`, which is a cost or a speedup as `ratio` declares.
+    /// Puts `value` into words. `ratio` says whether it is a cost (the case over the baseline) or a speedup.
     pub(super) fn of(results: &Results, ratio: &Ratio, value: MedianRatio) -> Option<Self> {
         let is_estimate = ratio.case.ends_with(ESTIMATE);
         let [better, worse] = match results.case(&ratio.case)?.unit {
@@ -36,6 +38,7 @@ impl Comparison {
             Unit::Seconds | Unit::PerSecond | Unit::BytesPerSecond => ["faster", "slower"],
             Unit::Bytes | Unit::Count => ["smaller", "larger"],
         };
+        // A value above 1 is worse for a cost in time or size. It is better for a speedup, and for any ratio of rates.
         let is_cost = ratio.is_cost && !results.case(&ratio.case)?.unit.is_rate();
         let is_better = (value.median >= 1.0) != is_cost;
         let factor = if value.median >= 1.0 { value } else { value.inverse() };
@@ -77,7 +80,8 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// Returns the ratios of a scenario. An estimate is always the case, although results store the longer time first.
+/// Returns the ratios of a scenario, with each estimate as the case. A result stores an estimate as the baseline if it
+/// was too low, so such ratios are swapped.
 pub(super) fn ratios(results: &Results) -> Vec<Ratio> {
     let mut ratios = results.ratios.clone();
     for ratio in ratios.iter_mut().filter(|ratio| ratio.baseline.ends_with(ESTIMATE)) {

@@ -1,4 +1,8 @@
-//! The parts of the docs that are generated from the committed results. `figures.toml` selects the rows.
+//! Generates the parts of the docs that show the committed results: the load time chart, and the *blocks* between
+//! marker comments in some pages.
+//!
+//! `figures.toml` defines the rows of each block. A row is a list of strings: its label, the scenario, the case, and
+//! optionally the baseline and the baseline's label.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,11 +38,13 @@ struct Figures {
     rows: Vec<Vec<String>>,
     /// Further rows, which are left out until the committed results have their cases.
     rows_once_measured: Vec<Vec<String>>,
-    /// Whether a row is only its label, in which ` | ` separates the cells and placeholders stand for the figures.
+    /// Whether a row consists of its label alone. In the label, ` | ` then separates the cells, and placeholders stand
+    /// for the figures.
     is_prose: bool,
     /// Whether a line below the table links to the raw results, for pages that do not state the conditions.
     links_results: bool,
-    /// If set, a row has no ratio, but a column with the case `SUBJECT, CASE` for each of these.
+    /// The engines to show side by side. If there are any, a row has no ratio. It has a column for each subject, which
+    /// shows the case named `SUBJECT, CASE`.
     subjects: Vec<String>,
 }
 
@@ -54,7 +60,7 @@ pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let blocks = figures()?;
     let mut files = vec![(repository.join(LOAD_CHART), set.load_chart().svg(760)?)];
 
-    // The stated conditions cover only the runs behind the blocks.
+    // Keep only the scenarios that some row uses, so that the "conditions" block describes only their runs.
     let rows = || blocks.values().flat_map(Figures::all_rows);
     set.0.retain(|(_, results)| rows().any(|row| row[1] == results.scenario));
 
@@ -182,7 +188,8 @@ fn median(results: &Results, case: &str) -> Option<String> {
 }
 
 fn comparison(results: &Results, case: &str, baseline: &str) -> Option<Comparison> {
-    // The median of an even number of rounds depends on the direction, so only a declared ratio is sure to match the report.
+    // Prefer the ratio as the scenario declared it. With an even number of rounds, the median of the inverse ratio is
+    // slightly different, and would not match the report.
     let declared = ratios(results).into_iter().find(|ratio| ratio.case == case && ratio.baseline == baseline);
     let ratio = declared.unwrap_or_else(|| Ratio::new(case.to_owned(), baseline.to_owned()));
     Comparison::measured(results, &ratio)

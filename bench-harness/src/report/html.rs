@@ -1,4 +1,4 @@
-//! `report.html`.
+//! Writes `report.html`: a summary of the run, and then the charts, tables and notes of each scenario.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,6 +20,7 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     let mut page = Page::new("redrive benchmarks", &set.conditions().replace('`', ""));
 
     let lines = summary(set.iter());
+    // The first line counts the scenarios. Any further line is a failure or a caveat.
     let tone = match lines.len() {
         _ if set.iter().any(|results| results.error.is_some()) => Tone::Bad,
         1 => Tone::Good,
@@ -59,6 +60,7 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
 
 /// Draws the cases that have a position in a line chart.
 fn line_charts(page: &mut Page, results: &Results) {
+    // The key is a chart's title and x label. The value is its unit, and the points of each line by name.
     let mut charts = BTreeMap::new();
     for case in &results.cases {
         if let (Some(point), Some(spread)) = (&case.point, case.spread()) {
@@ -69,12 +71,13 @@ fn line_charts(page: &mut Page, results: &Results) {
     }
 
     for ((title, x_label), (unit, lines)) in charts {
+        // Use logarithmic axes if the x values span more than a factor of 20.
         let is_wide = Spread::of(lines.values().flatten().map(|point| point.0))
             .is_some_and(|x| x.min > 0.0 && x.max > 20.0 * x.min);
         let axes = [Axis::new(html::Unit::Count).title(x_label), Axis::new(unit.in_charts()).title(title)];
         let [x, y] = if is_wide { axes.map(Axis::log) } else { axes };
         let mut chart = Lines::new(x, y);
-        // The first line is blue, as redrive is in the other charts.
+        // Put redrive's lines first. The first line is drawn in blue, which is redrive's colour in the other charts.
         let mut lines = Vec::from_iter(lines);
         lines.sort_by_key(|(name, _)| !name.starts_with("redrive"));
         lines.into_iter().for_each(|(name, points)| _ = chart.line(name, points));

@@ -1,7 +1,7 @@
 //! Presents results as text, HTML and the generated parts of the docs.
 //!
-//! `set` reads a directory of results, and `comparison` words a ratio. `tables` and `timelines` lay a scenario out for every format.
-//! `html` with `ratio_chart`, `docs` and `targets` are the outputs.
+//! `set` reads a directory of results, and `comparison` puts a ratio into words. `tables` and `timelines` build the
+//! tables that all formats share. The outputs are `html` (with its `ratio_chart`), `docs` and `targets`.
 
 mod comparison;
 mod docs;

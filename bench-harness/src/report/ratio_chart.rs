@@ -74,6 +74,7 @@ pub(super) fn ratio_chart(results: &Results) -> Option<Bars> {
     let positions = || rows.iter().map(|(_, comparison)| position(comparison));
     let left = positions().map(|ratio| ratio.low).filter(|low| *low > 0.0).fold(REACH_MIN.recip(), f64::min);
     let right = positions().map(|ratio| ratio.high).filter(|high| high.is_finite()).fold(REACH_MIN, f64::max);
+    // The axis is logarithmic, so half of a mark's width is a factor.
     let half_mark = (right / left).powf(MARK_SHARE / 2.0);
 
     for (label, comparison) in &rows {
@@ -85,7 +86,7 @@ pub(super) fn ratio_chart(results: &Results) -> Option<Bars> {
         let (mark, mark_color) = mark(comparison);
         bars.series(mark, mark_color).series(band, band_color);
 
-        // A span without a length is not drawn, but the axis covers it.
+        // The first two spans have no length and are not drawn. They make the axis reach from `left` to `right`.
         let spans = [
             ("", left, left),
             ("", right, right),
@@ -100,6 +101,7 @@ pub(super) fn ratio_chart(results: &Results) -> Option<Bars> {
 
 /// Returns a ratio's place on the axis: above 1 for a better case, and for an estimate that is too high.
 fn position(comparison: &Comparison) -> MedianRatio {
+    // For an estimate, `is_better` means too low, which belongs on the left.
     let is_right = comparison.is_better != comparison.is_estimate;
     if is_right { comparison.factor } else { comparison.factor.inverse() }
 }
@@ -123,7 +125,7 @@ fn label(ratio: &Ratio) -> String {
     let other = in_words(baseline.iter().filter(|part| !case.contains(part)));
     let common = in_words(case.iter().filter(|part| baseline.contains(part)));
 
-    // A side without a part of its own is the plain form of the other side.
+    // If one name has no parts of its own, it is the plain form that the other name varies. Give it a generic name.
     let own = own.as_deref().unwrap_or("redrive");
     let other = other.as_deref().unwrap_or("the default");
     match common {

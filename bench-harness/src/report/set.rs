@@ -1,4 +1,4 @@
-//! The results in a directory, and their headline figures.
+//! Reads the results in a directory, describes the conditions of their measurement, and charts the load times.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,6 +31,7 @@ impl ResultSet {
         for benchmark in ALL {
             let path = dir.join(benchmark.name).with_extension("json");
             let results = path.exists().then(|| Results::read(&path)).transpose()?;
+            // Skip a missing file. Skip the file of a single-scenario subcommand too, whose scenario name is empty.
             set.extend(
                 results.filter(|results| !results.scenario.is_empty()).map(|results| (benchmark, results)),
             );
@@ -80,6 +81,7 @@ impl ResultSet {
     pub(super) fn load_chart(&self) -> Bars {
         let mut bars = Bars::new(Axis::new(html::Unit::Seconds).title("load time"));
         bars.series("redrive", Color::Blue).series("others", Color::Orange);
+        // Chart only the scenarios that ran at the same size as `replay`, so that all bars are for the same log.
         let size = self.get("replay").map(|replay| &replay.size);
         for [scenario, case, label] in LOADS {
             let results = self.get(scenario).filter(|results| Some(&results.size) == size);

@@ -8,7 +8,8 @@ use crate::scenarios::replay::{SINGLE, SINGLE_AGAIN};
 use crate::statistics::Spread;
 use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, count, figure, quantity, scale};
 
-/// The prefixes of the cases and the note that fit the model of Kafka's load time. Only the JSON has them.
+/// The prefixes of the cases, and of the note, that come from fitting the model of Kafka's load time. Reports omit
+/// them, so they appear only in the JSON.
 const FITTING: [&str; 2] = ["fitting: ", "A fit to this run"];
 
 /// Rows of cells. The first row is the header.
@@ -55,7 +56,7 @@ fn case_table(results: &Results) -> TextTable {
         }
     }
 
-    // Without any ratio, the last columns are dropped.
+    // Drop the trailing columns that are empty in every row, as they are in a scenario without ratios.
     let last = table[1..].iter().filter_map(|row| row.iter().rposition(|cell| !cell.is_empty())).max();
     for row in &mut table {
         row.resize(last.unwrap_or(0) + 1, String::new());
@@ -88,6 +89,7 @@ pub(super) fn notes(results: &Results) -> Vec<String> {
     for Case { name, invalid, samples, .. } in &results.cases {
         let bad = invalid.len();
         let all = samples.len();
+        // A case with invalid samples gets one note, with the first of their reasons.
         notes.extend(
             invalid
                 .values()

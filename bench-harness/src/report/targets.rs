@@ -1,4 +1,5 @@
-//! The output of `--targets`.
+//! The output of `--targets`, which checks measured ratios against the project's performance targets. A ratio may have
+//! a *required* target, which it must meet, and a more ambitious *goal*.
 
 use super::comparison::Comparison;
 use super::tables::aligned;
@@ -17,6 +18,7 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
         has_default_size |= results.size == "default";
         for ratio in results.ratios.iter().filter(|ratio| ratio.required.or(ratio.goal).is_some()) {
             let measured = results.median_ratio(ratio);
+            // `None` is a ratio without a valid sample. `Some(None)` has missed its goal, and has no required target.
             let status = match measured.map(|measured| ratio.status(measured.median)) {
                 _ if !results.is_meaningful() => "not checked",
                 None | Some(Some(Status::Missed)) => "MISSED",
@@ -29,6 +31,7 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
                 met += usize::from(status != "MISSED");
             }
 
+            // Word the two targets like the measured ratio, by treating each as the result of a single round.
             let factors =
                 [measured, MedianRatio::of_rounds(ratio.required), MedianRatio::of_rounds(ratio.goal)].map(
                     |value| {

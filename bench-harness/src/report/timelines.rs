@@ -48,7 +48,7 @@ pub(super) fn table(timelines: &[Timeline]) -> Vec<Vec<String>> {
 
     let mut table = vec![header];
     for timeline in by_chart(timelines).concat() {
-        // The values in the parts from `after` up to, but without, `last`.
+        // The values in the zero-based parts `after..last`.
         let values = |after: u32, last: u32| {
             let points =
                 timeline.points.iter().filter(move |(at, _)| end_of(after) < *at && *at <= end_of(last));

@@ -1,4 +1,5 @@
-//! The one method for every ratio: the median, with a 95% confidence interval that assumes no distribution.
+//! Summarises the ratio of two measured cases: its median, with a 95% confidence interval that assumes no distribution.
+//! Every output uses this method.
 //!
 //! The interval narrows as rounds are added, whereas the range of the samples only widens. So the range is reported only if there are
 //! too few samples for an interval, and then with their number.
@@ -6,13 +7,14 @@
 use super::rank_sum::RankSum;
 use super::spread::Spread;
 
-/// Said of a ratio whose bounds include 1.
+/// The text for a ratio whose bounds include 1.
 pub(crate) const UNCLEAR: &str = "no clear difference";
 
 /// The probability that the true median is below the interval, and also that it is above.
 const TAIL: f64 = 0.025;
 
-/// The fewest samples that give a 95% interval. Five samples are all on one side of the true median in 1 of 16 runs.
+/// The fewest samples that give a 95% interval. With five, even the whole range misses the true median in 1 of 16 runs,
+/// which is more than 5%.
 pub(crate) const INTERVAL_SAMPLES_MIN: usize = 6;
 
 /// Factors below this are printed as 1.
@@ -117,8 +119,9 @@ fn sorted(values: impl IntoIterator<Item = f64>) -> Vec<f64> {
 
 /// Returns how many of the rounds' ratios are beyond each end of the interval of their median.
 ///
-/// Each ratio is below the true median with a probability of one half, so the number of such ratios is binomial. The interval misses
-/// the median on one side if that number is at most the result.
+/// Each ratio is below the true median with a probability of one half, so the number of such ratios is binomial. An
+/// interval that omits the `k` lowest ratios is above the median if at most `k` ratios are below the median. The result
+/// is the largest `k` for which that has a probability of at most `TAIL`.
 fn outside_sign_interval(rounds: usize) -> usize {
     // The probabilities are kept as logarithms, because 2⁻ⁿ underflows above 1,074 rounds.
     let mut log_probability = -(rounds as f64) * std::f64::consts::LN_2;
@@ -139,7 +142,8 @@ fn outside_rank_sum_interval([first, second]: [usize; 2]) -> usize {
     let distribution = RankSum::new(first, second);
     let pairs = first * second;
 
-    // U is symmetric, so it is at most `count` as often as it is at least `pairs - count`.
+    // U, the Mann–Whitney statistic, counts the pairs in which the second group's sample is greater. Find the largest
+    // `count` for which U is rarely that low. U is symmetric, so that is as likely as U of at least `pairs - count`.
     let is_rare = |count: &usize| distribution.at_least(pairs - count) <= TAIL;
     (1..pairs / 2).take_while(is_rare).last().unwrap_or(0)
 }

@@ -39,6 +39,7 @@ impl RankSum {
         let mut halves = 0;
         for earlier in before {
             for later in after {
+                // A greater sample adds two halves, and a tie one.
                 halves += usize::from(later > earlier) + usize::from(later >= earlier);
             }
         }
@@ -48,7 +49,8 @@ impl RankSum {
 
 /// Counts the orderings of `first` and `second` samples by their U, from 0 to `first * second`.
 fn count_orderings(first: usize, second: usize) -> Vec<f64> {
-    // `previous[n]` has the counts for n samples of the first group, and one sample fewer of the second than the loop is at.
+    // The counts are built up one sample at a time. `current[n]` has the counts for n samples of the first group and
+    // `of_second` of the second. `previous[n]` has those for one sample fewer in the second group.
     let mut previous = vec![vec![1.0]; first + 1];
     for of_second in 1..=second {
         let mut current: Vec<Vec<f64>> = vec![vec![1.0]];

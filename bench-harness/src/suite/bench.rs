@@ -1,4 +1,7 @@
-//! The context in which a scenario measures.
+//! `Bench`, the context in which a scenario measures.
+//!
+//! A *case* is one measured operation. A scenario runs in *rounds*, and records one sample of each case per round. It
+//! also declares *ratios*, each of which compares a case with another case, its *baseline*.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -99,7 +102,7 @@ pub struct Bench {
     histograms: BTreeMap<String, Histogram<u64>>,
     /// The case of each sample, in the order of recording.
     recorded: Vec<String>,
-    /// The reason that the next sample is invalid.
+    /// The reason that the next sample is invalid. Recording that sample takes the reason.
     pub(crate) invalid: Option<String>,
 }
 
@@ -141,8 +144,9 @@ impl Bench {
         self.options.size.pick(smoke, default, full)
     }
 
-    /// Returns the rounds of a comparison: enough for a confidence interval, and then more until `seconds` have passed, or three
-    /// times as many at full size. A smoke run has one round, and a number that the user chose is exact.
+    /// Returns the rounds of a comparison: enough for a confidence interval, and then more until `seconds` have passed.
+    /// The full size triples that time, and 0 gives only the minimum of rounds. A smoke run has one round. If the user
+    /// chose a number of rounds, that number is used.
     pub(crate) fn rounds_within(&self, seconds: u64) -> Rounds {
         match (self.options.rounds, self.options.size) {
             (Some(chosen), _) => Rounds::exactly(chosen.get()),
@@ -201,6 +205,7 @@ impl Bench {
         let case = &mut cases[index];
         self.recorded.push(case.name.clone());
 
+        // A value that is not finite is invalid too. It is stored as 0, because JSON has no such numbers.
         let invalid =
             self.invalid.take().or_else(|| (!value.is_finite()).then(|| format!("measured {value}")));
         case.invalid.extend(invalid.map(|reason| (case.samples.len(), reason)));
@@ -307,7 +312,8 @@ impl Bench {
         let mut ratios = std::mem::take(&mut results.ratios);
         ratios.retain(|ratio| results.case(&ratio.case).and(results.case(&ratio.baseline)).is_some());
 
-        // Two cases ran one after the other if every sample of one precedes every sample of the other.
+        // Samples can be paired by round only if the two cases took turns. They did not if the case has several
+        // samples, and all samples of one side were recorded before all samples of the other.
         let first = |case: &String| self.recorded.iter().position(|name| name == case);
         let last = |case: &String| self.recorded.iter().rposition(|name| name == case);
         for ratio in &mut ratios {

@@ -14,6 +14,7 @@ pub struct Benchmark {
     pub about: &'static str,
     pub(super) run: fn(&mut Bench) -> Outcome,
     child: Option<fn(&[String]) -> Outcome>,
+    /// The GiB needed of disk space and of memory, each at the default and at the full size.
     gib: [[u64; 2]; 2],
 }
 

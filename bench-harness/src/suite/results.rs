@@ -1,4 +1,7 @@
 //! The result format: one `SCENARIO.json` per scenario, with every sample.
+//!
+//! A *case* is one measured operation, with a sample for each *round*. A *ratio* compares a case with another case, its
+//! *baseline*.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -213,7 +216,8 @@ impl Results {
         self.cases.iter().find(|case| case.name == name)
     }
 
-    /// Returns a ratio in each valid round. A baseline that did not run in the same rounds counts with its median.
+    /// Returns the ratio's value in each valid round. If the baseline did not run in the same rounds, each sample of
+    /// the case is compared with the baseline's median.
     pub fn ratio_by_round(&self, ratio: &Ratio) -> Vec<f64> {
         let (Some(case), Some(baseline)) = (self.case(&ratio.case), self.case(&ratio.baseline)) else {
             return Vec::new();
@@ -237,6 +241,7 @@ impl Results {
         if ratio.is_paired(case, baseline) {
             return Some(spread);
         }
+        // So far the ratios are against the baseline's median. Widen their range to the baseline's extremes.
         let base = baseline.spread()?;
         let [low, high] = match ratio.divides_by_baseline(case) {
             true => [base.median / base.max, base.median / base.min],

@@ -55,8 +55,9 @@ impl Iterator for Rounds {
     }
 }
 
-/// Returns the cases in their order for an even round, and in reverse for an odd one. A case may profit from the one before it,
-/// for example from memory that it has freed, so each of any two cases must come first equally often.
+/// Returns the cases in their order for an even round, and in reverse for an odd round. A case may profit from the case
+/// before it, for example by reusing memory that was just freed. Reversing gives both sides of a comparison that
+/// advantage equally often.
 pub(crate) fn alternating<T>(round: u32, cases: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut cases = Vec::from_iter(cases);
     if round % 2 == 1 {

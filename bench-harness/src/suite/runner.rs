@@ -30,7 +30,8 @@ pub struct Runner {
 
 /// Returns the signals that end a run.
 fn interrupts() -> SigSet {
-    // A blocked signal arrives even if `nohup` has ignored it, so an ignored SIGHUP is left out. It is the lowest bit of the mask.
+    // The runner blocks these signals and waits for them, and so would get a SIGHUP even though `nohup` ignores it.
+    // Therefore include SIGHUP only if it is not ignored. It is the lowest bit of the `SigIgn` mask.
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -58,7 +59,8 @@ impl Runner {
     /// Checks that there is enough free disk space and memory for a scenario.
     pub fn check(&self, benchmark: &Benchmark) -> Outcome {
         let needs = benchmark.needs(self.options.size);
-        // A scenario that declares space for the largest existing dataset is assumed to reuse it.
+        // A scenario's needs include its dataset. If the largest existing dataset is within those needs, assume that
+        // the scenario reuses it, and count its bytes as free.
         let reused = Some(self.largest_dataset_bytes()).filter(|bytes| *bytes < needs[0]);
         let disk = facts::free_bytes(self.root.path()) + reused.unwrap_or(0);
         let free = [("disk space under --data", disk), ("memory", facts::available_memory_bytes())];
@@ -98,7 +100,7 @@ impl Runner {
         progress: impl Fn(Duration),
     ) -> Outcome<Results> {
         if self.check(benchmark).is_err() {
-            // The datasets of earlier scenarios can be generated again.
+            // Make space by deleting the datasets of earlier scenarios, which can be generated again.
             let _ = fs::remove_dir_all(self.root.path().join("datasets"));
         }
 
@@ -116,6 +118,7 @@ impl Runner {
             .spawn()
             .map_err(BenchError::io("start", &options.program))?;
 
+        // `ending` is `None` after an interrupt. Otherwise it is the error to report if the process left no result.
         let ending = loop {
             // Notices the end of a short scenario soon, and seldom disturbs a long one.
             let pause = (started.elapsed() / 20).clamp(Duration::from_millis(2), Duration::from_millis(100));
@@ -150,7 +153,7 @@ impl Runner {
 pub fn run_scenario_process(benchmark: &Benchmark, options: &str) -> Outcome {
     interrupts().thread_unblock()?;
     let group = Pid::from_raw(std::process::id().try_into()?);
-    // Standard input closes if the runner is killed.
+    // Standard input closes if the runner is killed. This thread then kills the scenario's whole process group.
     thread::spawn(move || {
         io::copy(&mut io::stdin(), &mut io::sink()).map(|_| killpg(group, Signal::SIGKILL))
     });

@@ -1,4 +1,5 @@
-//! Datasets and measurements that scenarios share.
+//! The methods of `Bench` that many scenarios need: generated datasets, page cache control, a timed replay, and Kafka's
+//! load times.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -120,7 +121,7 @@ impl Bench {
         Some(kafka)
     }
 
-    /// Returns the first of Kafka's loads of a dataset, which are measured once per run.
+    /// Returns the load times of the first broker that has loaded a dataset, or `None` if Kafka is skipped.
     pub fn kafka_load(&mut self, data: &Dataset) -> Outcome<Option<KafkaLoad>> {
         Ok(self.kafka_loads(data)?.first().copied())
     }
@@ -141,6 +142,7 @@ impl Bench {
             return Ok(serde_json::from_slice(&json)?);
         }
 
+        // A broker needs a copy of the log, plus a margin of 10%.
         if facts::free_bytes(&self.options.scratch) < data.bytes + data.bytes / 10 {
             self.skip("Kafka", "there is no disk space under --data for its copy of the log");
             return Ok(Vec::new());

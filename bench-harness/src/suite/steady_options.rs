@@ -51,7 +51,8 @@ impl SteadyOptions {
         self.value_bytes.map_or(vec![1000, 100], |bytes| vec![bytes])
     }
 
-    /// Returns each selected engine with its partitions. The peers need none to hold a table, so each runs once.
+    /// Returns each selected engine with its number of partitions. fjall and redb do not partition a table, so each of
+    /// them runs once.
     pub(crate) fn subjects(&self) -> Vec<(EngineName, i32)> {
         let partitions = self.partitions.map_or(vec![1, 16], |count| vec![count]);
         let ours = partitions.into_iter().map(|count| (EngineName::Redrive, count));

@@ -44,6 +44,7 @@ pub(crate) fn figure(value: f64) -> String {
 
 /// Returns the divisor and suffix that suit a value.
 pub(crate) fn scale(value: f64, unit: Unit) -> (f64, &'static str) {
+    // `smallest` is the power of 1,000 of the first suffix.
     let (smallest, suffixes) = match unit {
         Unit::Seconds => (-3, [" ns", " µs", " ms", " s"]),
         Unit::PerSecond => (0, ["/s", " k/s", " M/s", " G/s"]),
@@ -52,6 +53,7 @@ pub(crate) fn scale(value: f64, unit: Unit) -> (f64, &'static str) {
         Unit::Count => (0, ["", " k", " M", " G"]),
     };
     let divisor = |step: usize| 1e3_f64.powi(smallest + step as i32);
+    // A value that would be rounded up to 1000 takes the next larger suffix.
     let step = (0..suffixes.len()).rfind(|&step| value >= 0.9995 * divisor(step)).unwrap_or(0);
     (divisor(step), suffixes[step])
 }

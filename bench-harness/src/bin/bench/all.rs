@@ -1,4 +1,5 @@
-//! `bench all`, and the commands that run a part of it.
+//! `bench all`, and the commands that run a part of it. They select scenarios, check that the run can succeed, measure
+//! each scenario, and save and print the results.
 
 use std::fs;
 use std::io::{IsTerminal, stderr};
@@ -101,6 +102,7 @@ pub(crate) fn run(
     if let Some(log_dir) = &selection.log_dir {
         options.log_dir = Some(read_only(log_dir, flags.out.iter().chain([&data]))?);
     }
+    // The time that `bench steady --seconds` asks for is added to the time limit.
     let requested = selection.steady.requested_time().saturating_mul(flags.rounds.map_or(1, NonZero::get));
     let timeout = Duration::from_secs(flags.timeout).saturating_add(requested);
 
@@ -112,6 +114,7 @@ pub(crate) fn run(
             .map_err(|error| format!("cannot write to {}: {error}; choose another --out", out.display()))?;
     }
     let runner = Runner::new(options, &data, flags.keep_data)?;
+    // Collect a message for each scenario that lacks disk space or memory.
     let shortages: Vec<_> =
         chosen.iter().filter_map(|one| Some(runner.check(one).err()?.to_string())).collect();
     if !shortages.is_empty() {
@@ -120,6 +123,7 @@ pub(crate) fn run(
 
     let all = measure(&runner, &chosen, &flags, timeout, selection.is_for_headlines)?;
     print_summary(&all, &flags, selection.is_for_headlines)?;
+    // The exit code is 1 if any scenario has failed.
     Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
 }
 
@@ -181,7 +185,7 @@ fn print_summary(all: &[Results], flags: &SuiteFlags, is_for_headlines: bool) ->
         println!("{}", report::targets(all));
     }
 
-    // The table of headlines is alone on standard output.
+    // For headlines, standard output gets only their table, so the other lines go to standard error.
     let tell = |line: &str| if is_for_headlines { eprintln!("{line}") } else { println!("{line}") };
     tell(&times(all));
     for line in report::summary(all).into_iter().chain(report::noise(all)) {
@@ -233,7 +237,8 @@ fn times(all: &[Results]) -> String {
     format!("Took {seconds:.0} s: {}.", each.join(", "))
 }
 
-/// Refuses to replace a result with a smaller run, or with one on other data.
+/// Refuses to replace a result with a smaller run, or with one on other data. An earlier result may be replaced if it
+/// failed, has the same size, is a smoke run or names no size. A full run may also replace a default one.
 fn check_replaceable(out: &Path, benchmark: &Benchmark, size: &str) -> Outcome {
     let path = out.join(benchmark.name).with_extension("json");
     match Results::read(&path) {
@@ -247,7 +252,7 @@ fn check_replaceable(out: &Path, benchmark: &Benchmark, size: &str) -> Outcome {
     }
 }
 
-/// Saves a result, unless it failed or has no case and the earlier one is good.
+/// Saves a result. A result that failed or has no case does not replace an earlier good one.
 fn save(results: &Results, out: &Path) -> Outcome {
     let path = out.join(&results.scenario).with_extension("json");
     let is_good = |results: &Results| results.error.is_none() && !results.cases.is_empty();
@@ -267,9 +272,11 @@ fn executable(path: &Path) -> Outcome<PathBuf> {
 
 /// Resolves `--log-dir`, and refuses outputs inside it.
 fn read_only<'a>(log_dir: &Path, outputs: impl Iterator<Item = &'a PathBuf>) -> Outcome<PathBuf> {
+    // Fail early if the directory cannot be opened for a replay.
     redrive::replay(log_dir)?;
     let log_dir = log_dir.canonicalize()?;
     for output in outputs {
+        // The output may not exist yet, so resolve its nearest ancestor that does.
         let existing = std::path::absolute(output)?.ancestors().find_map(|path| path.canonicalize().ok());
         if existing.is_some_and(|path| path.starts_with(&log_dir)) {
             return Err(

@@ -76,6 +76,7 @@ pub(crate) enum Command {
     HotPath { path: HotPath, repeats: u32, dir: PathBuf },
 }
 
+/// The names that `flamegraph` accepts: each hot path, and each scenario whose name is not that of a hot path.
 fn profiled() -> PossibleValuesParser {
     let scenarios = ALL.iter().filter(|one| HotPath::from_str(one.name, false).is_err());
     let paths = HotPath::value_variants().iter().filter_map(ValueEnum::to_possible_value);
@@ -138,6 +139,7 @@ impl Command {
 
 /// Prints the comparison of two results, and returns whether B is no worse than A.
 fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
+    // `bench run` writes one `result.json`, whereas `bench all` writes a file for each scenario.
     let is_matrix_run = a.join("result.json").exists() || RunResult::read(a).is_ok();
     if is_matrix_run {
         let comparison = RunComparison::of_runs(&RunResult::read(a)?, &RunResult::read(b)?);
@@ -168,6 +170,7 @@ fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
                 "the two results have no case in common; compare two runs of the same scenarios".into()
             );
         }
+        // The verdict of a single scenario has been printed already.
         (1, _) => {}
         (_, []) => println!("overall: none of {compared} scenarios is worse"),
         _ => println!("overall: worse in {}", worse.join(", ")),

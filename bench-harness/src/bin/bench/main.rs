@@ -149,6 +149,7 @@ fn execute(command: Command) -> Outcome<ExitCode> {
         Command::Compat(command) => command.run()?,
         Command::Redrive { arguments } => return Ok(redrive_tools::run(arguments)),
         Command::Analysis(command) => {
+            // The exit code is 1 if the command's check has failed.
             return Ok(ExitCode::from(u8::from(!command.run(&bench_data(&program()?))?)));
         }
         Command::MeasureOnce { job } => println!("{}", Job::answer_on_stdout(&job)?),

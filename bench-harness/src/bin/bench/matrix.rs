@@ -1,4 +1,5 @@
-//! `bench run`.
+//! `bench run`: applies the flags to a load scenario, measures every combination of its settings, and prints and saves
+//! the results.
 
 use std::fs;
 use std::num::NonZero;
