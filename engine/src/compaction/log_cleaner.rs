@@ -38,7 +38,8 @@ struct CleanerShared {
     make: Arc<MakeClean>,
     /// Not started if there are no threads.
     scheduler: Scheduler<CleanNext>,
-    /// Held while a thread selects a log, so that the next thread sees its claim.
+    /// The state that orders the eligible logs. Its lock is held while a thread selects and claims a log, so that the
+    /// next thread sees that claim.
     turns: Mutex<Turns>,
 }
 
@@ -46,6 +47,7 @@ struct CleanerShared {
 struct ClaimedLog<'s> {
     root: Arc<LogManager>,
     log: Arc<Log>,
+    /// The log's truncation count when `range` was found.
     truncations: u64,
     range: CleaningRange,
     busy: Busy<'s>,
@@ -107,7 +109,7 @@ impl LogCleaner {
             turns: Mutex::default(),
         });
         if threads > 0 {
-            // Report invalid settings to the caller.
+            // Create one cleaner and discard it, so that invalid settings fail here and not on a background thread.
             drop((shared.make)()?);
             shared.scheduler.start(shared.clone())?;
             shared.wake();
@@ -188,6 +190,7 @@ impl Drop for LogCleaner {
 
 impl Runner<CleanNext> for CleanerShared {
     fn run(&self, _: &CleanNext, _: Occasion) -> Result<Option<Due>, Failure> {
+        // Each pass gets a new function from `make`. After a pass, look for another log at once.
         if self.clean_next(&mut |log, range, now_ms, pace| (self.make)()?(log, range, now_ms, pace)).is_some()
         {
             return Ok(Some(Due::Now));
@@ -203,6 +206,7 @@ impl CleanerShared {
         self.scheduler.schedule(&CleanNext, Due::Now);
     }
 
+    /// Runs one pass on the next eligible log, if there is one, and then applies retention.
     fn clean_next(&self, clean: &mut Clean<'_>) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
         let outcome = self.choose().map(|ClaimedLog { root, log, truncations, range, busy }| {
             // Start another thread, which may find another log.
@@ -241,7 +245,7 @@ impl CleanerShared {
                     if found.is_eligible {
                         eligible.push((root, log, found.dirty_ratio()));
                     } else {
-                        // An earlier failure no longer matters.
+                        // The log needs no pass, so an earlier failure to compact it no longer matters.
                         passes.states.succeed(log.topic_partition());
                     }
                 }

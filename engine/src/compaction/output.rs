@@ -1,7 +1,8 @@
 //! Writes the output of a compaction pass: the `.cleaned` segments that will replace one group of old segments.
 //!
-//! [`SegmentSweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those
-//! runs. No file is created for a single segment until one of its batches changes.
+//! The *sweep* is the step of a pass that filters the old batches. [`SegmentSweep`] collects the retained batches of
+//! one old segment into contiguous runs, and [`Output`] writes those runs. If the group is a single segment, no file is
+//! created until one of its batches changes. The trait `Liveness` is what the sweep asks which records to retain.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::types::Offset;
 
 /// Bytes per write.
 const PIECE: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
-/// Bytes per sync. A commit's sync has to wait for any output that is queued for the disk, so little may be queued.
+/// Bytes per sync. A commit's sync has to wait for any output that is queued for the disk, so the output is synced
+/// often to keep that queue short.
 const SYNC_BYTES: Threshold<u64> = Threshold::new(4 << 20, &[1000]);
 
 /// Writes batches to a new segment, rolling when it is full.
@@ -61,7 +63,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Whether the output differs from the input.
+    /// Whether `begin` has been called, which means that the output differs from the input.
     pub(super) fn is_begun(&self) -> bool {
         self.is_begun
     }
@@ -110,6 +112,7 @@ impl<'a> Output<'a> {
         written
     }
 
+    /// Appends batches to the current segment in pieces, and rolls to a new segment when the current one is full.
     fn write(&mut self, mut batches: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
         while !batches.is_empty()
             && let Some(writer) = &mut self.writer
@@ -123,6 +126,7 @@ impl<'a> Output<'a> {
                     let path = writer.segment().path(SegmentFileKind::Log);
                     return Err(Error::Index { path, reason: fault.to_string() });
                 }
+                // The segment has data and refuses the next batch, so the code below rolls to an empty segment.
                 Err(_) => 0,
             };
 
@@ -146,8 +150,9 @@ impl<'a> Output<'a> {
     /// Closes the current segment. `next` is the following segment's base offset.
     fn seal(&mut self, next: Option<Offset>) -> Result<(), Error> {
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
-        // Register it first, so that it is discarded if a later step fails.
+        // Register the segment first, so that it is discarded if a later step fails.
         self.sealed.push(Arc::clone(writer.segment()));
+        // The segment's transaction index gets the aborted transactions whose markers are in this segment.
         let own = self.aborted.partition_point(|aborted| next.is_none_or(|next| aborted.last_offset < next));
         writer.append_aborted(&self.aborted[..own])?;
         self.aborted.drain(..own);
@@ -194,8 +199,8 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
         Self { bytes, kept: 0..0, next_offset: base_offset, output }
     }
 
-    /// Checks the next batch's offset, which no CRC covers. A wrong one could become a segment's base offset and hide
-    /// later records.
+    /// Advances to the next batch and checks its base offset, which no CRC covers. A wrong offset could become a new
+    /// segment's base offset and hide later records.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if it overlaps the previous batch.
@@ -232,7 +237,8 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
         self.output.copy(new, pace)
     }
 
-    /// Applies a verdict and returns the number of records retained. `stays` takes a record's index in the batch.
+    /// Applies a verdict, which is the filter's decision about one batch, and returns the number of records retained.
+    /// `stays` says whether the record with a given index in the batch is retained.
     pub(super) fn apply(
         &mut self,
         verdict: BatchVerdict,
@@ -267,7 +273,8 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
     }
 }
 
-/// Starts writeback or syncs whenever the segment's size crosses a multiple of the step. Its last `written` bytes are new.
+/// Syncs the segment if its size has just crossed a multiple of `SYNC_BYTES`, or starts writeback if it has just
+/// crossed a multiple of `PIECE`. `written` is the number of bytes that were just appended.
 fn write_back(writer: &SegmentWriter, written: u64) -> Result<(), Error> {
     let has_crossed = |step: u64| writer.size() % step < written;
     if has_crossed(SYNC_BYTES.get()) {

@@ -1,5 +1,5 @@
-//! What both background cleaners share: runs a pass on a claimed log under the throttle, advances the log's cleaner
-//! checkpoint, and records the result for the backoff and the metrics.
+//! The code that both background cleaners, `LogCleaner` and `StoreCleaner`, share. It runs a pass on a claimed log
+//! under the throttle, advances the log's cleaner checkpoint, and records the result for the backoff and the metrics.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -29,8 +29,9 @@ pub(crate) type CleanMethod =
 /// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
 pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 
+/// Runs the passes of one cleaner, and holds the state that they share.
 pub(super) struct PassRunner {
-    /// Empty after `stop`.
+    /// The log directories. The list is empty after `stop`.
     pub(super) roots: Mutex<Vec<Arc<LogManager>>>,
     pub(super) config: LogCleanerConfig,
     pub(super) clock: Box<dyn Fn() -> i64 + Send + Sync>,
@@ -42,11 +43,12 @@ pub(super) struct PassRunner {
     figures: Mutex<Figures>,
 }
 
+/// The measurements from which the metrics are computed.
 #[derive(Debug, Default)]
 struct Figures {
     /// The dirty ratio and the compaction delay in ms of each log, when it was last examined.
     ratios: BTreeMap<TopicPartition, (f64, i64)>,
-    /// Bytes before and after the latest passes.
+    /// The bytes before and after each of the latest passes. There is one entry per cleaner thread.
     sizes: VecDeque<(u64, u64)>,
 }
 
@@ -85,7 +87,8 @@ impl PassRunner {
         })
     }
 
-    /// Each pass gets a new cleaner, so that no buffers are held between passes, and a panic leaves none inconsistent.
+    /// Creates the cleaner for one pass. Cleaners are not reused, so that no buffers are held between passes, and a
+    /// panic cannot leave inconsistent buffers to the next pass.
     pub(super) fn new_cleaner(&self) -> Result<Cleaner, Error> {
         Cleaner::new(&self.config.cleaner)
     }
@@ -105,7 +108,8 @@ impl PassRunner {
             .find(|root| root.log(log.topic_partition()).is_some_and(|open| Arc::ptr_eq(&open, log)))
     }
 
-    /// Waits as long as the throttle asks. It waits in short steps, so that it notices when the log is being deleted.
+    /// Waits as long as the throttle asks after `bytes` of I/O, and returns `Break` if the pass must stop. It waits in
+    /// short steps, so that it notices when the log is being deleted. A *hurried* log is not throttled.
     pub(super) fn pace(&self, log: &Log, busy: &Busy<'_>, bytes: u64) -> ControlFlow<()> {
         const STEP: Duration = Duration::from_millis(50);
         let is_hurried = log.compaction.is_hurried();
@@ -121,6 +125,7 @@ impl PassRunner {
         ControlFlow::Break(())
     }
 
+    /// Runs one pass, advances the cleaner checkpoint, and records the success or failure.
     pub(super) fn clean(&self, chosen: &Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
         let Chosen { root, log, truncations, range, busy } = *chosen;
         let result = catch_panic(log, || {
@@ -159,14 +164,14 @@ impl PassRunner {
                 let surplus = sizes.len().saturating_sub(self.config.threads.max(1));
                 sizes.drain(..surplus);
             }
-            // Not a failure: the log was paused or truncated, or its high watermark was lowered.
+            // Not a failure: the log was paused, closed or truncated, or its high watermark was lowered.
             Err(Error::Cancelled)
                 if !busy.may_go_on()
                     || log.compaction.is_closed()
                     || log.truncations().ok() != Some(truncations)
                     || log.last_stable_offset() < range.first_uncleanable_offset => {}
-            // The high watermark may have been lowered and raised again. A second such cancellation is a failure, so
-            // that the thread cannot spin.
+            // No cause is visible, but the high watermark may have been lowered and raised again. So the first such
+            // cancellation is tolerated. A second one in a row is a failure, so that the thread cannot spin.
             Err(Error::Cancelled) if !was_cancelled => {
                 self.cancelled.lock().insert(log.topic_partition().clone());
             }
@@ -175,8 +180,9 @@ impl PassRunner {
         result
     }
 
+    /// Records a failure, which starts the log's backoff.
     pub(super) fn fail(&self, log: &Arc<Log>, error: &Error) {
-        // A deletion can close the log at any step.
+        // A deletion can close the log at any step of a pass, and that is not a failure.
         if matches!(error, Error::Closed { .. }) && log.compaction.is_closed() {
             return;
         }
@@ -243,7 +249,8 @@ pub(super) fn catch_panic<T>(log: &Log, work: impl FnOnce() -> Result<T, Error>)
     })
 }
 
-/// Returns a compacted log's truncation count and cleanable range. Always resets an out-of-range checkpoint.
+/// Returns a log's truncation count and cleanable range, or `None` if its policy is not to compact. As a side effect,
+/// it resets a cleaner checkpoint that is out of range.
 pub(super) fn cleanable_range(
     root: &LogManager,
     log: &Log,

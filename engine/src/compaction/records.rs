@@ -69,8 +69,8 @@ pub(super) struct RecordFields<'a> {
     pub(super) value: Option<&'a [u8]>,
 }
 
-/// Fast path: verifies the single-record batch at the front of `bytes`, and returns its size and record. `None` means
-/// that the slow path must decide.
+/// Fast path: verifies the single-record batch at the front of `bytes`, and returns its size and record. Returns `None`
+/// for any other or invalid batch, which the caller must then read with `RecordReader`.
 #[inline]
 pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, RecordFields<'_>)> {
     let (size, offset) = single_header(bytes)?;
@@ -178,6 +178,7 @@ impl RecordReader {
         self.with_records(batch, frame, |records| {
             let mut fault = None;
             let kept = records.enumerate().filter(|(index, _)| stays(*index));
+            // Stop at the first record that cannot be parsed, and keep its error in `fault`.
             let kept = kept.map_while(|(_, record)| record.map_err(|error| fault = Some(error)).ok());
             let built = rewrite(frame, compression, level, delete_horizon_ms, kept);
             match fault {
@@ -187,7 +188,8 @@ impl RecordReader {
         })
     }
 
-    /// Like `rewrite`, for magic 0 and 1. Returns `None` if all records are retained.
+    /// Like `rewrite`, for magic 0 and 1. Returns the new bytes and the number of retained records, or `None` if all
+    /// records are retained.
     pub(super) fn rewrite_legacy(
         &mut self,
         batch: &SegmentBatch<'_>,

@@ -39,8 +39,9 @@ pub(super) struct States {
 struct PartitionStates {
     pauses: BTreeMap<TopicPartition, u32>,
     busy: BTreeSet<TopicPartition>,
-    /// Includes the log, so that a recreated partition does not inherit the failure.
+    /// Each failure is stored with its log, so that a recreated partition does not inherit the failure.
     failures: BTreeMap<TopicPartition, (Weak<Log>, Uncleanable)>,
+    /// Whether the cleaner is stopping or interrupted, so that no partition may be claimed.
     is_ending: bool,
 }
 
@@ -70,7 +71,7 @@ impl Busy<'_> {
         self.states.inner.lock().may_work(&self.partition)
     }
 
-    /// Sleeps, unless cancelled.
+    /// Sleeps for `time`. Returns `Break` as soon as the partition is paused or the cleaner stops.
     pub(super) fn wait(&self, time: Duration) -> ControlFlow<()> {
         self.states.wait_while(time, |inner| inner.may_work(&self.partition));
         if self.may_go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -145,7 +146,8 @@ impl States {
         self.inner.lock().busy.clone()
     }
 
-    /// Records a failure. The backoff starts at `retry_ms` and doubles up to a day.
+    /// Records a failure. The backoff starts at `retry_ms` and doubles up to a day. A failure during a backoff is
+    /// ignored.
     pub(super) fn fail(&self, log: &Arc<Log>, error: &Error, now_ms: i64, retry_ms: i64) {
         let mut inner = self.inner.lock();
         let before = inner.failures.get(log.topic_partition()).filter(|(failed, _)| is_same(failed, log));

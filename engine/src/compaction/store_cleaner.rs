@@ -1,14 +1,19 @@
 //! The cleaner of a store. It has no threads: the store calls [`StoreCleaner::step`] for a log that may need a pass.
 //!
+//! Kafka's rules can make a pass due, and so can the rule for *dead data*: superseded records and expired tombstones.
+//! The store tolerates a fixed amount of dead bytes, of which each large log gets an equal *share*. `dead_data.rs` has
+//! that rule, and gives the *forecast* of when it will make a log due.
+//!
 //! # Short runs
 //!
-//! A program may exit every time before a pass can finish, and its logs would then grow without bound. So:
+//! A *run* is the time from opening a store to closing it. Every run may be too short for a pass to finish, and the
+//! logs would then grow without bound. Three rules prevent that:
 //!
 //! 1. Closing the store runs the passes that are due and short, and marks the other logs as *neglected*. A startup after a crash
 //!    marks all large logs.
 //! 2. The cleaner clears the mark as soon as it has dealt with the log.
-//! 3. Once a neglected log has grown by half, the next close or startup waits for its pass. That wait costs a constant time per
-//!    byte written.
+//! 3. Once a neglected log has grown by half, it is *overdue*, and the next close or startup waits for its pass. Since
+//!    the log must grow by half between such waits, they cost a constant time per byte written.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -33,11 +38,11 @@ use crate::threshold::Threshold;
 #[cfg(test)]
 mod tests;
 
-/// The total size of the logs that a close compacts unless they are overdue. That takes about a tenth of a second.
+/// The total size of the logs that a close compacts, not counting overdue logs. That takes about a tenth of a second.
 const QUICK_PASS_BYTES: Threshold<u64> = Threshold::new(32 << 20, &[0, 2000]);
-/// The number of passes that such a close runs. Each takes over a dozen syncs.
+/// The most passes that a close runs on logs that are not overdue. Each takes over a dozen syncs.
 const QUICK_PASSES: u32 = 4;
-/// The bytes that such a close reads for estimates.
+/// The most bytes that a close reads to estimate the dead data of logs that are not overdue.
 const QUICK_READ_BYTES: u64 = 64 << 20;
 /// A startup after a crash ignores the logs below this multiple of `BYTES_MIN`.
 const CRASHED_MINIMUMS: u64 = 4;
@@ -150,7 +155,8 @@ impl StoreCleaner {
         self.step_within(log, &Allowance::unlimited(), Occasion::Running)
     }
 
-    /// The logs that need a [`step`](Self::step) even without a change, because another log has reduced their share of dead bytes.
+    /// The logs that need a [`step`](Self::step) although they have not changed, because another log has reduced their
+    /// share of dead bytes.
     pub(crate) fn take_crowded(&self) -> Vec<Arc<Log>> {
         match self.have_shares_shrunk.swap(false, Ordering::AcqRel) {
             true => self.dead_data.larger_than_share(),
@@ -200,7 +206,7 @@ impl StoreCleaner {
         self.passes.note_ratios(log, &found);
 
         if !is_mostly_dead && !found.is_eligible {
-            // An earlier failure no longer matters.
+            // The log needs no pass, so an earlier failure to compact it no longer matters.
             self.passes.states.succeed(log.topic_partition());
             let dead_ms = match forecast {
                 Forecast::From(from_ms) => Some(from_ms),
@@ -209,6 +215,7 @@ impl StoreCleaner {
             };
             self.set_neglected(log, false);
             let lag_ms = next_lag_ms(&log.view(), &log.config(), found.range, now_ms)?;
+            // The log is idle until dead data or a compaction lag makes a pass due, whichever comes first.
             return Ok(Step::Idle(dead_ms.into_iter().chain(lag_ms).min()));
         }
 
@@ -230,6 +237,8 @@ impl StoreCleaner {
         }
     }
 
+    /// Estimates when the rule for dead data makes a pass due. The result is `Unknown` if the estimate is cancelled,
+    /// for example because it has used up the allowance for reads.
     fn forecast(
         &self,
         root: &LogManager,
@@ -314,7 +323,7 @@ impl StoreCleaner {
     /// Runs the short passes on `logs`, which this run has changed, and all passes on those that were neglected for too
     /// long.
     pub(crate) fn before_close(&self, mut logs: Vec<Arc<Log>>) {
-        // A throttle must not make the close slow.
+        // A throttle must not make the close slow, so the bytes are also limited to what it allows in 0.1 s.
         let throttled_bytes = (self.passes.config.io_max_bytes_per_second / 10.0) as u64;
         let pass_bytes = QUICK_PASS_BYTES.get().min(throttled_bytes);
         let quick = Allowance::new(QUICK_READ_BYTES.min(throttled_bytes), pass_bytes, QUICK_PASSES);
@@ -339,8 +348,8 @@ impl StoreCleaner {
         for (_, log) in &logs {
             let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
-                // Only the mark bounds the disk usage, so it must be written. Wait for the log's gate, which a
-                // checkpoint may hold.
+                // Only the mark bounds the disk usage, so it must be written. Wait for the log's compaction gate, a
+                // lock that a checkpoint in progress may hold, and lift that checkpoint's throttle while waiting.
                 let _gate = log.compaction.hurry(|| log.compaction.enter());
                 self.set_neglected(log, true);
             }
@@ -353,8 +362,7 @@ impl StoreCleaner {
         self.awaits_catch_up.store(true, Ordering::Release);
     }
 
-    /// Marks the large logs as neglected, because the crashed run could not. First compacts the logs that were
-    /// neglected for too long.
+    /// Marks the large logs as neglected, because the crashed run had no chance to. An overdue log is compacted first.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
             if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.has_work(log) {
@@ -363,7 +371,7 @@ impl StoreCleaner {
             if self.is_overdue(log) {
                 self.catch_up(log);
             }
-            // This run may be as short as the last.
+            // Mark the log even after a pass, because this run may be as short as the last.
             self.set_neglected(log, true);
         }
         self.awaits_catch_up.store(false, Ordering::Release);
@@ -401,7 +409,7 @@ impl StoreCleaner {
         })
     }
 
-    /// Sets or clears the mark. A log below `BYTES_MIN` needs no mark, and so no file.
+    /// Sets or clears the mark of neglect. A log below `BYTES_MIN` needs no mark, so no file is written for it.
     fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
         if log.size() >= BYTES_MIN.get() {
             self.dead_data.set_neglected(log, is_neglected);

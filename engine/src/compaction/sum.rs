@@ -1,5 +1,5 @@
-//! An order-independent digest of records. Before a swap, the digest of the new segments must equal the digest of the
-//! records that the pass should have retained.
+//! An order-independent digest of records. Before new segments replace the old ones, the digest of the new segments
+//! must equal the digest of the records that the pass should have retained.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -36,6 +36,8 @@ impl Sum {
                 if !batch.is_control() {
                     reader.each(&batch, |record| sum.add(&record))?;
                 }
+
+                // Take the single-record batches that follow on the fast path.
                 let mut consumed = 0;
                 while let Some((size, record)) = read_single(&rest[consumed..]) {
                     prefetch_ahead(rest, consumed + AHEAD);

@@ -9,7 +9,8 @@ use crate::error::Reason;
 use crate::producer_state::AbortedTransaction;
 use crate::types::{Offset, ProducerId};
 
-/// First offset, marker offset, producer id and last stable offset, in scan order.
+/// An aborted transaction's first offset, marker offset, producer id and last stable offset. `Reverse` makes the heap
+/// yield the lowest first offset, which is the one that the scan reaches next.
 type AbortedAhead = Reverse<(Offset, Offset, ProducerId, Offset)>;
 
 /// The transactions open at the scan position. All of them end later in the log.
@@ -19,7 +20,7 @@ pub(super) struct CleanedTransactions {
     ahead: BinaryHeap<AbortedAhead>,
     /// Open aborted transactions, and the number of their batches.
     aborted: HashMap<ProducerId, (AbortedTransaction, u64)>,
-    /// Producers with data in an open transaction that commits, and the number of its batches.
+    /// For each producer whose open transaction commits later in the log, the number of its batches so far.
     committed: HashMap<ProducerId, u64>,
 }
 
@@ -30,7 +31,7 @@ pub(super) enum BatchRole {
     Data,
     /// Aborted data, which is deleted.
     AbortedData,
-    /// A control batch that is still needed, with its transaction index entry.
+    /// A control batch that is still needed. An abort marker comes with its transaction index entry.
     Marker(Option<AbortedTransaction>),
     /// A control batch of a transaction whose data is gone.
     MarkerOfNothing,
@@ -100,6 +101,7 @@ impl CleanedTransactions {
         let record = record.map_err(|fault| Reason::Records(fault.to_string()))?;
         let control = ControlRecord::parse(&record).map_err(|fault| Reason::Records(fault.to_string()))?;
         let producer_id = frame.producer_id();
+        // A marker is needed only if at least one batch of its transaction was counted.
         Ok(match control.kind {
             ControlRecordType::Abort => match self.aborted.remove(&producer_id) {
                 Some((aborted, 1..)) => BatchRole::Marker(Some(aborted)),

@@ -28,8 +28,8 @@ pub struct CleanerConfig {
     pub dedupe_buffer_bytes: usize,
     /// `log.cleaner.io.buffer.load.factor`: the map's maximum load, above 0 and at most 1. Default 0.9.
     pub load_factor: f64,
-    /// Whether to verify before each swap that every key's latest record is intact. `__transaction_state` is always
-    /// verified. This rereads all rewritten data. Default false.
+    /// Whether to verify that every key's latest record is intact before new segments replace old ones.
+    /// `__transaction_state` is always verified. This rereads all rewritten data. Default false.
     pub checks_all: bool,
 }
 
@@ -147,6 +147,8 @@ pub(super) struct Pace<'a> {
 }
 
 impl Pace<'_> {
+    /// Counts `bytes`, and reports the total to the throttle once it reaches `STRIDE`.
+    ///
     /// # Errors
     /// [`Error::Cancelled`]
     #[inline]

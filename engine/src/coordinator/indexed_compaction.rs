@@ -1,7 +1,8 @@
 //! Compaction of `__transaction_state` from a replayed index instead of a key map.
 //!
 //! A replay already finds the newest record of every id, faster and in less memory than the cleaner's key map.
-//! The cleaner then keeps the records at those positions. If anything rules that out, it compacts by key.
+//! The cleaner then keeps the records at those positions. If the replay fails or the log changes in a way that outdates
+//! the index, the cleaner compacts by key instead.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -48,6 +49,7 @@ impl Cleaner {
     ) -> Result<CleaningReport, Error> {
         let _gate = log.compaction.enter()?;
         let end = range.first_uncleanable_offset;
+        // If the log has producer state, each producer's last batch must be kept too. Only a pass by key does that.
         let is_suitable =
             log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records()?.is_empty();
 
@@ -75,7 +77,8 @@ impl Cleaner {
             let is_truncated =
                 || log.settled_view().ok().is_none_or(|now| now.version().is_truncated_since(&version));
             match self.clean_by_positions(log, end, &live, now_ms, &pace, &mut |_| {}) {
-                // A pass by key tolerates truncation of the active segment, and a new log start offset.
+                // The log changed under the pass, so fall back to a pass by key. That pass tolerates truncation of the
+                // active segment, and a new log start offset.
                 Err(_) if !index.is_valid(log) || is_truncated() => {}
                 result => return result,
             }

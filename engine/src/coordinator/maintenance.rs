@@ -1,7 +1,8 @@
 //! The coordinator's periodic tasks: aborting timed-out transactions, expiring idle ids and freeing memory.
 //!
-//! A shard keeps the ids that requests have used *decoded* in memory, and remembers the ids that it has deleted.
-//! Reloading its partition lets the shard *evict* both kinds, because the new map then has their latest state.
+//! A shard serves one partition from a *map* that the partition's load built. In addition, it keeps the ids that
+//! requests have used *decoded* in memory, and remembers the ids that it has deleted. Reloading the partition lets the
+//! shard *evict* both kinds, because the new map then has their latest state.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,8 @@ impl TransactionCoordinator {
         let now_ms = self.services.clock.now_ms();
         let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
             let last = last_ms.load(Ordering::Relaxed);
-            // A clock that was set back must not postpone the task.
+            // A negative elapsed time also counts as due, because a clock that was set back must not postpone the task.
+            // The exchange lets only one thread run the task.
             !(0..interval_ms).contains(&now_ms.saturating_sub(last))
                 && last_ms.compare_exchange(last, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
         };
@@ -49,7 +51,7 @@ impl TransactionCoordinator {
                 interrupt();
             }
             deadlines.extend(shard.check_timeouts(now_ms).next_ms);
-            // The check could not read the open transactions. A worker will try again.
+            // If this is still true, the check could not read the open transactions. Wake a worker to try again.
             if shard.needs_take_over() {
                 self.working.notify();
             }

@@ -1,7 +1,7 @@
 //! Wakes the code that does the coordinator's work.
 //!
-//! That is either a thread in one of the coordinator's own loops, or an *owner*: a `Store`, which has no such threads
-//! and schedules the work as background jobs.
+//! That code is either a thread in one of the coordinator's own loops, or an *owner*. An owner is a `Store`, which runs
+//! none of those loops and schedules the work as background jobs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ impl Notify {
     pub(super) fn wait(&self, timeout: Duration) {
         match self {
             Self::Loop(_, receiver) => _ = receiver.recv_timeout(timeout),
-            // Notifications go to the owner. A loop that also runs sleeps only briefly, so that it notices a shutdown.
+            // Notifications go to the owner, so nothing would wake a loop that runs in addition. Such a loop sleeps
+            // only briefly, so that it notices a shutdown.
             Self::Owner(_) => std::thread::sleep(timeout.min(Duration::from_millis(100))),
         }
     }

@@ -12,7 +12,8 @@ use crate::error::Error;
 
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 const COMPILED_BYTES_MAX: usize = 32 << 20;
-/// Large classes cost time and memory before the size limit applies: case folding visits each of their members.
+/// The limit on large character classes. They cost time and memory before `COMPILED_BYTES_MAX` is checked, because case
+/// folding visits each of their members.
 const LARGE_CLASSES_MAX: usize = 128;
 const REPEAT_MAX: u32 = 1000;
 /// A class that matches nothing: the intersection of `a` and `b`.
@@ -91,10 +92,11 @@ impl<'a> Translator<'a> {
         let mut may_repeat = true;
         while !self.rest.is_empty() {
             if let Some(repeat) = self.repetition()? {
+                // Output that ends in `:` or `|` is at the start of a group or of an alternative.
                 if !may_repeat || out.ends_with([':', '|']) {
                     return Err("nothing to repeat; use `.*` to match any text");
                 }
-                // Greediness does not affect whether the whole id matches.
+                // Drop the `?` of a lazy repetition. Greediness does not affect whether the whole id matches.
                 self.eat("?");
                 out += &repeat;
                 may_repeat = false;
@@ -144,6 +146,7 @@ impl<'a> Translator<'a> {
         let braces = self.rest.strip_prefix('{').and_then(|rest| rest.split_once('}'));
         let Some((counts, rest)) = braces else { return Ok(None) };
         let count = |text: &str| {
+            // A count is all digits, without a leading zero. `text >= "1"` excludes both that zero and empty text.
             let is_count = text == "0" || text >= "1" && text.bytes().all(|byte| byte.is_ascii_digit());
             is_count.then(|| text.parse().unwrap_or(u32::MAX))
         };
@@ -294,6 +297,7 @@ impl<'a> Translator<'a> {
             code.filter(|code| *code <= char::MAX.into()).ok_or("invalid character code")
         };
 
+        // An octal escape starts with 0 or has at least two digits.
         if is_escape && (octal_digits > 1 || self.rest.starts_with('0')) {
             return number(self.take(octal_digits)?, 8);
         }
@@ -312,7 +316,8 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// Returns a class of the code points in a range, without surrogates, which no id contains.
+/// Returns a class of the code points from `first` to `last`. A bound that is a surrogate moves inward to the nearest
+/// character, since no id contains a surrogate.
 fn range(first: u32, last: u32) -> String {
     let first = char::from_u32(first).map_or(0xe000, u32::from);
     let last = char::from_u32(last).map_or(0xd7ff, u32::from);
@@ -330,6 +335,7 @@ fn unicode_class(name: &str) -> Option<String> {
         "C" => r"\p{gc=Cc}\p{gc=Cf}\p{gc=Co}".to_owned(),
         "Cs" => EMPTY_CLASS.to_owned(),
         _ if matches!(name, "Cn" | "Lc") || !name.split('_').all(is_title_case) => return None,
+        // A name of one or two letters is a general category, except for the script Yi.
         _ if name.len() <= 2 && name != "Yi" => format!(r"\p{{gc={name}}}"),
         _ => format!(r"\p{{sc={name}}}"),
     };

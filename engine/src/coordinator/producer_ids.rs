@@ -20,7 +20,8 @@ pub trait ProducerIds: Send + Sync {
 
 /// The ids in the first block, as in Kafka.
 const BLOCK_MIN: Threshold<i64> = Threshold::new(1000, &[1]);
-/// A reservation takes two syncs, and its shard's requests wait for them. So the blocks grow with use, up to this size.
+/// The ids in the largest block. Reserving a block takes two syncs, during which the requests of the calling shard
+/// wait. So the blocks grow with use, up to this size.
 const BLOCK_MAX: i64 = 1_000_000;
 const FILE_BYTES_MAX: usize = 64;
 
@@ -65,7 +66,7 @@ impl ProducerIdFile {
         Ok(Self { storage, path: path.to_path_buf(), reserved })
     }
 
-    /// Skips the ids below `next`, which an older copy of the file would issue again.
+    /// Skips the ids below `next`. This keeps a file that was restored from an older copy from issuing them again.
     pub(crate) fn skip_to(&self, next: ProducerId) {
         let left = &mut self.reserved.lock().left;
         *left = left.start.max(next.0)..left.end.max(next.0);

@@ -56,7 +56,8 @@ impl TransactionCoordinator {
             return Ok(());
         }
 
-        // Counting the available cores takes longer than a warm election, so do it once.
+        // Opening a replay counts the available cores, which takes longer than a warm election. So open only the first,
+        // and copy it for the other logs.
         let replay = match all.values().next() {
             Some(other) => other.replay(),
             None => Replay::open(log.storage(), Vec::<PathBuf>::new())?,
@@ -183,7 +184,7 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Writes a checkpoint, unthrottled, for each followed log that has none or has outgrown it by more than 1/128.
+    /// Writes a checkpoint, unthrottled, for each followed log that has none or has grown by more than 1/128 since.
     /// Returns the bytes written. For a clean shutdown, call it after [`shut_down`](Self::shut_down) and before closing
     /// the logs. It waits for running compaction passes.
     ///
@@ -223,7 +224,7 @@ impl<'a> StandbyThrottle<'a> {
                 self.caught_up.set(Some(Instant::now()));
             }
 
-            // Another thread is waiting for this task to release the log.
+            // The log is *hurried*: another thread is waiting for this task to release it, so do not sleep.
             if followed.log.compaction.is_hurried() {
                 return ControlFlow::Continue(());
             }

@@ -1,7 +1,7 @@
 //! The coordinator's entry point and event loops.
 //!
-//! [`TransactionCoordinator`] routes each request to the shard of its id's partition. Its `serve` loop appends the
-//! shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
+//! [`TransactionCoordinator`] routes each request to the *shard* that serves its id's partition. Its `serve` loop
+//! appends the shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -92,8 +92,8 @@ impl Default for TransactionCoordinatorConfig {
 /// A `Store`'s hooks. As the owner of the logs, it raises their high watermarks and runs the coordinator's work as
 /// jobs.
 pub(crate) struct Owner {
-    /// Called whenever the coordinator may have appended. The owner must [wake](TransactionCoordinator::wake) it when
-    /// the high watermark rises.
+    /// Called whenever the coordinator may have appended. When the high watermark rises, the owner must
+    /// [wake](TransactionCoordinator::wake) the coordinator.
     pub(crate) appended: Box<dyn Fn(&Log) + Send + Sync>,
     /// Called when [`serve_once`](TransactionCoordinator::serve_once) has work.
     pub(crate) serve: Arc<dyn Fn() + Send + Sync>,
@@ -117,7 +117,8 @@ pub(crate) struct Owner {
 pub struct TransactionCoordinator {
     pub(super) config: TransactionCoordinatorConfig,
     pub(super) services: Services,
-    /// Without an owner, the coordinator raises the high watermarks itself, as far as [`Services::replication`] allows.
+    /// The hooks of the owning `Store`, if any. Without an owner, the coordinator raises the high watermarks itself, as
+    /// far as [`Services::replication`] allows.
     owner: Option<Owner>,
     states: TransactionStateManager,
     markers: MarkerChannels,
@@ -306,8 +307,8 @@ impl TransactionCoordinator {
         let transactions = &mut listing.transactions;
         transactions.retain(|row| self.services.authorizer.may_describe(principal, &row.transactional_id));
 
-        // An id that changed during the listing has two rows. Keep the later one: the sort is stable, and
-        // `dedup_by` keeps the first.
+        // An id that changed during the listing has two rows, and the later one must stay. Reversing puts that row
+        // first, the stable sort leaves it there, and `dedup_by` keeps the first.
         transactions.reverse();
         transactions.sort_by(|a, b| a.transactional_id.cmp(&b.transactional_id));
         transactions.dedup_by(|a, b| a.transactional_id == b.transactional_id);
@@ -364,7 +365,8 @@ impl TransactionCoordinator {
 
     /// Appends a shard's queued records, and arranges for them to be acknowledged once they are durable and replicated.
     fn append(&self, shard: &Shard, now_ms: i64) {
-        // Check the ticket before raising the high watermark: a sync that ends in between must cause another poll.
+        // Check the ticket before raising the high watermark. If the sync ends between the two, the ticket still counts
+        // as pending, so its callback below causes another poll.
         let pending = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
         let log = shard.log();
 
@@ -393,7 +395,7 @@ impl TransactionCoordinator {
         let now_ms = self.services.clock.now_ms();
         let load = self.states.next_due(now_ms);
         let partition = load.map(|load| self.load(load));
-        // The partition is already being served while its unfinished transactions are resumed.
+        // Resume unfinished transactions only now, so that the partition already serves requests during that work.
         self.states.take_over(now_ms, &mut |partition, error| self.refused(partition, error));
         partition
     }

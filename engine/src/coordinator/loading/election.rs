@@ -29,8 +29,8 @@ pub struct StateManagerConfig {
 }
 
 impl Default for StateManagerConfig {
-    /// Holds up to 10,000 requests for 3 s, a third of the shortest known client timeout. Backs off from 100 ms to 30
-    /// s.
+    /// Holds up to 10,000 requests for 3 s, a third of the shortest known client timeout. The backoff grows from 100 ms
+    /// to 30 s.
     fn default() -> Self {
         Self { hold_ms_max: 3_000, held_max: 10_000, retry_ms_min: 100, retry_ms_max: 30_000 }
     }
@@ -71,7 +71,7 @@ pub(super) struct LedPartition {
     /// The latest election.
     pub(super) election: Election,
     pub(super) state: LoadState,
-    /// The previous shard, which must resign before the log is read.
+    /// The shard that served the partition before this election. It must resign before the log is read.
     pub(super) before: Weak<Shard>,
     /// The last load of this log, for reuse.
     pub(super) read: Option<LoadedLog>,
@@ -117,8 +117,8 @@ impl LedPartition {
         }
     }
 
-    /// Whether an election is stale or a duplicate. The same epoch is accepted again after a failed load, after the
-    /// shard resigned by itself, or for a reopened log.
+    /// Whether an election is stale or a duplicate, and so must be ignored. An election with the known epoch is not a
+    /// duplicate if the load has failed, the shard has resigned by itself, or the log was reopened.
     pub(super) fn knows(&self, election: &Election) -> bool {
         let known = self.election.leadership.epoch;
         let epoch = election.leadership.epoch;
@@ -134,6 +134,7 @@ impl LedPartition {
     /// Applies an election and returns the shard that must resign.
     pub(super) fn elect(&mut self, election: Election, turn: u64) -> Option<Arc<Shard>> {
         let is_same_log = Arc::ptr_eq(&self.election.log, &election.log);
+        // The last load can be reused only for the same log.
         let read = self.read.take().filter(|_| is_same_log);
         match &self.state {
             // The running load will be served under the new epoch.
@@ -178,7 +179,7 @@ impl LedPartition {
 
     pub(super) fn shard(&self) -> Result<Arc<Shard>, CoordinatorError> {
         match &self.state {
-            // The shard would wrongly respond with NotCoordinator.
+            // A shard whose log has failed would respond with NotCoordinator, although this broker is still the leader.
             LoadState::Served(shard) if shard.log().is_poisoned() => {
                 Err(CoordinatorError::CoordinatorNotAvailable)
             }
@@ -228,8 +229,9 @@ impl LedPartition {
         Some(failed_ms.saturating_add(*wait_ms))
     }
 
-    /// The partition's place in the load queue, where the highest goes first. Failures count most, so that a failing
-    /// partition cannot starve the others.
+    /// The partition's rank in the load queue, where the highest rank loads first. The order is fewest failures, most
+    /// requests, highest priority, then earliest election. Failures come first so that a failing partition cannot
+    /// starve the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.turn))
     }

@@ -1,10 +1,11 @@
 //! The index of a *followed* log, which is kept current whether or not this broker leads it.
 //!
-//! An election then reads only the log's tail. Three background tasks maintain the index:
+//! The index is the result of replaying the log, and locates the latest record of each transactional id. With it, an
+//! election reads only the log's tail. Three background tasks maintain the index:
 //!
 //! - `catch_up` extends it to the high watermark, or rebuilds it after a compaction or truncation.
-//! - `verify` checks the CRCs of the batches that the load skipped because a file covered them.
-//! - `checkpoint` writes it to a file, so that a restart need not replay the whole log.
+//! - `verify` checks the CRCs of the batches that the load skipped because a checkpoint covered them.
+//! - `checkpoint` writes the index to a checkpoint file, so that a restart need not replay the whole log.
 //!
 //! A second file, the *id offsets*, has the offset of each id's latest record, and is cheaper to keep current. An index
 //! that was loaded with it is *provisional*: it can serve requests, and `verify` replaces it with a complete one.
@@ -29,7 +30,8 @@ use crate::threshold::Threshold;
 use crate::throttle::Throttle;
 use crate::types::Offset;
 
-/// A leader's index advances in steps of this many offsets, because its shard has the newer state.
+/// On the leader, the index advances only in steps of this many offsets. It can lag there, because the shard that
+/// serves the partition has the newer state in memory.
 const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
 /// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task
 /// fails.
@@ -101,7 +103,7 @@ pub(crate) enum Attempt {
 /// The earlier work that a load may start from, instead of replaying the whole log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resume {
-    /// The current index, or else the checkpoint or the id offsets, for a load that requests may wait for.
+    /// The current index, or else the checkpoint or the id offsets. This is for a load that requests may wait for.
     Fastest,
     /// The current index, or else the checkpoint.
     FromIndex,
@@ -129,9 +131,10 @@ struct IndexState {
     is_rebuilt: bool,
     /// Whether a checkpoint file may exist that does not match the log.
     may_have_stale_file: bool,
-    /// The log's version when corruption was found, and the error. A checkpoint would hide it, so none is used.
+    /// The log's version when corruption was found, and the error. While this is set, loads use no checkpoint, because
+    /// they would skip the corrupt batches that it covers.
     corrupt_at: Option<(LogVersion, String)>,
-    /// The time and reason of each task's failure.
+    /// The time and reason of each task's failure, indexed by `StandbyTask`.
     failures: [Option<(i64, String)>; 3],
     schedule: CheckpointSchedule,
     bytes_replayed: u64,
@@ -271,14 +274,17 @@ impl FollowedLog {
     ) -> Result<LoadedLog, Error> {
         let log = &*self.log;
         let earlier = self.index();
+        // The *base* is the current index, if this load can extend it and need not start again.
         let base =
             || earlier.as_ref().filter(|index| resume != Resume::FromCheckpoint && index.is_extensible(log));
 
         let is_corrupt = self.state.lock().corrupt_at.is_some();
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
+        // `None` keeps the load from using the id offsets.
         let saved_bytes_min =
             self.id_offsets.step_bytes().filter(|_| resume == Resume::Fastest && !is_corrupt);
-        // The replay is repeated if the log changes under it. `base_bytes` records whether the last run had a base.
+        // The replay is repeated if the log changes under it. `base_bytes` is the log bytes that the base of the last
+        // run covers, or `None` if that run had no base.
         let base_bytes = Cell::new(None);
         let replay = || {
             let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
@@ -298,6 +304,7 @@ impl FollowedLog {
         state.bytes_replayed +=
             index.bytes().saturating_sub(base_bytes.get().unwrap_or(checkpoint.covered_bytes));
         let records = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
+        // The skipped records are those of the base if there was one, and those of the checkpoint if not.
         let skipped = base_bytes.get().and(earlier.as_ref()).map_or(checkpoint.covered_records, records);
         state.records_replayed += records(&index).saturating_sub(skipped);
 
@@ -317,7 +324,7 @@ impl FollowedLog {
 
     // ---- background tasks ----
 
-    /// Whether a task has failed so recently that the standby's own loop leaves it alone.
+    /// Whether a task has failed less than `RETRY_MS` ago, so that `maintain_standby` does not run it yet.
     pub(crate) fn is_backing_off(&self, task: StandbyTask, now_ms: i64) -> bool {
         let state = self.state.lock();
         state.failures[task as usize]
@@ -360,7 +367,8 @@ impl FollowedLog {
         result
     }
 
-    /// Whether a task has work. Catching up counts only if it takes a load, or has failed.
+    /// Whether a task has work. `CatchUp` is due only if the index must be rebuilt or the task has failed, and not
+    /// merely because the log has grown.
     pub(crate) fn is_due(&self, task: StandbyTask) -> bool {
         match task {
             StandbyTask::CatchUp => {
@@ -382,7 +390,8 @@ impl FollowedLog {
         if let Some((shard, index)) = shard.zip(self.index())
             && let Some(loaded_to) = shard.loaded_to()
         {
-            // Eviction visits every decoded id, so it waits for a proportional number of records.
+            // Renewing the shard visits every id that it has decoded in memory. To spread that cost, wait until the
+            // index has advanced by a number of offsets in proportion to those ids.
             let has_grown = index.end().0 - loaded_to.0 >= LEADER_STEP.get().max(shard.decoded() as i64 / 4);
             let is_due = has_grown || self.state.lock().is_rebuilt;
             if is_due && !self.renew(shard, now_ms) && !shard.has_resigned() {
@@ -392,11 +401,12 @@ impl FollowedLog {
         Ok(attempt)
     }
 
-    /// Hands the index to the shard; see [`Shard::renew`].
+    /// Hands the index to the shard, and returns whether the shard has adopted it; see [`Shard::renew`].
     pub(super) fn renew(&self, shard: &Shard, now_ms: i64) -> bool {
         let Some(_no_scans) = shard.scanning.try_write() else { return false };
         let is_rebuilt = std::mem::take(&mut self.state.lock().is_rebuilt);
-        // Check in this order: acknowledged records are never truncated, so the index then cannot become invalid.
+        // Check the acknowledgement before the validity. Acknowledged records are never truncated, so an index that
+        // passes both checks in this order cannot become invalid afterwards.
         let is_renewed = self.index().is_some_and(|index| {
             shard.has_acknowledged(&index.outcome)
                 && index.is_valid(&self.log)
@@ -420,9 +430,10 @@ impl FollowedLog {
         self.index().is_some_and(|index| self.id_offsets.is_due(&self.log, &index))
     }
 
-    /// Adds some of the indexed records to the id offsets, and returns whether more are due. This does not hold the
-    /// compaction gate, which makes a deletion of the log wait. So only an owner that never deletes the log may call
-    /// it.
+    /// Adds some of the indexed records to the id offsets, and returns whether more are due.
+    ///
+    /// Only an owner that never deletes the log may call this. A deletion waits for the holder of the log's compaction
+    /// gate, but this method does not hold that gate.
     pub(crate) fn checkpoint_id_offsets(&self, throttle: &Throttle) -> Result<bool, Error> {
         let Some(index) = self.index() else { return Ok(false) };
         let pace = |bytes| throttle.pace(bytes, &|| self.cancel.is_cancelled());
@@ -494,7 +505,8 @@ impl FollowedLog {
         let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
             return Ok(occasion == Occasion::Closing);
         };
-        // While the id offsets are current, they keep the load after a crash short, at far less I/O than a checkpoint.
+        // Skip the checkpoint while the id offsets are current. They too keep the load after a crash short, and take
+        // far less I/O.
         if occasion == Occasion::Running
             && (index.outcome.is_provisional() || self.id_offsets.are_current(&self.log, &index))
         {
@@ -511,7 +523,7 @@ impl FollowedLog {
 
     /// Replays the durable, replicated part of the log and writes its checkpoint. Returns the file's size.
     ///
-    /// The caller holds the compaction gate, which keeps both the cleaner and a deletion of the directory away.
+    /// The caller holds the log's compaction gate, a lock that makes both the cleaner and a deletion of the log wait.
     fn write_checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>, cancel: &Cancel) -> Result<u64, Error> {
         let log = &*self.log;
         if log.durable_offset() < log.high_watermark() {
@@ -526,7 +538,8 @@ impl FollowedLog {
         }
         let bytes = whole.outcome.write_checkpoint(&self.config.checkpoints, pace)?;
 
-        // Wait for a concurrent load, or it could overwrite this entry with the older file that it found.
+        // Wait for a concurrent load. It may have found the older checkpoint, and must not record that one in the
+        // schedule after this one.
         let _loading = self.loading.lock();
         let covered = whole.is_valid(log).then(|| (whole.end(), whole.bytes()));
         self.state.lock().schedule.wrote(bytes, covered);

@@ -54,7 +54,7 @@ struct Delivery {
 }
 
 impl AnswerSlot {
-    /// Stores the callback. If the request is already answered, returns the answer and the callback instead.
+    /// Stores the callback. If the request is already answered, returns the answer and the callback as the `Err`.
     fn register(&self, callback: Callback) -> Result<(), (HoldResult, Callback)> {
         let mut delivery = self.delivery.lock();
         if let Some(answer) = &delivery.answer {
@@ -224,10 +224,10 @@ impl HeldRequest {
         })
     }
 
-    /// Registers a callback, replacing any earlier one. It runs immediately if the result is available. Otherwise it
-    /// runs on the thread that finishes the load or calls
-    /// [`answer_overdue`](super::TransactionStateManager::answer_overdue), and delays other callbacks. It may use the
-    /// manager.
+    /// Registers a callback, replacing any earlier one. The callback runs immediately if the result is available. If
+    /// not, it runs on the thread that finishes the load or calls
+    /// [`answer_overdue`](super::TransactionStateManager::answer_overdue), where it delays the callbacks of other
+    /// requests. The callback may use the manager.
     pub fn on_answer(
         &mut self,
         callback: impl FnOnce(Result<Arc<Shard>, CoordinatorError>) + Send + 'static,

@@ -14,14 +14,15 @@ use crate::threshold::Threshold;
 use crate::throttle::Pacer;
 use crate::types::Offset;
 
-/// A step takes two syncs, so it waits for this multiple of `checkpoint_bytes_min`.
+/// A step takes two syncs, so it waits until the log has grown by this multiple of `checkpoint_bytes_min`.
 const STEP_FACTOR: u64 = 4;
 /// A log that is smaller than this many steps is replayed in a few milliseconds, and gets no id offsets.
 const LOG_STEPS_MIN: Threshold<u64> = Threshold::new(8, &[1]);
 /// Every step rewrites the file's header, which lists the unfinished transactions. So a step waits for this many log
 /// bytes per byte of the header.
 const LOG_BYTES_PER_BYTE: u64 = 8;
-/// The file is started again once it has this many ids for each record of the log. Most of them are then deleted ones.
+/// The file is started again once it has more than this many ids for each record of the log. Each live id has a record,
+/// so most of the file's ids have then been deleted.
 const IDS_PER_RECORD_MAX: u64 = 2;
 
 /// The writer of one log's id offsets, and its schedule.
@@ -86,8 +87,8 @@ impl IdOffsetsUpkeep {
         let Some(step_bytes) = self.step_bytes else { return false };
         let can_extend = self.is_worthwhile(log) && has_every_record(index) && index.is_valid(log);
         match &mut *self.progress.lock() {
-            // The first step may read the whole log, so it waits for enough appends. A provisional index was loaded
-            // from the file, so then the file exists and any append is enough.
+            // The first step may have to read the whole log to create the file, so it waits for enough appends. But a
+            // *provisional* index is one that was loaded from the file. The file then exists, and any append is enough.
             IdOffsetsProgress::Waiting { log_bytes } => {
                 let size = log.appended_size();
                 *log_bytes = size.min(*log_bytes);
@@ -97,7 +98,8 @@ impl IdOffsetsUpkeep {
             IdOffsetsProgress::Extended(written) if is_mostly_deleted(written.ids, index) => true,
             IdOffsetsProgress::Extended(WrittenIdOffsets { anchor, end_offset, step_bytes, .. }) => {
                 let until = index.end().min(log.high_watermark());
-                // After a segment roll, move the anchor at once, before the cleaner can replace the anchor's segment.
+                // The anchor is behind if a step's worth of bytes follows it, or if its segment is no longer the active
+                // one. In the second case it must move at once, before the cleaner can replace that segment.
                 let is_behind =
                     anchor.bytes_after_in_active(&log.view()).is_none_or(|bytes| bytes >= *step_bytes);
                 can_extend && is_behind && until > *end_offset
@@ -146,15 +148,16 @@ impl IdOffsetsUpkeep {
             return remove_id_offsets(log).map(|()| None);
         }
 
-        // The writer relies on the index having validated the records that it reads. Check that only now, after
-        // the writer has noted the log's version.
+        // The writer relies on the index to have validated the records that the writer reads. An index that came
+        // from a checkpoint has skipped the records before `skipped.end_offset` until it is verified. Check the index
+        // only now, after the writer has noted the log's version.
         let skipped = index.outcome.checkpoint();
         let has_read = skipped.is_verified || writer.end_offset() >= skipped.end_offset;
         if !index.is_valid(log) || !has_every_record(index) || !has_read {
             return Ok(Some(writer));
         }
 
-        // After a power loss, the anchor must still be in the log.
+        // Sync the log first, so that the new anchor's batch is still in the log after a power loss.
         let until = index.end().min(log.high_watermark());
         if log.durable_offset() < until {
             log.sync()?;

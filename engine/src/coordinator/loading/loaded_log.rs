@@ -1,7 +1,8 @@
 //! The result of loading an open log, and checks of whether it still describes that log.
 //!
-//! The log may be appended to, compacted or truncated during and after a load. Each load therefore records the log's
-//! version, with which later changes are classified.
+//! A load builds a *map* from each transactional id to its latest record. The log may be appended to, compacted or
+//! truncated during and after the load. Each load therefore records the log's version. Comparing it with a later
+//! version shows which kind of change has happened.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) struct LoadedLog {
     pub(super) prepared: Option<Arc<PreparedTransactions>>,
 }
 
-/// Whether a log has had only appends since it had this version. It waits for a truncation in progress.
+/// Whether a log has had only appends since version `since`. It waits for a truncation in progress.
 pub(super) fn has_only_grown(log: &Log, since: &LogVersion) -> Result<bool, Error> {
     Ok(log.settled_view()?.version().change_since(since, Offset(0)) == LogChange::Appended)
 }
@@ -60,7 +61,8 @@ impl LoadedLog {
         }
     }
 
-    /// Finds the prepared transactions. If an earlier load is recent, its set is updated, which saves a read for each.
+    /// Finds the prepared transactions. If little was appended since an earlier load, it updates that load's set from
+    /// the new records, and so need not read each prepared transaction again.
     pub(super) fn find_prepared(
         &self,
         log: &Log,
@@ -86,7 +88,8 @@ impl LoadedLog {
         self.outcome.stats().map_or(0, |stats| stats.bytes)
     }
 
-    /// Whether so little was appended that decoding it record by record is faster than a reload.
+    /// Whether this load covers most of the log: so little was appended since that decoding it record by record is
+    /// faster than a reload.
     pub(super) fn is_most_of(&self, log: &Log) -> bool {
         log.log_end_offset().0 - self.end().0 <= APPENDED_MAX.get()
     }
@@ -109,13 +112,15 @@ impl LoadedLog {
         }
         match log.settled_view()?.version().change_since(&self.version, self.end()) {
             LogChange::Appended => Ok(true),
+            // The log was compacted or truncated. Its tail can be applied only if no record of it was removed.
             LogChange::Rewritten { log_start: None, .. } => has_every_offset(log, self.end()),
             LogChange::Rewritten { log_start: Some(_), .. } | LogChange::MustReload => Ok(false),
         }
     }
 }
 
-/// Whether no record from `from` on is missing. A missing one may have been a tombstone that compaction deleted.
+/// Whether the log has a record at every offset from `from` to its end. A missing record may have been a tombstone that
+/// compaction deleted, and a reader of the tail would then keep the deleted id.
 fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
     let view = log.view();
     let mut next = from;

@@ -1,4 +1,4 @@
-//! Loads a partition of `__transaction_state` and installs its shard.
+//! Loads a partition of `__transaction_state` and installs its *shard*, which then serves the partition's requests.
 //!
 //! A worker claims a queued partition and loads it without holding the manager's lock. A newer election or a
 //! resignation may supersede the load at any time, so each step checks that the claim still holds.
@@ -22,7 +22,8 @@ impl TransactionStateManager {
     pub fn next_load(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
         let load = self.next_due(now_ms);
         if load.is_none() {
-            // A finished load leaves this step to the next queued load, which may since have been cancelled.
+            // A finished load does not resume transactions while another load is queued, and leaves that to the queued
+            // load. That load may have been cancelled since, so resume them here.
             self.take_over(now_ms, &mut |_, _| {});
         }
         load
@@ -38,7 +39,7 @@ impl TransactionStateManager {
         next.progress = Progress::default();
         Some(PartitionLoad {
             manager: self,
-            // `own` promises that nothing appends during the load. The previous shard resigns before it starts.
+            // `own` promises that nothing appends during the load. That holds because the previous shard resigns first.
             replay: next.replay().own(),
             log: Arc::clone(&next.election.log),
             before: Weak::clone(&next.before),
@@ -87,7 +88,8 @@ impl TransactionStateManager {
         has_only_grown
     }
 
-    /// Reloads a served partition and evicts its idle decoded ids, concurrently with requests; see [`Shard::renew`].
+    /// Reloads a served partition while it serves requests, so that its shard can drop the idle ids that it has decoded
+    /// in memory; see [`Shard::renew`].
     /// Returns `false` if the new map was not adopted; a later call may succeed.
     ///
     /// Cost: one load, and memory for a second map while it runs.
@@ -109,7 +111,8 @@ impl TransactionStateManager {
         }
 
         let read = LoadedLog::new(shard.log(), &|| replay.clone(), &mut (), &Cancel::new())?;
-        // Check in this order: acknowledged records are never truncated, so the second result then stays true.
+        // Check the acknowledgement first. Acknowledged records are never truncated, so no truncation can outdate the
+        // new map after `has_only_grown` has returned.
         if !shard.has_acknowledged(&read.outcome)
             || !has_only_grown(shard.log(), &read.version)?
             || !shard.renew(&read.outcome, now_ms)
@@ -171,6 +174,7 @@ impl PartitionLoad<'_> {
     /// Like `run`, but does not [resume](TransactionStateManager::take_over) unfinished transactions.
     pub(crate) fn serve(mut self) -> Result<Option<Arc<Shard>>, Error> {
         match self.load() {
+            // The guard records the failure. It is false if this load was superseded, and the error is then ignored.
             Err(error) if self.refuse(error.to_string(), is_transient(&error)) => Err(error),
             Err(_) => Ok(None),
             Ok(served) => Ok(served),
@@ -188,6 +192,7 @@ impl PartitionLoad<'_> {
         let followed = self.manager.followed(&self.log);
         loop {
             let version = self.log.settled_view()?.version();
+            // Use the index of a followed log, or else an earlier load that is still recent, or else load the log.
             let read = match (self.read.take(), &followed) {
                 (_, Some(followed)) => followed.for_election(&self.replay, &mut &*self, &self.cancel)?,
                 (Some(read), _)
@@ -226,6 +231,7 @@ impl PartitionLoad<'_> {
                 let mut partitions = self.manager.partitions.lock();
                 let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
                 if partition.election.leadership.epoch == leadership.epoch {
+                    // Keep the load for the next election. A followed log keeps its own index.
                     partition.read = followed.is_none().then_some(read);
                     partition.state = LoadState::Served(Arc::clone(&shard));
                     let elected = partition.elected;

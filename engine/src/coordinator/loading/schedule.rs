@@ -51,6 +51,7 @@ impl CheckpointSchedule {
 
     /// Records what a load found on disk.
     pub(super) fn loaded(&mut self, status: &CheckpointStatus) {
+        // A load that used a checkpoint and is already verified has had to read the whole log.
         let CheckpointStatus { end_offset, covered_bytes, is_verified: is_slow, .. } = *status;
         self.current = status.is_used.then_some(CurrentCheckpoint {
             end_offset,
@@ -84,7 +85,8 @@ impl CheckpointSchedule {
     /// Whether to write a checkpoint that would cover `bytes` of the log.
     pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
         let Some(CurrentCheckpoint { covered_bytes, is_slow: false, .. }) = self.current else {
-            // There is no useful checkpoint, so one may be written while the debt of the last is still unpaid.
+            // There is no useful checkpoint, so one may be written even if the debt of the last one is still unpaid.
+            // Older debt still prevents it: a cost of `u64::MAX` is never paid off.
             let cost_bytes = if self.debt <= self.cost { 0 } else { u64::MAX };
             return Payoff { saved_bytes: bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min);
         };

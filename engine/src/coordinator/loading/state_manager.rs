@@ -1,6 +1,7 @@
 //! Tracks the partitions that this broker leads (Kafka's TransactionStateManager).
 //!
-//! This file handles elections and resignations, and routes requests. `partition_load.rs` adds the loads.
+//! This file handles elections and resignations, and routes each request to the *shard* that serves its partition.
+//! `partition_load.rs` adds the loads.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -52,10 +53,12 @@ pub struct TransactionStateManager {
     partition_count: NonZero<u32>,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) config: StateManagerConfig,
-    /// Accessed with `partitions` locked, so that no request misses its wake-up.
+    /// The requests that wait for a load. They are added and released with `partitions` locked, so that a load cannot
+    /// finish between a request's check and its entry into the queue.
     pub(super) hold_queue: Arc<HoldQueue>,
     /// Never held while a callback runs.
     pub(super) partitions: Mutex<LedPartitions>,
+    /// The logs whose indexes are kept current in the background, by partition number.
     pub(crate) followed: Mutex<BTreeMap<i32, Arc<FollowedLog>>>,
 }
 

@@ -61,7 +61,7 @@ pub trait MarkerSender: Send + Sync {
 /// The completion handle of a WriteTxnMarkers request.
 #[must_use = "dropping it reports the broker as unreachable"]
 pub struct MarkerResponse {
-    /// A queue and a wake-up have no state that a panic could leave inconsistent.
+    /// `Answers` is only a queue and a notification, so a panic cannot leave it inconsistent.
     answers: AssertUnwindSafe<Arc<Answers>>,
     request: MarkerRequestId,
     is_answered: bool,
@@ -252,7 +252,7 @@ impl MarkerChannels {
     /// Returns the current counters.
     pub fn stats(&self) -> MarkerStats {
         let state = self.state.lock();
-        // Markers of resigned shards are dropped lazily.
+        // The markers of a resigned shard stay queued until they are next handled, so leave them out of the counts.
         let count = |markers: &Markers| match markers.transaction.shard.has_resigned() {
             true => 0,
             false => markers.partitions.len(),
@@ -309,6 +309,7 @@ impl MarkerChannels {
 
     /// Routes the delayed markers whose backoff has ended.
     fn route_delayed(&self, state: &mut Deliveries, now_ms: i64) {
+        // Split the entries in three: those that are due, those that are due `later`, and those `too_far` ahead.
         let mut later = state.delayed.split_off(&(now_ms.saturating_add(1), 0));
         // A deadline beyond the longest backoff means that the clock was set back, so it counts as due.
         let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
@@ -320,8 +321,8 @@ impl MarkerChannels {
         }
     }
 
-    /// Queues the markers of the shards' newly decided transactions. If a shard still has some afterwards, returns the
-    /// Unix time in ms at which to collect again.
+    /// Queues the markers of the shards' newly decided transactions. If a shard is left with uncollected transactions,
+    /// returns the Unix time in ms at which to collect again.
     fn collect_decided(&self, state: &mut Deliveries, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut again_ms = Vec::new();
         for shard in shards.iter().filter(|shard| shard.has_decided()) {
@@ -373,7 +374,7 @@ impl MarkerChannels {
         for (topic, id) in decided.partitions.iter() {
             match str::from_utf8(topic) {
                 Ok(topic) => partitions.push(TopicPartition::new(topic, id)),
-                // No topic can have this name, so no marker is needed.
+                // A topic name is always valid UTF-8, so this topic cannot exist and needs no marker.
                 Err(_) => nameless.push((topic, id)),
             }
         }
@@ -583,7 +584,8 @@ enum MarkerOutcome {
 impl MarkerOutcome {
     fn of(code: Option<i16>) -> Self {
         match code {
-            // After an UNSUPPORTED error, the producer cannot have written to the partition, so it needs no marker.
+            // An UNSUPPORTED error means that the producer cannot have written to the partition either, so the
+            // partition needs no marker.
             Some(kafka::NONE | kafka::UNSUPPORTED_VERSION | kafka::UNSUPPORTED_FOR_MESSAGE_FORMAT) => {
                 Self::Written
             }

@@ -1,8 +1,8 @@
 //! Appends a shard's queued records and applies them once they are replicated.
 //!
 //! A record passes through three steps: `enqueue`, `append_waiting` and `acknowledge`. Only the last one changes the
-//! id's state and responds, so no client sees a state that a failover could lose. `truncate_to` rolls back the
-//! records between the last two steps.
+//! id's state and responds, so no client sees a state that a failover could lose. `truncate_to` rolls back records that
+//! were appended but not yet acknowledged.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -162,14 +162,16 @@ impl Shard {
             }
             let high_watermark = self.log.high_watermark();
 
-            // Once the loaded records are replicated, the responses that depend on them are safe to send.
+            // A deferred response depends on records that were loaded at the election. It is safe to send once they are
+            // replicated.
             if high_watermark >= self.elected_at {
                 for DeferredAnswer { reply, answer, .. } in std::mem::take(&mut inner.deferred) {
                     replies.push(Some(reply), Ok(answer));
                 }
             }
 
-            // Limit the work under the lock. Removing a decoded id costs as much as several changes.
+            // Limit the work under the lock. `count` weighs each record by its cost: the tombstone of a decoded id,
+            // which removes the id from memory, counts as several changes.
             let mut count = 0;
             while count < ACKNOWLEDGED_AT_ONCE.get()
                 && inner.appended.front().is_some_and(|appended| appended.offset < high_watermark)
@@ -204,6 +206,7 @@ impl Shard {
         for DeferredAnswer { reply, .. } in deferred.extract_if(.., |deferred| is_late(deferred.at_ms)) {
             replies.push(Some(reply), Err(CoordinatorError::CoordinatorNotAvailable));
         }
+        // `late` counts the records at the front of the queue whose requests have already been failed.
         while let Some(appended) = appended.get_mut(*late).filter(|appended| is_late(appended.at_ms)) {
             if let AppendedRecord::Change(change) = &mut appended.record {
                 replies.push(change.reply.take(), Err(CoordinatorError::CoordinatorNotAvailable));
@@ -252,7 +255,7 @@ impl Shard {
     /// # Errors
     /// Any error from truncating the log.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<Truncated, Error> {
-        // The truncated offsets must not be reused before the rollback.
+        // Block appends, so that the truncated offsets are not reused before the rollback.
         let appending = self.appending.lock();
         let offset = self.inner.lock().batch_of(offset);
         self.log.truncate_to(offset, now_ms)?;

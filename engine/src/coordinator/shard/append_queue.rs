@@ -58,11 +58,13 @@ impl AppendQueue {
         self.changes.is_empty()
     }
 
-    /// Splits the records into ranges of at most `bytes_max`. A larger record gets its own range.
+    /// Splits the records into ranges of record numbers, each with at most `bytes_max` of keys and values. A larger
+    /// record gets its own range.
     pub(super) fn pieces(&self, bytes_max: usize) -> Vec<Range<usize>> {
         let mut pieces: Vec<Range<usize>> = Vec::new();
         let mut start = 0;
         for (number, record) in self.records.iter().enumerate() {
+            // Extend the last piece if this record still fits in it. `start` is that piece's first byte.
             match pieces.last_mut().filter(|_| record.value.end - start <= bytes_max) {
                 Some(piece) => piece.end = number + 1,
                 None => {

@@ -99,7 +99,8 @@ impl Shard {
         // A transaction without partitions has been completed already.
         if inner.completions.contains_key(&slot) {
             inner.decided.push_back(slot);
-            // Any thread may acknowledge the decision, but only the serving one sends markers.
+            // Any thread may acknowledge the decision, but only the serving thread sends markers. Wake it when the
+            // queue becomes non-empty.
             if inner.decided.len() == 1 {
                 self.notify();
             }

@@ -62,7 +62,8 @@ impl ExpirationProgress {
         Ok(())
     }
 
-    /// Notes when an id expires. An id that expires now thus causes another check, in case its tombstone is lost.
+    /// Schedules the next check for the time at which this id expires. For an id that expires now, that time has
+    /// passed, so another check follows. It catches the case that the id's tombstone is lost.
     fn visit(&mut self, transaction: &TransactionStateMachine, expiration_ms: i32) {
         // An unfinished transaction must change before its id can expire.
         if transaction.state() == Ongoing || transaction.state().is_pending_completion() {
@@ -228,6 +229,7 @@ impl Shard {
             let Some(key) = inner.ids.expired.begin(records) else { continue };
             drop(inner);
             self.yield_to_requests();
+            // One queue entry, at the batch's last record, stands for all of its tombstones.
             let last = [(ids.len() - 1, AppendedRecord::Tombstones(key))];
             let appended = self.append_batch(ids.iter().map(|id| &**id), last, now_ms);
             progress.add(appended.inspect_err(|_| self.end_removals(&mut self.inner.lock(), key, None)))?;
@@ -255,6 +257,7 @@ impl Shard {
                 batch.iter().map(|&Removal { slot, expiry, .. }| AppendedRecord::Tombstone { slot, expiry });
             let appended =
                 self.append_batch(batch.iter().map(|removal| &*removal.id), records.enumerate(), now_ms);
+            // A failed append rolls back its own batch. An error that ends the expiration also rolls back the rest.
             progress.add(appended.inspect_err(|_| roll_back(batch))).inspect_err(|_| roll_back(after))?;
             rest = after;
         }

@@ -1,7 +1,10 @@
 //! Tracks the expiring ids that a shard has not decoded, and knows only from its loaded map (the replayed index).
 //!
 //! Such an id is identified by the offset of its latest record, and a whole batch of tombstones changes state at once.
-//! Expiration therefore needs 8 bytes per id, and holds the shard's lock only briefly.
+//! Expiration therefore needs only 8 bytes per id, and holds the shard's lock only briefly.
+//!
+//! A batch is *pending* from `begin` until `end`, which acknowledges it or rolls it back. A request may *decode* one of
+//! its ids into a numbered *slot* in memory during that time, and the batch then remembers that slot.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +27,9 @@ struct ExpiredBatch {
 /// The batches of tombstones that the loaded map does not include yet.
 #[derive(Default)]
 pub(super) struct ExpiredRecords {
-    /// The batches, by lowest record offset. The offset ranges within a level do not overlap, so one search per level
-    /// finds a record. Ids expire roughly in log order, so there are few levels.
+    /// The batches, by lowest record offset. The offset ranges of two batches may overlap, so they are spread over
+    /// *levels*, within each of which no ranges overlap. One search per level then finds a record. Ids expire roughly
+    /// in log order, so there are few levels.
     levels: Vec<BTreeMap<Offset, ExpiredBatch>>,
     /// The number of ids whose tombstone is in flight.
     pub(super) pending: usize,

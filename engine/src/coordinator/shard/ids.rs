@@ -35,7 +35,8 @@ pub(super) struct TransactionalIds {
     /// The loaded map and its end offset, or `None` if every id is decoded.
     loaded: Option<(Arc<ReplayedPartition>, Offset)>,
     hasher: SlotHasher,
-    /// Indexes into `known`, with the hashes of their ids, so that growing the table reads no id.
+    /// Pairs of a slot, which is an index into `known`, and the hash of its id. With the hash stored, growing the table
+    /// reads no id.
     slots: HashTable<(u32, u32)>,
     /// The decoded ids, by slot.
     known: Vec<Option<DecodedId>>,
@@ -46,7 +47,7 @@ pub(super) struct TransactionalIds {
     removed: BTreeMap<Arc<[u8]>, Offset>,
     /// The position at which [`prune_removed`](Self::prune_removed) resumes.
     removed_at: Option<Arc<[u8]>>,
-    /// The entries of the loaded map that have expired since. Every use of an entry must check this.
+    /// The entries of the loaded map that have expired since the load. Every use of an entry must check this.
     pub(super) expired: ExpiredRecords,
     last_epochs: LastEpochs,
 }
@@ -128,7 +129,8 @@ impl TransactionalIds {
         self.loaded.as_ref().map(|(_, end)| *end)
     }
 
-    /// Returns whether `loaded` is the current map. An older map may be stale even for ids that are not decoded.
+    /// Returns whether `loaded` is the current map. An older map may be stale even for an id that is not decoded,
+    /// because the id may have changed and then been evicted.
     pub(super) fn is_newest(&self, loaded: &Arc<ReplayedPartition>) -> bool {
         self.loaded().is_some_and(|newest| Arc::ptr_eq(newest, loaded))
     }
@@ -269,8 +271,8 @@ impl TransactionalIds {
         0..self.known.len()
     }
 
-    /// Replaces the loaded map with a newer one, and returns the old one. [`evict`](Self::evict) then drops the ids
-    /// that the new one covers.
+    /// Replaces the loaded map with a newer one, and returns the old one. Does nothing if the new map ends at a lower
+    /// offset. [`evict`](Self::evict) then drops the ids that the new one covers.
     pub(super) fn renew(
         &mut self,
         loaded: Arc<ReplayedPartition>,
@@ -296,8 +298,9 @@ impl TransactionalIds {
         self.removed_at.is_some()
     }
 
-    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. The last epoch of an id is kept if the
-    /// id was updated at or after `retries_since_ms`, because its client may still retry.
+    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. An id's *last epoch*, the one before
+    /// its latest bump, identifies a retried request. It is kept in `last_epochs` if the id was updated at or after
+    /// `retries_since_ms`, because its client may still retry.
     pub(super) fn evict(
         &mut self,
         slots: Range<usize>,

@@ -139,13 +139,13 @@ impl Shard {
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
             }
-            // Retry if ids were concurrently evicted to a newer map.
+            // If the map was replaced during the listing, an id may have been evicted to the new map and missed. Retry.
             if loaded.is_none_or(|loaded| inner.ids.is_newest(&loaded)) {
                 return Ok(());
             }
             drop(inner);
-            // Block the next renewal of the map, so that the retry finishes. A first attempt does not block it,
-            // or constant listing could prevent eviction.
+            // Block the next replacement of the map, so that the retry finishes. The first attempt does not block it,
+            // because constant listing could then prevent eviction.
             scanning.get_or_insert_with(|| self.scanning.read_recursive());
         }
     }
@@ -158,7 +158,9 @@ impl Shard {
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
         let Some(map) = loaded.and_then(ReplayedPartition::map) else { return Ok(()) };
-        // An id that has changed since the load is decoded, so `list` finds it even if its old record is filtered out.
+        // Select by the stored records, on one thread. An id that has changed since the load is decoded, so `list`
+        // finds it even if its old record is filtered out. An unreadable record is selected, so that the loop below
+        // reports it.
         let selected = map.select_on(1, &selection.states, &|entry| {
             entry.view().map_or(true, |view| {
                 selection.matches(

@@ -14,7 +14,7 @@ use crate::transaction_log::TransactionState::{self, Ongoing};
 
 impl Shard {
     /// Makes [`take_over`](Self::take_over) resume only the prepared transactions, and leave the open ones to the first
-    /// timeout check. `prepared` saves reading them, if a standby has already done that.
+    /// timeout check. `prepared` has the prepared transactions if a standby has already read them.
     pub(crate) fn shorten_take_over(&self, prepared: Option<Arc<PreparedTransactions>>) {
         *self.prepared.lock() = prepared;
         self.defers_ongoing.store(true, Ordering::Relaxed);
@@ -45,14 +45,15 @@ impl Shard {
         }
     }
 
-    /// Resumes the transactions that a standby found. Returns `false` if the shard's map ends at another offset than
-    /// `prepared`, which is then outdated.
+    /// Resumes the transactions that a standby found. Returns `false` if `prepared` is outdated, because it was taken
+    /// at another offset than the end of the shard's map. The caller must then search the map.
     fn resume_prepared(&self, prepared: &PreparedTransactions) -> bool {
         let mut entries = prepared.by_id.iter();
         while entries.len() > 0 {
             self.yield_to_requests();
             let mut inner = self.inner.lock();
             if inner.has_ended || inner.ids.loaded_to() != Some(prepared.end) {
+                // A shard that has ended has nothing left to resume, which counts as done.
                 return inner.has_ended;
             }
             for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK.get()) {

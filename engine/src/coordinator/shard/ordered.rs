@@ -1,4 +1,5 @@
-//! The coordinator's part of a `Store` commit, whose steps follow each other without waiting for syncs.
+//! The coordinator's part of an *ordered* commit: a `Store` commit whose steps follow each other without waiting for
+//! syncs.
 //!
 //! A transaction writes three records: Ongoing, PrepareCommit (or PrepareAbort) and the final record. Normally each
 //! must be durable before the next step. A store's journal keeps the appends of all logs in order, so here they can
@@ -58,6 +59,7 @@ impl Shard {
             let (slot, known) = known(slot.and_then(|slot| Some((slot, inner.ids.get_mut(slot)?))))?;
             let mut state = known.transaction.clone();
             let transit = appended(state.add_partitions(producer, partitions, V2, now_ms)?)?;
+            // `state` is now pending but still unchanged. The shard keeps this copy until `finish_ordered`.
             let pending = state.clone();
 
             let mut record = Vec::with_capacity(RECORD_OVERHEAD);
@@ -76,7 +78,8 @@ impl Shard {
             };
             begun.advance(transit, now_ms)?;
 
-            // The later steps must not fail, so check their size and allocate any new producer id now.
+            // The later steps must not fail. So check now that their records will fit, and allocate the new producer id
+            // if the commit will need one.
             if begun.record.len() + RECORD_OVERHEAD > bytes_max {
                 return Err(too_large);
             }

@@ -1,4 +1,5 @@
-//! The transactions that a new leader must complete. A standby tracks them, so that its election need not read them.
+//! The prepared transactions, which a new leader must complete. A standby tracks them while it follows the log, so that
+//! it need not read them after its election.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

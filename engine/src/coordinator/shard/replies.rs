@@ -10,7 +10,8 @@ use crate::coordinator::state_machine::{CoordinatorError, ProducerIdAndEpoch};
 use crate::error::panic_message;
 use crate::machine::sync::{Mutex, OnceLock};
 
-/// A callback that receives a request's result once: immediately if nothing is written, otherwise on acknowledgement.
+/// A callback that receives a request's result once. It runs immediately if the request writes no record, and when the
+/// record is acknowledged if it does.
 pub type Reply = Box<dyn FnOnce(Answer) + Send>;
 
 /// The result of a request.

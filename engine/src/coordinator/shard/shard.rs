@@ -52,7 +52,8 @@ const ACTIVE_MS: i64 = 1000;
 /// Ids scanned per lock acquisition.
 const SLOTS_PER_CHUNK: Threshold<usize> = Threshold::new(1024, &[1, 2]);
 
-/// Background work yields to requests in steps, and for a bounded time, because requests may keep arriving.
+/// Background work yields to waiting requests by sleeping in steps of this length. The number of steps is bounded,
+/// because requests may keep arriving.
 const YIELD_STEP: Duration = Duration::from_micros(50);
 const YIELD_STEPS_MAX: usize = 10;
 /// How often a request tries the lock before it blocks: about 20 µs, which outlasts a chunk of background work.
@@ -113,10 +114,11 @@ pub struct Shard {
     wake: OnceLock<Notify>,
     /// Whether unfinished transactions still have to be resumed.
     pub(super) needs_take_over: AtomicBool,
-    /// The transactions to complete, if a standby knew them.
+    /// The prepared transactions to complete, if a standby had found them before the election.
     pub(super) prepared: Mutex<Option<Arc<PreparedTransactions>>>,
     /// Whether open transactions are decoded only at the first timeout check. Nothing else needs them decoded.
     pub(super) defers_ongoing: AtomicBool,
+    /// Whether a transaction may have begun, or been loaded, since the last check for timeouts.
     pub(super) needs_timeout_check: AtomicBool,
     /// The number of requests waiting for the lock.
     lock_waiters: AtomicUsize,
@@ -133,7 +135,7 @@ pub(super) struct ShardState {
     pub(super) late: usize,
     /// Clients may have observed any record below this offset.
     pub(super) acknowledged_to: Offset,
-    /// Responses that depend on loaded state.
+    /// The responses that wait until the high watermark reaches `Shard::elected_at`.
     pub(super) deferred: Vec<DeferredAnswer>,
     /// The transactions that wait for markers, by slot.
     pub(super) completions: HashMap<usize, Completion>,
@@ -153,7 +155,7 @@ pub(super) struct DeferredAnswer {
 /// A record that is not acknowledged yet.
 pub(super) struct UnacknowledgedRecord {
     pub(super) offset: Offset,
-    /// The batch's base offset: truncation removes whole batches.
+    /// The base offset of the record's batch. It is needed because a truncation removes whole batches.
     pub(super) batch: Offset,
     pub(super) at_ms: i64,
     pub(super) record: AppendedRecord,
@@ -182,8 +184,9 @@ impl fmt::Debug for Shard {
 impl Shard {
     /// Takes over a partition and resumes its unfinished transactions.
     ///
-    /// `loaded` must be a load of `log`, with only appends since; those records are read here. The log may be compacted
-    /// afterwards: the loaded segments stay pinned, and use disk space until [`renew`](Self::renew).
+    /// `loaded` must be a load of `log`, and the log must have had only appends since. The appended records are read
+    /// here. The log may be compacted afterwards: the loaded segments stay pinned, and use disk space until
+    /// [`renew`](Self::renew).
     ///
     /// Cost: one read per open or prepared transaction and per appended record, or per id with [`IdleValues::Decoded`].
     ///
@@ -274,7 +277,8 @@ impl Shard {
             && let Some(known) = inner.ids.get_mut(slot)
             && let Some(expiry) = known.transaction.expire(&self.leadership.config, i64::MAX)
         {
-            // The id's tombstone is in flight, so it must be pending until that batch is acknowledged.
+            // The id's tombstone is in flight, so the id must be pending until that batch is acknowledged. The time
+            // `i64::MAX` above makes `expire` mark it whatever its age.
             inner.ids.expired.attach(batch, slot, expiry);
         }
         self.resume(inner, slot, self.elected_ms);
@@ -316,8 +320,8 @@ impl Shard {
 
     /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up.
     ///
-    /// It sleeps instead of yielding or waiting to be woken. With either of those, this thread could take the request's
-    /// core for a whole time slice.
+    /// It sleeps instead of yielding the CPU or waiting to be woken. Both alternatives could let this thread take the
+    /// request's core for a whole time slice.
     pub(super) fn yield_to_requests(&self) {
         for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.lock_waiters.load(Ordering::Relaxed) > 0) {
             std::thread::sleep(YIELD_STEP);
@@ -461,7 +465,8 @@ impl Shard {
             let found = look_up.find(id).map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
             inner = self.lock_first();
 
-            // Another request may have decoded and changed the id.
+            // While the lock was released, the shard may have ended or adopted a newer map, or another request may have
+            // decoded and changed the id. The entry may then be outdated, so start again.
             if inner.has_ended || !inner.ids.is_current(&look_up) || !inner.ids.find(id).is_left_to_map() {
                 continue;
             }
@@ -473,8 +478,8 @@ impl Shard {
         }
     }
 
-    /// Handles a request by running `decide` on the id's state. `new` creates the state of an unknown id, for a request
-    /// that may do that.
+    /// Handles a request by running `decide` on the id's state. `new` creates the state of an unknown id. If it is
+    /// `None`, a request for an unknown id fails.
     fn request(
         &self,
         id: &[u8],
@@ -488,7 +493,8 @@ impl Shard {
         let done = transactional_id(Some(id)).and_then(|id| {
             self.with_id(id, |inner, slot| {
                 let slot = match (slot, new) {
-                    // Neither a record nor a tombstone could be written for this id, so it would stay in memory.
+                    // The id is too long for a record key. Neither a record nor a tombstone could be written for it,
+                    // so it would stay in memory forever.
                     (None, Some(_)) if canonical(id).len() > STRING_BYTES_MAX => {
                         return Err(CoordinatorError::InvalidRequest);
                     }
@@ -510,7 +516,8 @@ impl Shard {
         replies.send();
     }
 
-    /// Runs a state machine step, and returns whether it queued a record.
+    /// Runs a state machine step, and returns whether it queued a record. If `decide` asks for a new producer id, it is
+    /// called a second time with one.
     pub(super) fn step(
         &self,
         inner: &mut ShardState,
@@ -581,6 +588,9 @@ impl Shard {
         let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
         let active_since = now_ms.saturating_sub(ACTIVE_MS);
         let version = self.leadership.transaction_version.value_version();
+        // An id is idle if it has no change in flight and no unfinished transaction (it could expire), and it is old
+        // enough. If eviction would lose state that a retry needs, old enough means the maximum transaction timeout.
+        // If it would not, `ACTIVE_MS` is enough.
         let is_idle = |transaction: &TransactionStateMachine| {
             let updated_ms = transaction.last_update_timestamp_ms();
             transaction.pending_state().is_none()

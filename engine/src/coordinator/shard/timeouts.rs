@@ -25,7 +25,8 @@ impl Shard {
         // Cleared first, so that a transaction which begins during the scan sets it again.
         self.needs_timeout_check.store(false, Ordering::SeqCst);
 
-        // After a warm election, the open transactions are still only in the loaded map. The scan sees decoded ids.
+        // A shard that started from a standby's index has not decoded its open transactions: they are only in the
+        // index. The scan below sees only decoded ids, so decode them now.
         if self.defers_ongoing.swap(false, Ordering::Relaxed)
             && self.resume_loaded(|state| state == Ongoing).is_err()
         {
@@ -40,7 +41,7 @@ impl Shard {
         for (mut inner, slots) in self.chunks() {
             let mut replies = Replies::default();
             for slot in slots {
-                // This starts the completion again if the log rejected the final record.
+                // If the log rejected a transaction's final record, this starts the transaction's completion again.
                 self.resume(&mut inner, slot, now_ms);
                 let Some(known) = inner.ids.get(slot) else { continue };
                 next_ms = next_ms.into_iter().chain(next_check_ms(&known.transaction, now_ms)).min();
@@ -83,7 +84,8 @@ impl Shard {
 
 /// The Unix time in ms at which a check may next have to act on a transaction.
 fn next_check_ms(transaction: &TransactionStateMachine, now_ms: i64) -> Option<i64> {
-    // A change in flight may fail, and a final record may be rejected.
+    // A change in flight may fail, and a final record may be rejected. Either would leave work for the next check, so
+    // that check is due at once.
     if transaction.pending_state().is_some() || transaction.state().is_pending_completion() {
         return Some(now_ms);
     }

@@ -12,8 +12,8 @@ impl TransactionStateMachine {
     /// of the offsets topic. `client` is the producer's transaction version.
     ///
     /// # Errors
-    /// ConcurrentTransactions while a transition is pending; otherwise InvalidProducerIdMapping or ProducerFenced if
-    /// the id has another producer.
+    /// ConcurrentTransactions while a transition is pending. With none pending, InvalidProducerIdMapping or
+    /// ProducerFenced if the id has another producer.
     pub fn add_partitions(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -21,7 +21,8 @@ impl TransactionStateMachine {
         client: TransactionVersion,
         now_ms: i64,
     ) -> Result<Step, CoordinatorError> {
-        // Checked before the producer: a client may already use the producer id that takes effect on completion.
+        // Check this before the producer. The client may already use a new producer id that takes effect only when the
+        // pending transition completes, and it must then get a retriable error.
         if self.pending.is_some() {
             return Err(CoordinatorError::ConcurrentTransactions);
         }

@@ -89,8 +89,8 @@ impl TransactionStateMachine {
         };
         let producer = self.producer();
 
-        // `now_ms` may predate the prepare record, or the clock of that record's writer may have been ahead.
-        // An earlier time in the final record would expire the id early.
+        // `now_ms` may be below the prepare record's time: it may have been read earlier, or the clock of that record's
+        // writer may have been ahead. Use the later time, because an earlier one would expire the id early.
         let updated_ms = now_ms.max(self.last_update_timestamp_ms);
         let mut target = Self {
             has_failed_epoch_fence: false,

@@ -104,15 +104,17 @@ impl TransactionStateMachine {
             (Ongoing, _) => self.raise_epoch_and_end(committed, fresh, now_ms),
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
             (CompleteCommit, true) | (CompleteAbort, false) if is_retry => match self.producer_epoch {
-                // The coordinator fenced the client with the reserved epoch.
+                // The coordinator has fenced the client with the highest epoch, which is reserved for that.
                 epoch if epoch > EPOCH_EXHAUSTED.get() => Err(CoordinatorError::ProducerFenced),
                 _ => Ok(Step::Answer(self.producer())),
             },
-            // The coordinator aborted before the commit arrived, so the outcome is known.
+            // The coordinator aborted the transaction before this commit arrived, so the outcome is known. The abort
+            // bumped the epoch, which is why the request looks like a retry.
             (CompleteAbort, true) if is_retry => Err(CoordinatorError::ProducerFenced),
-            // No transaction is open, but end an empty one instead of failing. The client may not know whether it
-            // added any partition, and a deposed coordinator may have missed that. Its append then fails with an
-            // error that the client retries, whereas InvalidTxnState is fatal (KAFKA-21181).
+            // No transaction is open, but end an empty one instead of failing (KAFKA-21181). The client may not know
+            // whether it has added any partition. Or this coordinator may be deposed, and so have missed the start of
+            // the transaction. The append of a deposed coordinator fails with an error that the client retries,
+            // whereas InvalidTxnState is fatal.
             (Empty | CompleteCommit | CompleteAbort, _) if !is_retry => {
                 self.raise_epoch_and_end(committed, fresh, now_ms)
             }
@@ -143,7 +145,7 @@ impl TransactionStateMachine {
             return Ok(step.answering(Some(ProducerIdAndEpoch::NONE)));
         }
 
-        // An earlier attempt whose append failed has already bumped the epoch.
+        // If an earlier attempt failed in its append, it has already bumped the epoch, so do not bump it again.
         let producer_epoch = match self.has_failed_epoch_fence {
             true => self.producer_epoch,
             false => self.producer_epoch.saturating_add(1),

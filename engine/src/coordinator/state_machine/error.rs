@@ -166,7 +166,7 @@ pub enum IllegalTransition {
         /// The target state.
         to: TransactionState,
     },
-    /// The producer epoch is exhausted, and the client expects an epoch other than the last.
+    /// The id's producer epoch is exhausted, and the epoch in the InitProducerId request is not the id's current one.
     #[error("the producer epoch is exhausted; start a new producer")]
     EpochExhausted,
     /// Only PrepareCommit and PrepareAbort transactions have outstanding markers.

@@ -41,6 +41,7 @@ impl InitProducerIdRequest {
 /// An InitProducerId request that passed the checks that do not depend on the id's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InitProducerId {
+    /// The producer id and epoch that the client believes the id has, or `None` for a new producer.
     expected: Option<ProducerIdAndEpoch>,
     transaction_timeout_ms: i32,
 }
@@ -123,7 +124,7 @@ impl TransactionStateMachine {
 
         match self.state {
             PrepareCommit | PrepareAbort => return Err(CoordinatorError::ConcurrentTransactions),
-            // The client retries after the abort.
+            // Abort the open transaction first. The answer `None` makes the client retry after the abort.
             Ongoing => return Ok(self.abort(server, fresh, now_ms)?.answering(None)),
             Dead | PrepareEpochFence => {
                 return Err(IllegalTransition::State { from: self.state, to: Empty }.into());

@@ -72,7 +72,8 @@ impl PartitionSet {
         self.merged(other, |here, there| here && !there)
     }
 
-    /// Merges both sets. `keep` receives whether a partition is in `self` and in `other`.
+    /// Merges both sets. For each partition, `keep` receives whether it is in `self` and whether it is in `other`, and
+    /// returns whether it belongs in the result.
     fn merged(&self, other: &Self, keep: impl Fn(bool, bool) -> bool) -> Self {
         let mut builder = PartitionSetBuilder::default();
         let mut own = self.iter().peekable();

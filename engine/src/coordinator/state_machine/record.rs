@@ -23,7 +23,8 @@ impl TransactionStateMachine {
     /// # Errors
     /// See [`TransactionMetadata::encode`]. `out` is unchanged on error.
     pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        // Only the usual value is written directly. The same loop counts its topics.
+        // Only the usual value is written directly: version 1, with no overlong topic name. The loop that checks the
+        // names also counts the topics.
         let mut topic_count = 0;
         let is_usual = version == ValueVersion::V1
             && self.partitions.stored().all(|(topic, _)| {
@@ -90,7 +91,8 @@ impl TransactionStateMachine {
         Ok(())
     }
 
-    /// Whether the last epoch is the one before the current epoch, as it is after most bumps.
+    /// Whether the *last epoch*, which is the epoch before the latest bump, is the current epoch minus one. That is so
+    /// after most bumps.
     pub(crate) fn is_last_epoch_previous(&self) -> bool {
         self.producer_epoch > 0 && self.last_producer_epoch == self.producer_epoch - 1
     }
@@ -154,8 +156,8 @@ impl TransactionStateMachine {
 
 impl From<&TransactionMetadata> for TransactionStateMachine {
     /// Restores a transaction from its record. If the record has no last producer epoch, a retried InitProducerId is
-    /// fenced. Unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. The caller must then
-    /// complete a PrepareCommit or PrepareAbort transaction.
+    /// fenced. Unknown tagged fields are dropped, as in Kafka, and so is the reserved field for the next epoch. If the
+    /// state is PrepareCommit or PrepareAbort, the caller must then complete the transaction.
     fn from(metadata: &TransactionMetadata) -> Self {
         let last_producer_epoch = metadata.last_producer_epoch();
         let topics = metadata.partitions.iter().flatten();

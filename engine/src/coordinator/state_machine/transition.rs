@@ -76,8 +76,8 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
 impl TransactionStateMachine {
     /// Rolls back a transition whose append failed, and returns the client's error.
     ///
-    /// After [`CoordinatorError::CoordinatorNotAvailable`], CompleteCommit and CompleteAbort stay pending and must be
-    /// appended again.
+    /// There is one exception. If the error is [`CoordinatorError::CoordinatorNotAvailable`], a transition to
+    /// CompleteCommit or CompleteAbort stays pending, and its record must be appended again.
     ///
     /// A timed-out record may still be in the log. That is safe, because only acknowledged records are ever exposed and
     /// the next record supersedes it. Do not call this while the failed record could still be written after the next
@@ -140,6 +140,7 @@ impl TransactionStateMachine {
         let same_producer = target.producer() == self.producer();
         let same_timeout = target.transaction_timeout_ms == self.transaction_timeout_ms;
         let raises_epoch = target.client_transaction_version.raises_epoch();
+        // Whether the target can follow from the current state.
         let follows = match appended {
             Empty => {
                 let epoch = target.producer_epoch;
@@ -165,6 +166,7 @@ impl TransactionStateMachine {
                     && (starts || target.start_timestamp_ms == self.start_timestamp_ms)
             }
             CompleteCommit | CompleteAbort => {
+                // Under version 2, a target epoch of 0 means that the id has rotated to a new producer id.
                 let follows = match raises_epoch && target.producer_epoch == 0 {
                     true => {
                         target.previous_producer_id == self.producer_id
