@@ -89,7 +89,8 @@ pub(super) fn has_metadata_log(dir: &LogDir) -> Result<bool, Error> {
 #[derive(Clone, Debug, Default)]
 pub struct Assignments {
     topics: HashMap<Uuid, Topic>,
-    /// Unix time in ms of the last record. An idle controller writes two each second, so this is when the node stopped.
+    /// Unix time in ms of the last record. Even an idle controller writes two records each second, so this is about
+    /// when the node stopped.
     newest_ms: i64,
     /// Whether some records could not be read, so that any assignment may be absent or old.
     is_partial: bool,
@@ -134,6 +135,7 @@ impl Assignments {
         let dir = LogDir::open(Arc::clone(storage), &directory)?;
         if let Some(log) = dir.partitions().first() {
             let copy = dir.open_log(log)?;
+            // A torn tail is normal after a crash. Any other range that recovery would truncate is corruption.
             let is_corrupt = truncations(&copy).any(|(_, is_torn)| !is_torn);
             let has_loss = dir.missing_records(log)?.is_some_and(|lost| lost.offsets.end > from);
             all.is_partial |= is_corrupt || has_loss || from < copy.log.log_start_offset();
@@ -201,8 +203,8 @@ impl Assignments {
         })
     }
 
-    /// If the cluster has replicas on brokers other than those of `dirs`, returns the Unix time in ms at which the first broker
-    /// of `dirs` stopped.
+    /// If `dirs` are only part of a cluster, returns the Unix time in ms at which the first of their brokers stopped.
+    /// They are only part of it if a replicated partition has a replica on some other broker.
     pub(super) fn partial_cluster_stopped_ms(dirs: &[LogDir]) -> Option<i64> {
         let given: Vec<_> = dirs.iter().filter_map(|dir| dir.meta_properties()?.node_id).collect();
         let is_partial = |all: &Self| {
@@ -227,7 +229,7 @@ impl Assignments {
         Some(())
     }
 
-    /// Applies a record, unless it is malformed. Each record is read before anything changes.
+    /// Applies a record, unless it is malformed. All its fields are read first, so a record is never partly applied.
     fn apply(&mut self, value: &[u8]) {
         if let Some((record_type, mut fields)) = unframe(value) {
             let _ = self.apply_fields(record_type, &mut fields);
@@ -279,7 +281,7 @@ impl Assignments {
         let resource = fields.text("resource name")?;
         let name = fields.text("name")?;
         let value = fields.nullable_text("value")?;
-        // Other settings of a broker can be passwords.
+        // Of a broker's settings keep only `log.*`, because the others can be passwords.
         if kind == TOPIC_RESOURCE || name.starts_with("log.") {
             let settings = self.settings.entry((kind, resource)).or_default();
             match value {
@@ -339,7 +341,7 @@ fn directories(fields: &mut Reader<'_>) -> Result<Option<Vec<Uuid>>, FormatError
     (0..count).map(|_| fields.array("a directory").map(Uuid)).collect::<Result<_, _>>().map(Some)
 }
 
-/// Reads a PartitionRecord from its replicas on.
+/// Reads the rest of a PartitionRecord, starting at its `replicas` field.
 fn placement(fields: &mut Reader<'_>) -> Result<Placement, FormatError> {
     let replicas = brokers(fields)?;
     let mut later_directories = || {

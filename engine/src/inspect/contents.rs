@@ -1,4 +1,5 @@
-//! The contents of an open transaction, and whether its producer committed it.
+//! Examines a transaction that is open in a data partition: which records it has, and whether its coordinator has
+//! committed it although the partition has no marker.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,7 +16,7 @@ use crate::transaction_log::{TransactionState, decode_utf8};
 use crate::types::{Offset, TopicPartition};
 
 pub(super) const CONSUMER_OFFSETS: &str = "__consumer_offsets";
-/// Records that are read for one transaction, including those of other producers in between.
+/// The most records that are read for one transaction, including those of other producers in between.
 const READ_MAX: usize = 1_000_000;
 const GROUPS_MAX: usize = 20;
 
@@ -39,8 +40,9 @@ pub(super) fn was_committed(
             && Some(metadata.producer_epoch) == open.producer_epoch.checked_add(1)
     });
 
-    // If the commit's marker exists, these records arrived after it. If the log cannot show that, the transaction counts as
-    // committed, so that the user is warned before an abort.
+    // `commit` is a commit of this producer on this partition, but it may belong to an earlier transaction. It does if
+    // the log has that commit's marker before the open transaction starts. If the log cannot show such a marker, the
+    // open transaction counts as committed, so that the user is warned before an abort.
     is_completed
         || commit.is_some_and(|&at_ms| {
             !log.is_some_and(|log| has_marker(log, open, at_ms, limits).unwrap_or(false))
@@ -69,6 +71,7 @@ fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limi
 }
 
 /// Counts a transaction's records up to offset `last`, and collects the consumer groups whose offsets it commits.
+/// Returns `None` if the log cannot be read, or the range is too long for `READ_MAX`.
 pub(super) fn count_records(
     log: &Log,
     open: &OngoingTransaction,

@@ -1,4 +1,7 @@
-//! Coordinator state, reduced to the ids that concern some data partitions.
+//! Loads `__transaction_state`, and keeps only the ids that concern the data partitions under inspection.
+//!
+//! A `Watch` names those partitions and their transactional producers, the *watched* producers. The result tells which
+//! id owns a producer id, and whether its coordinator will complete the producer's open transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -25,7 +28,8 @@ const OPEN: [TransactionState; 4] = [
     TransactionState::PrepareAbort,
     TransactionState::PrepareEpochFence,
 ];
-/// Ids needed to infer the partition count. Fewer are likely to give a multiple of it.
+/// The number of ids needed to infer the partition count. The inference takes a greatest common divisor over the ids,
+/// and with fewer ids that is likely to be a multiple of the count.
 const IDS_MIN: u64 = 8;
 /// Largest partition count that is inferred.
 pub(super) const PARTITIONS_MAX: u32 = 10_000;
@@ -78,10 +82,11 @@ pub(super) struct Coordinators<'a> {
     pub(super) notices: Vec<Notice>,
     /// Partitions that exist but were not loaded. Any producer id may belong to them.
     pub(super) missing: Vec<i32>,
-    /// Time of the last record, if the data partitions may have been copied later.
+    /// The time of the transaction log's last record. It is set only if the data partitions may have been copied later,
+    /// so that they may have transactions of which the log knows nothing.
     pub(super) known_until_ms: Option<i64>,
     pub(super) server_lag: ServerLag,
-    /// By current and by previous producer id.
+    /// The ids of the watched producers, by current and by previous producer id.
     by_producer: BTreeMap<ProducerId, Vec<Arc<IdState>>>,
 }
 
@@ -96,12 +101,14 @@ pub(super) struct Coordinator<'a> {
     pub(super) ids: u64,
     pub(super) states: Vec<Arc<IdState>>,
     pub(super) evidence: Evidence,
+    /// The number of ids that are not in the partition that their hash selects, and the first `LISTED_MAX` of them.
     pub(super) misplaced: u64,
     pub(super) first_misplaced: Vec<TransactionEntry>,
 }
 
 impl<'a> Coordinators<'a> {
-    /// The caller must have read the data partitions first, so that the coordinators know every transaction seen there.
+    /// Loads the best replica of each `__transaction_state` partition. The caller must have read the data partitions
+    /// first, so that the coordinators know every transaction seen there.
     pub(super) fn load(
         inspector: &'a Inspector,
         watch: &Watch<'_>,
@@ -138,14 +145,16 @@ impl<'a> Coordinators<'a> {
             }
         }
 
-        // No file records the partition count, so the largest of the three hints decides which partitions are missing.
+        // No file records the partition count. Take the largest of three hints: the highest partition present, the
+        // count that the ids imply, and the caller's count. Any partition below it that was not loaded is missing.
         let seen = names.last().map(|last| last.partition.unsigned_abs() + 1);
         let count = seen.max(all.inferred_count()).max(partition_count.map(NonZero::get)).unwrap_or(0);
         let numbers = 0..i32::try_from(count).unwrap_or(i32::MAX);
         all.missing =
             numbers.filter(|number| !all.partitions.contains_key(number)).take(MISSING_LISTED_MAX).collect();
 
-        // Several directories are never shut down at the same instant.
+        // The transaction log is as new as the data if both are from one clean shutdown, or if it is read from running
+        // brokers. Several stopped directories do not qualify, because they are never shut down at the same instant.
         let is_current = matches!(&inspector.dirs[..], [only] if only.is_clean_shutdown())
             || all.partitions.values().all(|coordinator| coordinator.is_live);
         let newest_ms =
@@ -177,6 +186,7 @@ impl<'a> Coordinators<'a> {
         self.partitions.values().map(|coordinator| coordinator.ids).sum()
     }
 
+    /// A multiple of the topic's partition count if every id is in its right partition; see `narrow`.
     pub(super) fn divisor(&self) -> u32 {
         self.partitions.values().map(|coordinator| coordinator.evidence.divisor).fold(0, gcd)
     }
@@ -250,7 +260,7 @@ impl<'a> Coordinator<'a> {
         let mut misplaced = 0;
         let mut first_misplaced = Vec::new();
         if let Depth::Scanned(_, Some(count)) = depth {
-            // The scan also counted ids that have expired since.
+            // Compute the divisor again from the live ids, because the scan also counted ids that have expired since.
             evidence.divisor = 0;
             map.for_each(&TransactionState::ALL, |entry| {
                 evidence.divisor = narrow(evidence.divisor, entry.stored_id(), number);

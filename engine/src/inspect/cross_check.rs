@@ -1,4 +1,8 @@
 //! Checks coordinator state against the data partitions.
+//!
+//! It finds hanging transactions, markers that no coordinator issued, transactions that were completed without a
+//! marker, and ids in the wrong partition of `__transaction_state`. The *watched* producers are the transactional
+//! producers of the data partitions, and a *scan* collects what one partition of the transaction log says about them.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::num::NonZero;
@@ -127,7 +131,9 @@ impl Inspector {
         let watch = Watch::new(&data);
         let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
 
-        // The ids may also fit a higher count than assumed, when the last partitions are on other brokers.
+        // A scan's `divisor` is the greatest common divisor of `hash(id) - partition` over its ids. All ids are in
+        // their right partitions if the partition count divides it. Without a given count, a divisor above the highest
+        // partition seen also fits, because the last partitions may be on other brokers.
         let count = partition_count.unwrap_or(seen);
         let fits = |divisor: u32| {
             divisor % count == 0 && seen <= count
@@ -137,7 +143,7 @@ impl Inspector {
 
         let mut check = CrossCheck::default();
         if data.is_empty() && is_placed && !scans.values().any(|scan| scan.evidence.has_invalid) {
-            // No finding can depend on an id's state.
+            // No finding can depend on an id's state, so the transaction log need not be loaded.
             return Ok((files, Some(check)));
         }
 
@@ -166,6 +172,8 @@ impl Inspector {
             let open = diagnose(producers, &coordinators);
             open_producers.extend(open.iter().map(producer));
             let open = open.into_iter().filter(|open| open.verdict != Verdict::Coordinated);
+            // Report a transaction as hanging only if no damaged file, missing partition or replication lag can
+            // explain it. The others are undecided.
             let (mut hanging, undecided): (Vec<_>, Vec<_>) = open.partition(|open| {
                 is_reliable
                     && open.verdict == Verdict::Hanging
@@ -204,8 +212,9 @@ impl Inspector {
     }
 }
 
-/// Whether replication lag can explain a transaction that seems to hang. The partitions of a follower outside the ISR
-/// are copied independently, so it may have a decision without its marker, or records without their `Ongoing` state.
+/// Whether replication lag can explain a transaction that seems to hang. A follower outside the ISR copies each
+/// partition independently. So it may have a decision without its marker, or records without their `Ongoing` state.
+/// That is plausible only if the transaction was active shortly before the broker stopped at `stopped_ms`.
 fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> bool {
     let is_late =
         producers.newest_marker_ms.is_some_and(|now_ms| open.transaction.is_late(now_ms, TIMEOUT_MS_MAX));
@@ -213,7 +222,8 @@ fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> b
     !is_late && stopped_ms.saturating_sub(updated_ms.max(open.transaction.last_timestamp)) < LAG_MS
 }
 
-/// The completed decisions whose markers are missing. The producer state suggests them, and the logs confirm them.
+/// The completed decisions whose markers are missing. The scan has found candidates from the partitions' producer
+/// state. This searches the logs themselves, and drops the candidates whose markers are there.
 fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<Offset, Decision> {
     let mut decisions = coordinator.evidence.skipped.clone();
     let names: BTreeSet<_> =
@@ -307,6 +317,8 @@ impl CrossCheck {
         let is_uncompacted = coordinators.partitions.values().all(|one| one.is_uncompacted);
 
         for producers in watch.data.values() {
+            // A marker is stray if its producer id's owner has not reached the marker's epoch, or if a complete
+            // transaction log never had the producer id. Markers that are newer than the transaction log are ignored.
             let stray = producers.markers.iter().filter(|&(&id, &(epoch, timestamp))| {
                 let is_unknown = is_complete && !issued.contains(&id);
                 coordinators.known_until_ms.is_none_or(|until| timestamp <= until)
@@ -317,6 +329,7 @@ impl CrossCheck {
                 producers.dir.open_log(producers.partition).map(|log| log.completions())
             });
             let findings = stray.enumerate().map(|(number, (&producer_id, &(producer_epoch, _)))| {
+                // Look up the marker's offset only for the findings that will be listed.
                 let log = log.as_ref().ok().filter(|_| number < LISTED_MAX);
                 let offset = log.and_then(|log| Some(log.newest_marker(producer_id).ok()??.offset));
                 let owner = coordinators.owner(producer_id).cloned();

@@ -1,4 +1,8 @@
 //! Detection of hanging transactions (KIP-664).
+//!
+//! A transaction that is open in a data partition is *coordinated* if its coordinator still tracks it there, and so
+//! will write its marker. It is *hanging* if no coordinator will. The *verdict* says which, or that the inputs do not
+//! show it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,8 +64,8 @@ pub struct Diagnosis {
     pub transaction: OngoingTransaction,
     /// Whether a coordinator will complete it.
     pub verdict: Verdict,
-    /// The verdict is [`UndecidedReason::IncompleteLog`] because the inputs are of a `redrive-server` node that may not have
-    /// caught up after a snapshot.
+    /// Whether the verdict is [`UndecidedReason::IncompleteLog`] only because the inputs are from a `redrive-server`
+    /// node. Such a node may not have caught up after installing a snapshot.
     pub may_be_catching_up: bool,
     /// The transactional id that has the producer id, or had it before its last rotation.
     pub owner: Option<Arc<IdState>>,
@@ -121,7 +125,8 @@ impl Inspector {
             damage: one.damage.clone(),
         }));
 
-        // Usually every open transaction is coordinated, and the cheaper depth settles that.
+        // Usually every open transaction is coordinated, which the cheaper depth is enough to show. Read the history
+        // only if one is not.
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
         let mut is_settled = watch.producers.is_empty();
@@ -182,6 +187,7 @@ impl Inspector {
             producers.dir.open_log(producers.partition).ok().map(|copy| (copy.log.producer_state(), copy.log))
         });
         for Diagnosis { transaction, verdict, committed, records, groups, .. } in open {
+            // Count the records of a coordinated transaction only in `__consumer_offsets`, where they name its groups.
             if *verdict != Verdict::Coordinated {
                 let log = opened.as_ref().map(|(_, log)| log);
                 *committed = was_committed(name, transaction, coordinators, log, &self.limits);
@@ -210,6 +216,7 @@ impl Inspector {
             if let Some(now) = now.get(name) {
                 return now.open.iter().any(|open| open.first_offset == diagnosis.transaction.first_offset);
             }
+            // The second read failed, so the transaction may have been completed since the first.
             if is_live(name) && diagnosis.verdict == Verdict::Hanging {
                 diagnosis.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
             }

@@ -14,7 +14,8 @@ use crate::state_record::{self, StateValue};
 use crate::transaction_log::{Key, TransactionView, decode_utf8};
 use crate::types::Offset;
 
-/// Files are not mapped, because a running broker may truncate them. The buffer fits in the L2 cache.
+/// How segments are read. Files are not mapped, because a running broker may truncate them. The buffer fits in the L2
+/// cache.
 pub(super) const ACCESS: Access = Access::Positioned { buffer_bytes: 128 << 10 };
 
 /// Reads the records of a transactional id that compaction has not yet removed from a partition.
@@ -138,7 +139,7 @@ impl<'a> IdHistory<'a> {
     /// Checks that every record has a key, which compaction needs.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] at the first record without one. Otherwise as for [`for_each`](Self::for_each).
+    /// [`Error::Corrupt`] at the first record without a key, and the errors of [`for_each`](Self::for_each).
     pub fn check_keys(&self) -> Result<(), Error> {
         self.each_record(|&Record { offset, key, .. }, path, position| {
             key.map(drop).ok_or_else(|| corrupt(path, position, offset, Reason::NullKey(offset)))

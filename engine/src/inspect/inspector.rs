@@ -14,7 +14,8 @@ use crate::pool::parallel_map;
 use crate::replay::Cancel;
 use crate::types::{Offset, TopicPartition};
 
-/// Pauses before a partition is read again under a running broker, which updates related files one at a time.
+/// The delays before each retry of a partition under a running broker. The broker updates related files one at a time,
+/// so a read can see them in an inconsistent state.
 pub(super) const RETRY_PAUSES: [Duration; 3] =
     [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
 
@@ -113,6 +114,7 @@ impl Inspector {
             let is_live = cluster.replicas(name).iter().any(|(dir, _)| dir.is_held());
             while !self.cancel.is_cancelled() {
                 let result = read_best(&cluster, name, &read, &mut notices);
+                // Retry a failed or damaged read while delays are left, but only if a broker may have been writing.
                 match pauses.next().filter(|_| is_live && !is_intact(&result)) {
                     Some(pause) => thread::sleep(*pause),
                     None => return Some(((name.clone(), result), notices)),
@@ -132,6 +134,7 @@ impl fmt::Debug for Inspector {
     }
 }
 
+/// Whether a read succeeded and found no damage, which is the second part of its `extent`.
 fn is_intact(result: &Result<impl ReplicaRead, Error>) -> bool {
     result.as_ref().is_ok_and(|read| read.extent().1)
 }
@@ -159,6 +162,7 @@ fn read_best<'a, T: ReplicaRead>(
         return result;
     }
 
+    // Each replica that lags, diverges or is damaged has a notice. So those without one are in sync.
     let in_sync = replicas.filter(|(_, other)| {
         *other != chosen.partition && notices.iter().all(|notice| notice.path != other.path)
     });

@@ -29,7 +29,8 @@ pub(super) const ORIGIN_FILES: [(&str, Origin); 6] = [
 ];
 
 impl Origin {
-    /// A file whose lookup fails counts as present, so the result is [`Broker`](Self::Broker) only if that is certain.
+    /// Returns the origin of a directory. A file whose lookup fails counts as present, so the result is
+    /// [`Broker`](Self::Broker) only if that is certain.
     ///
     /// Cost: six name lookups.
     pub fn of(dir: &LogDir) -> Self {
@@ -37,7 +38,7 @@ impl Origin {
         found.map_or(Self::Broker, |(_, origin)| origin)
     }
 
-    /// Like [`of`](Self::of), for a caller that states the origin or acts on it.
+    /// Like [`of`](Self::of), but fails instead of guessing. Use it to report the origin or to act on it.
     ///
     /// # Errors
     /// [`Error::Io`] if a lookup fails on which the result depends.

@@ -36,7 +36,7 @@ impl<'a> Producers<'a> {
     ) -> Result<Self, Error> {
         let (copy, damage) = open_log(dir, partition)?;
         let state = with_markers.then(|| copy.log.producer_state());
-        // Only a marker sets the coordinator epoch.
+        // Only a marker sets a producer's coordinator epoch, so a producer that has one has had a marker.
         let markers: BTreeMap<_, _> = (state.iter().flat_map(|state| state.entries()))
             .filter(|entry| entry.coordinator_epoch() >= 0 && entry.current_txn_first_offset().is_none())
             .map(|entry| (entry.producer_id(), (entry.producer_epoch(), entry.last_timestamp())))

@@ -1,4 +1,7 @@
 //! Evidence collected in one pass over the records of a `__transaction_state` partition.
+//!
+//! The pass looks only at the *watched* producers, which are the transactional producers of the data partitions. It
+//! finds their transactional ids, their commits, and their decisions that were completed although a marker is missing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -47,8 +50,10 @@ impl<'a> Watch<'a> {
 
     /// Whether a partition has an open transaction that a decision could apply to.
     fn is_open(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
+        // Under transaction version 2, a decision has an epoch one above that of the transaction's records.
         let bump = i16::from(decided.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION);
-        // A transaction that lost its marker absorbs the producer's later records, so its epoch may be newer.
+        // The open transaction's epoch may also be newer, because a transaction that lost its marker absorbs the
+        // producer's later records.
         self.producers.get(&decided.producer_id).is_some_and(|open| open.contains(&name))
             && self.data[name].open.iter().any(|open| {
                 open.producer_id == decided.producer_id
@@ -56,11 +61,13 @@ impl<'a> Watch<'a> {
             })
     }
 
-    /// Whether the producer's latest marker predates a decision. An unknown producer may have expired.
+    /// Whether a partition lacks the marker of a decision, because the producer's latest marker there is older. The
+    /// result is false for a damaged partition, and for an unknown producer, whose state may just have expired.
     fn lacks_marker(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
         let intact = self.data.get(name).filter(|producers| producers.damage.is_none());
         intact.and_then(|producers| producers.markers.get(&decided.producer_id)).is_some_and(
             |&(epoch, timestamp)| {
+                // Before transaction version 2, transactions share an epoch, so only the time tells them apart.
                 let is_older = decided.client_transaction_version < EPOCH_FOR_EACH_TRANSACTION
                     && timestamp < decided.start_timestamp_ms;
                 epoch < decided.producer_epoch || epoch == decided.producer_epoch && is_older
@@ -186,7 +193,8 @@ impl<'a> Scan<'a> {
                 // Completion may rotate the producer id.
                 let prepared = [producer_id, previous_producer_id].map(|id| self.prepared.remove(&id));
                 for (offset, mut decision) in prepared.into_iter().flatten() {
-                    // A copy of a partition that is older than this record need not have the marker.
+                    // Ignore a partition whose newest marker is older than this record. It may have been copied before
+                    // this transaction's marker arrived.
                     decision.partitions.retain(|name| watch.data[name].newest_marker_ms >= Some(timestamp));
                     if !decision.partitions.is_empty() {
                         self.evidence.skipped.insert(offset, decision);
@@ -198,8 +206,10 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// No file records the topic's partition count, but it divides `hash(id) - partition` for every correctly placed id.
-/// Returns the greatest common divisor of that difference and `divisor`.
+/// Returns the greatest common divisor of `divisor` and `hash(id) - partition`.
+///
+/// No file records the topic's partition count, but it divides that difference for every correctly placed id. So
+/// folding many ids with this function narrows the divisor down to the count.
 #[inline(always)]
 pub(super) fn narrow(divisor: u32, id: &[u8], partition: i32) -> u32 {
     gcd(java_string_hash(id).checked_abs().unwrap_or(0).abs_diff(partition), divisor)

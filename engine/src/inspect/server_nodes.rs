@@ -1,8 +1,8 @@
 //! How far the directories of `redrive-server` nodes can be trusted to be consistent across partitions.
 //!
-//! A snapshot is the leader's partitions up to certain offsets. If the leader has compacted an id's records in favour of one
-//! after those offsets, a follower that installs the snapshot lacks the id until it has caught up. The follower's files do not
-//! show whether it has caught up.
+//! A Raft snapshot is the leader's partitions up to certain offsets. An id may have a newer record after those offsets,
+//! and the leader's compaction may then have removed all its older ones. A follower that installs the snapshot lacks
+//! such an id until it has caught up. The follower's files do not show whether it has caught up.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -32,8 +32,9 @@ pub(super) enum ServerLag {
 }
 
 impl ServerLag {
-    /// Whether the lag can explain a record that the coordinators do not account for. `is_id_known` says whether they have the
-    /// producer's transactional id: a snapshot omits an id's records altogether, or has the latest up to its end.
+    /// Whether the lag can explain a data record that the coordinators do not account for. `is_id_known` says whether
+    /// they have the producer's transactional id. Missing ids cannot explain a known one: a snapshot either omits all
+    /// of an id's records, or has its latest record up to the snapshot's end.
     pub(super) fn may_explain(self, is_id_known: bool) -> bool {
         match self {
             Self::None => false,
@@ -53,7 +54,7 @@ impl ServerLag {
             let membership = match Membership::read(dir) {
                 Ok(Some(membership)) => membership,
                 Ok(None) => continue,
-                // It may be a node of a cluster.
+                // The state file cannot be read, so assume that this is one node of several.
                 Err(_) => return Self::Ids,
             };
             if !dir.is_single_partition() {
@@ -87,8 +88,8 @@ impl Membership {
         Ok(Some(membership))
     }
 
-    /// Both versions of the state file have the magic, the body's length and CRC, a CRC of those two, and the body. That
-    /// starts with two varints: the node's id and the number of nodes.
+    /// Parses the state file. Both versions have the magic, the body's length and CRC, a CRC of those two, and the
+    /// body. The body starts with two varints: the node's id and the number of nodes.
     fn parse(bytes: &[u8]) -> Option<Self> {
         let frame = MAGICS.iter().find_map(|magic| bytes.strip_prefix(*magic))?;
         let (length, rest) = frame.split_first_chunk()?;
@@ -120,7 +121,7 @@ pub(super) fn is_installing_snapshot(dir: &LogDir) -> bool {
     dir.storage().resolve(&dir.root().join(RAFT_SNAPSHOT)).is_ok()
 }
 
-/// A lookup that fails for another reason does not show that the file is absent.
+/// Whether a file exists or its lookup fails. A failed lookup does not show that the file is absent.
 fn may_have_file(dir: &LogDir, name: &str) -> bool {
     dir.has_file(name).unwrap_or(true)
 }

@@ -1,4 +1,4 @@
-//! The parts of a log that recovery leaves out when it is opened for reading.
+//! The parts of a log that recovery would truncate. A log that is opened only for reading leaves them out.
 
 use crate::batch::FrameError;
 use crate::log::LogRecovery;
@@ -27,6 +27,7 @@ pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
             cut.reason,
             cut.bytes,
         );
+        // A torn write ends in an incomplete batch or in zeros. It is only a tail if no later offsets are affected.
         let is_torn = matches!(cut.reason, TruncationReason::Frame(FrameError::Incomplete { .. } | FrameError::Length { length: 0, .. }));
         Some((message, is_torn && dropped.is_empty() && !segment.leaves_gap))
     })

@@ -15,7 +15,7 @@ use crate::types::Offset;
 /// The check that a partition's records get.
 #[derive(Debug)]
 pub(super) enum Contents {
-    /// A broker does not look into them, or they are checked with the transactions.
+    /// No check here. A broker does not decode the records, or they are transaction state, which `Scan` checks.
     Opaque,
     Groups(Box<GroupLog>),
     Metadata,
@@ -41,12 +41,13 @@ impl Contents {
         Self::Groups(Box::new(GroupLog { partition, partition_count, log_start, load, misplaced }))
     }
 
-    /// Whether [`record`](Self::record) would have no effect. False decides nothing.
+    /// Whether [`record`](Self::record) is known to have no effect. If this is false, it may or may not have one.
     #[inline(always)]
     pub(super) fn can_skip(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> bool {
         match (self, key, value) {
             (Self::Opaque, ..) => true,
-            // The last commit has shown whether its group is misplaced.
+            // This is one more offset commit of the same group as the last one. That commit has already shown that the
+            // group is not misplaced.
             (Self::Groups(log), Some(key), Some(value)) => {
                 log.misplaced.is_empty()
                     && log.load.as_ref().is_some_and(|load| load.is_further_commit(key, value))

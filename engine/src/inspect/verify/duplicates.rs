@@ -1,8 +1,9 @@
 //! Recognises a segment that was copied to a higher base offset, which Kafka accepts.
 //!
-//! Recovery checks only that each batch ends at or after the base offset (LogSegment.recover), and a read takes the last
-//! segment that begins at or before its offset (LocalLog.read). So if the copy's name is inside its first batch, both files
-//! load and each record is served once. A truncation shortens only the copy, and leaves the removed records in the original.
+//! Recovery checks only that each batch ends at or after the base offset (LogSegment.recover). A read uses the last
+//! segment that begins at or before its offset (LocalLog.read). So if the base offset in the copy's file name is inside
+//! the copy's first batch, both files load and each record is served once. But a truncation shortens only the copy, and
+//! leaves the removed records in the original.
 
 use crate::inspect::history::ACCESS;
 use crate::io::Storage;
@@ -13,8 +14,9 @@ use crate::types::Offset;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// Whether `copy` begins with all bytes of `original`, and has a base offset inside its first batch. A broker may have
-/// appended to it. A read error counts as no, and the scan reports it.
+/// Whether `copy` is a duplicate: it begins with all bytes of `original`, and its base offset is inside its first
+/// batch. It may be longer, because a broker may have appended to it. After a read error the result is false, and the
+/// scan reports the error.
 pub(super) fn is_duplicate(storage: &dyn Storage, original: &SegmentInfo, copy: &SegmentInfo) -> bool {
     (1..=copy.len).contains(&original.len)
         && begins_below_base(storage, copy) == Some(true)
@@ -22,7 +24,8 @@ pub(super) fn is_duplicate(storage: &dyn Storage, original: &SegmentInfo, copy: 
         && last_offset_of_first_batch(storage, copy).is_some_and(|last| last >= copy.base_offset)
 }
 
-/// The only read of a healthy segment.
+/// Whether the first batch begins below the segment's base offset. For a healthy segment, this is the only read that
+/// `is_duplicate` makes.
 fn begins_below_base(storage: &dyn Storage, segment: &SegmentInfo) -> Option<bool> {
     let mut first = [0; 8];
     read_full_at(&*storage.open(&segment.path).ok()?, 0, &mut first).ok()?;

@@ -42,6 +42,7 @@ struct Abort {
     stable: Offset,
     /// The aborted transaction according to producer state.
     transaction: Option<AbortedTransaction>,
+    /// From this offset on, producer state was known and no records were missing when the marker was reached.
     exact_from: Offset,
 }
 
@@ -71,8 +72,8 @@ impl Endings {
         Self { log_start, ..Self::default() }
     }
 
-    /// Applies the next batch. `completed` is the transaction it ended; producer state is known, and no
-    /// records are missing, from `exact_from` on.
+    /// Applies the next batch. `completed` is the transaction that the batch ended, according to producer state.
+    /// `exact_from` is the offset from which that state is known and no records are missing.
     pub(super) fn observe(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -122,6 +123,7 @@ impl Endings {
                 continue;
             };
             let verdict = abort.check(entry);
+            // A second entry for the same marker is false, even if its fields are right.
             let is_first = verdict != EntryVerdict::False && found.insert(entry.last_offset);
             match verdict {
                 EntryVerdict::True if is_first => {}
@@ -178,7 +180,8 @@ impl Abort {
             && self.before.is_none_or(|before| entry.first_offset > before)
             && self.first_record.is_none_or(|first| entry.first_offset <= first);
 
-        // The index and the snapshots may have been written before and after records were removed.
+        // Below `exact_from`, records may have been removed. The index may be from before that and the snapshots from
+        // after, or the reverse. So an offset in that range cannot be checked against the expected entry.
         let is_unknown = |offset| (Offset(0)..self.exact_from).contains(&offset);
         let expected = self.expected(entry.last_offset);
         let first = entry.first_offset;

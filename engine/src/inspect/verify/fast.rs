@@ -1,7 +1,8 @@
 //! The fast path for runs of single-record batches, which make up nearly all of a transaction log.
 //!
-//! It accepts a batch only if the slow path would have nothing to report and nothing to compare it with. A run therefore
-//! ends at the next index entry, producer snapshot or leader epoch, and at the first unusual batch.
+//! It accepts a batch only if the slow path would find nothing wrong with it, and has no index entry or snapshot to
+//! compare it with. A run therefore ends at the next index entry, producer snapshot or leader epoch, and at the first
+//! unusual batch.
 
 use crate::batch::{HEADER_LEN, SingleRecord, single_record};
 use crate::inspect::scan::Scan;
@@ -35,6 +36,8 @@ impl Work for FastRun<'_, '_> {
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> Checked {
         let mut done = Checked { bytes: 0, batches: 0, next_offset: self.offsets.start, max_timestamp: -1 };
+        // Accept each single-record batch whose two timestamps are equal, whose leader epoch is the expected one, and
+        // whose offset is in order and within the run.
         while let batch = &self.bytes[done.bytes..]
             && let Some(header) = batch.first_chunk::<HEADER_LEN>()
             && let Some(SingleRecord { size, offset, key, value }) = single_record(batch, cpu)

@@ -54,9 +54,9 @@ impl Finding {
             return false;
         }
         match self.kind {
-            // A partition without its topic id is discarded instead.
+            // Only a missing `meta.properties` stops a broker. It discards a partition that lacks `partition.metadata`.
             FindingKind::MissingFile => self.topic_partition.is_none(),
-            // Outside a partition, this is `bootstrap.checkpoint`.
+            // Undecodable records stop a broker only outside a partition, which means in `bootstrap.checkpoint`.
             FindingKind::Records(_) => self.topic_partition.is_none(),
             FindingKind::ForeignName
             | FindingKind::MisleadingName
@@ -477,7 +477,8 @@ pub enum FindingKind {
     /// The running broker modified or deleted the file while it was read.
     #[error("changed while it was read: {0}")]
     Changed(String),
-    /// `meta.properties` is missing, so a broker does not start; or `partition.metadata` is, so it discards the log.
+    /// A required file is missing. Without `meta.properties` a broker does not start, and without `partition.metadata`
+    /// it discards the partition's log.
     #[error("the file is missing, and a KRaft broker needs it")]
     MissingFile,
     /// Another file shows that records existed which are no longer in the log.
@@ -491,8 +492,8 @@ pub enum FindingKind {
     /// A replica is a prefix of the authoritative one.
     #[error("{0}")]
     ReplicaLags(String),
-    /// A replica has other records than the authoritative one, or another topic id. A note if they are the uncommitted
-    /// tail of a former leader.
+    /// A replica has other records than the authoritative one, or another topic id. It is only a note if the differing
+    /// records are the uncommitted tail of a former leader.
     #[error("{0}")]
     ReplicaDiverges(String),
     /// A log lacks records that are in a crashed store's journal, or does not match that journal.
@@ -537,8 +538,8 @@ pub enum FindingKind {
     /// A `-stray`, `-future` or `-delete` directory has a fault that stops a broker, which loads those too.
     #[error("a broker also loads this inactive replica, and fails: {0}")]
     InactiveReplica(String),
-    /// A time index that startup does not rebuild lacks the segment's largest timestamp. A broker takes that from the last
-    /// entry, for lookups by time and for retention.
+    /// A time index that startup does not rebuild lacks the segment's largest timestamp. A broker reads that timestamp
+    /// from the last entry, and uses it for lookups by time and for retention.
     #[error("the time index lacks the segment's largest timestamp, {timestamp}")]
     TimeIndexIncomplete {
         /// The largest timestamp of the segment's batches.
@@ -552,15 +553,15 @@ pub enum FindingKind {
         /// Last stable offset computed from the log.
         log: Offset,
     },
-    /// A segment begins with all batches of the previous one, and its base offset is inside the first. A broker serves
-    /// each record once, but a truncation leaves the removed ones readable in the previous segment.
+    /// A segment begins with all batches of the previous one, and its base offset is inside its first batch. A broker
+    /// serves each record once, but a truncation leaves the removed ones readable in the previous segment.
     #[error("repeats the batches of {}; a broker serves them once, but would truncate only this file", original.display())]
     DuplicateSegment {
         /// The previous segment.
         original: PathBuf,
     },
-    /// A compacted log was closed cleanly at an offset after its last batch. A follower that was truncated into a
-    /// compaction gap leaves the same files as the loss of the last segment with its indexes.
+    /// A compacted log was closed cleanly at an offset after its last batch. Two causes leave exactly these files: a
+    /// follower was truncated into a compaction gap, which is harmless, or the last segment was lost with its indexes.
     #[error(
         "the last batch ends at {end}, but the log was closed at {closed_at}: a follower was truncated into a \
          compaction gap, or the records in between are lost"
@@ -571,7 +572,8 @@ pub enum FindingKind {
         /// The recovery point, which is also the offset of the last producer snapshot.
         closed_at: Offset,
     },
-    /// A log directory's file system has no free block or inode. The CLI checks this, because a storage does not show it.
+    /// A log directory's file system has no free block or inode. The CLI checks this, because the `Storage` trait does
+    /// not report free space.
     #[error("{0}")]
     DiskFull(String),
 

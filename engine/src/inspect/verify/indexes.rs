@@ -1,4 +1,7 @@
 //! Checks a segment's offset and time indexes against its batches.
+//!
+//! The entries are read first and sorted into the order of the log. The scan then shows each batch to `observe`, which
+//! checks the entries that the scan has reached. `finish` reports the entries that no batch has matched.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -29,6 +32,7 @@ struct CheckedIndex<E> {
     path: PathBuf,
     /// Entries in scan order, each with its byte position in the index.
     entries: Vec<(E, u64)>,
+    /// The number of leading `entries` that have been checked.
     checked: usize,
     count: u64,
     padding: u64,
@@ -48,7 +52,8 @@ pub(super) struct Indexes {
     time: Option<CheckedIndex<TimeIndexEntry>>,
     /// The path of the time index, if there is no such file.
     missing_time: Option<PathBuf>,
-    /// Entries whose position is that of an earlier batch than the one that they name.
+    /// Offset index entries whose position is that of an earlier batch than the one that they name. Each comes with
+    /// its byte position in the index and the last offset of that earlier batch.
     early: Vec<(OffsetIndexEntry, u64, Offset)>,
     largest_timestamp: i64,
     first_batch: Option<Indexed>,
@@ -116,7 +121,8 @@ impl Indexes {
         }
     }
 
-    /// The byte position and the offset from which batches must be passed to [`observe`](Self::observe) again.
+    /// The byte position and the offset of the next unchecked entries. The fast path may skip batches only until it
+    /// reaches either, and must then pass them to [`observe`](Self::observe) again.
     pub(super) fn next_entry(&self) -> (u64, Offset) {
         let position = self.offset.as_ref().and_then(|index| index.entries.get(index.checked));
         let time = self.time.as_ref().and_then(|index| index.entries.get(index.checked));
@@ -127,7 +133,7 @@ impl Indexes {
         )
     }
 
-    /// Accounts for batches before the [next entry](Self::next_entry).
+    /// Accounts for skipped batches before the [next entry](Self::next_entry), given their largest timestamp.
     pub(super) fn skip(&mut self, max_timestamp: i64) {
         self.largest_timestamp = self.largest_timestamp.max(max_timestamp);
     }
@@ -222,7 +228,8 @@ impl Indexes {
 
     /// Checks that the time index ends with the largest timestamp, which a broker adds when it closes a segment.
     pub(super) fn check_largest_timestamp(&self, is_last: bool, findings: &mut Findings) {
-        // A broker rebuilds both indexes if the offset index is missing, but starts with an empty time index otherwise.
+        // Nothing can be wrong if startup rebuilds the time index. A missing offset index causes that rebuild. A
+        // missing time index alone does not: the broker then starts with an empty one.
         if self.is_repaired_at_start || self.offset.is_none() {
             return;
         }
@@ -235,7 +242,8 @@ impl Indexes {
 
         let is_incomplete = match last {
             Some((entry, _)) => entry.timestamp < self.largest_timestamp,
-            // The file's modification time then stands in, and can attract the lookups that belong to later segments.
+            // With an empty index, a broker uses the file's modification time as the largest timestamp. That can
+            // attract the lookups that belong to later segments.
             None => !is_last && self.largest_timestamp >= 0,
         };
         if is_incomplete {
@@ -275,7 +283,7 @@ impl Indexes {
                 findings
                     .push(Location::at(&index.path, at, entry.offset).repaired_if(repaired), beyond.clone());
             }
-            // A single all-zero entry is valid if the first record has the base offset and timestamp 0.
+            // One all-zero entry is real, and not padding, if the first record has the base offset and timestamp 0.
             let is_epoch = self
                 .first_batch
                 .is_some_and(|first| first.last_offset == self.base_offset && first.max_timestamp == 0);
@@ -284,8 +292,9 @@ impl Indexes {
             }
         }
 
-        // A zero entry sends a lookup by offset to the start of the segment, which is only slower. In a time index it
-        // becomes the segment's largest timestamp.
+        // A broker reads unexpected padding as entries. In an offset index, a zero entry sends a lookup to the start of
+        // the segment, which is only slower. In a time index it becomes the segment's largest timestamp, which is
+        // wrong.
         let paddings = [
             self.offset.as_ref().map(|index| (&index.path, index.padding, Severity::Note)),
             self.time.as_ref().map(|index| (&index.path, index.padding, Severity::Error)),

@@ -1,4 +1,5 @@
-//! The files that KRaft reads before a node serves anything, and the agreement between the disks of one node.
+//! Checks the files that KRaft reads before a node serves anything: the metadata snapshots, `bootstrap.checkpoint` and
+//! `quorum-state`. Also checks that the log directories of one node do not conflict.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,8 @@ pub(super) fn is_raft_file(path: &Path) -> bool {
     name == QUORUM_STATE || SNAPSHOT_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Checks what the metadata log has in addition to any partition. `files` are those that [belong to KRaft](is_raft_file).
+/// Runs the checks that the metadata log needs in addition to those of any partition. `files` are those that
+/// [belong to KRaft](is_raft_file).
 pub(super) fn check_metadata_log(
     storage: &dyn Storage,
     log: &LogListing,
@@ -54,7 +56,8 @@ pub(super) fn check_metadata_log(
 
     for path in files.iter().filter(|path| !path.ends_with(QUORUM_STATE)) {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // Kafka opens the latest snapshot under its usual name, whichever file gave it the id.
+        // Kafka reads a snapshot id from every such name, and then opens the highest id under its standard name. So a
+        // name breaks startup if Kafka cannot parse it, or if it gives an id above that of the latest real snapshot.
         let hides_latest = |id| name.ends_with(".checkpoint") && Some(id) > latest;
         if id_by_position(&name).is_none_or(hides_latest) {
             findings.push(Location::file(path), FindingKind::MisleadingName);
@@ -86,7 +89,8 @@ pub(super) fn check_metadata_log(
     }
 }
 
-/// The id that Kafka reads from any name with a snapshot's suffix, or `None` where it throws (Snapshots.parse).
+/// The snapshot id that Kafka reads from fixed positions of any name with a snapshot's suffix (Snapshots.parse), or
+/// `None` where Kafka throws.
 fn id_by_position(name: &str) -> Option<(Offset, i32)> {
     Some((Offset(name.get(..20)?.parse().ok()?), name.get(21..31)?.parse().ok()?))
 }

@@ -1,4 +1,5 @@
-//! Verification of one partition directory.
+//! Verification of one partition directory: its file names, its small files, its log with the indexes and snapshots,
+//! and finally whether the log ends where the checkpoints say.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
@@ -39,8 +40,9 @@ const INDEX_KINDS: [SegmentFileKind; 2] = [SegmentFileKind::OffsetIndex, Segment
 
 /// Checks every file of a partition. Fails only with [`Error::Cancelled`].
 ///
-/// A running broker updates related files one at a time. In that case an error counts only if no repeated pass is clean
-/// and the last two both find it. A pass during which a file changed is also repeated.
+/// A running broker updates related files one at a time, so a pass can see them in an inconsistent state. Under such a
+/// broker, a pass is repeated if it finds an error or a changed file. If no retry is clean, an error counts only if the
+/// last two passes both find it.
 pub(super) fn verify_partition(
     context: VerifyContext<'_>,
     dir: &LogDir,
@@ -70,6 +72,7 @@ pub(super) fn verify_partition(
             &offsets,
             None,
         )?;
+        // After the last retry, a finding that the previous pass did not have becomes a note about a change.
         if Some(&pause) == RETRY_PAUSES.last() {
             for finding in
                 report.findings.iter_mut().filter(|one| is_alarm(one) && !earlier.contains(&key(one)))
@@ -121,7 +124,8 @@ fn verify_once(
             let last_snapshot = files.snapshots.last().map(|(offset, _)| *offset);
             let end = check_log(context, dir, &listing, files, scan, &mut report, &mut findings)?;
             let has_final_snapshot = last_snapshot == Some(end);
-            // The installation replaces partitions before it updates the checkpoints, and startup completes it.
+            // A `redrive-server` node that installs a Raft snapshot replaces its partitions before it updates the
+            // checkpoints, and its startup completes that. Until then the two cannot be compared.
             let is_final = !is_installing_snapshot(dir);
 
             let is_end_uncertain = check_uncertain_end(&listing, offsets, &report, &mut findings);
@@ -134,9 +138,10 @@ fn verify_once(
                 findings.excuse_later_snapshots();
             }
 
-            // The scan has reported any file that cannot be read.
+            // Look for lost records. Errors are ignored, because the scan has reported any file that cannot be read.
             let is_end_explained = is_end_confirmed || is_end_uncertain;
-            // Only the first loss is returned, so one at an end that is explained would hide the others.
+            // Only the first loss is returned. If the end is explained, search only before it, so that an apparent loss
+            // at the end cannot hide a real one.
             let find_missing =
                 if is_end_explained { LogDir::missing_before_end } else { LogDir::missing_records };
             if is_final
@@ -167,7 +172,8 @@ fn verify_once(
     Ok(report)
 }
 
-/// Whether the log may end in a compaction gap, or else has lost its end. Reports that as one note.
+/// Returns whether the files fit two causes equally: the log ends in a compaction gap, or it has lost its end. If so,
+/// replaces the findings about the end with one note.
 fn check_uncertain_end(
     log: &LogListing,
     offsets: &RootOffsets,
@@ -192,7 +198,8 @@ struct OtherFiles {
 }
 
 impl OtherFiles {
-    /// The index that a segment will have after startup. A swap renames the files of a segment one at a time.
+    /// The path of the index that a segment will have after startup. Compaction renames a segment's `.swap` files one
+    /// at a time, so an index may still have that suffix when its log does not.
     fn index(&self, segment: &SegmentInfo, kind: SegmentFileKind) -> PathBuf {
         self.swaps.get(&(segment.base_offset, kind)).cloned().unwrap_or_else(|| beside(&segment.path, kind))
     }
@@ -238,6 +245,8 @@ fn check_names(
     for entry in entries {
         let path = directory.join(&entry.name);
         match (entry.name.to_str().and_then(SegmentFileName::parse), entry.kind) {
+            // A store's witness files show that no other program has opened the partition. They are named like
+            // deleted segments, but are not leftovers.
             _ if entry.name == crate::journal::WITNESS || entry.name == crate::segment::OPENING_WITNESS => {}
             (Some(name), EntryKind::File { .. } | EntryKind::Link) => match name.state {
                 SegmentFileState::Live => files.push((name, path)),
@@ -273,6 +282,7 @@ fn check_names(
         }
     }
 
+    // Startup renames only the `.swap` files below the first `.cleaned` file.
     swaps.retain(|(offset, _), _| *offset < first_cleaned);
     OtherFiles { snapshots, swaps }
 }
@@ -309,12 +319,15 @@ fn check_log(
 
     let log_start = log.log_start_offset();
     let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);
-    // A broker deletes these snapshots unread. Retention leaves those that a clean shutdown wrote.
+    // A broker deletes the snapshots up to the log start offset without reading them. They are normal, because
+    // retention leaves those that a clean shutdown wrote.
     files.snapshots.retain(|(offset, _)| *offset > log_start);
-    // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start offset.
+    // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start
+    // offset. So the first epoch may show a later start than the checkpoint does.
     let first_epoch = epochs.as_ref().and_then(|epochs| epochs.entries().first());
     let start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
-    // A clean shutdown checkpoints the start offset, so consumers can read every record from there on.
+    // After a clean shutdown the checkpointed start offset is exact. Consumers can read every record from there on, so
+    // the transaction indexes must cover them all.
     let aborts_from = if log.recovery.clean_shutdown { log_start } else { start };
 
     let new_walk = |epochs, snapshots, contents, base| {
@@ -412,7 +425,8 @@ fn find_duplicates(
             originals.push(number);
             let kind = FindingKind::DuplicateSegment { original: original.path.clone() };
             findings.push(Location::file(&copy.path), kind);
-            // Recovery of the copy names a snapshot after it, which has the state before the first batch.
+            // When a broker recovers the copy, it writes a snapshot with the copy's base offset. That snapshot has the
+            // state before the copy's first batch, so check it at the original's base offset.
             for (offset, _) in files.snapshots.iter_mut().filter(|(offset, _)| *offset == copy.base_offset) {
                 *offset = original.base_offset;
             }

@@ -140,7 +140,7 @@ impl VerifyReport {
 /// Collects findings, up to a limit per file.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// The writer was killed, so whatever startup repairs is expected, and only a note.
+    /// Whether the writer has crashed. Any fault that startup repairs is then expected, and is only a note.
     pub(super) is_after_crash: bool,
     topic_partition: Option<TopicPartition>,
     kept: Vec<Finding>,
@@ -190,7 +190,8 @@ impl Findings {
         self.push_as(kind.severity(), location, kind);
     }
 
-    /// Reports lost records, unless a finding about the end of the log already does.
+    /// Reports lost records. If the loss is at the log's `end` and findings already point past that end, it adds no new
+    /// one. It raises those to errors instead, unless a power failure can explain the loss.
     pub(super) fn push_missing(&mut self, missing: MissingRecords, end: Offset) {
         use FindingKind::{CheckpointBeyondLog, EpochBeyondLog, SnapshotBeyondLog};
         let mut is_reported = false;
@@ -221,7 +222,8 @@ impl Findings {
         self.kept.iter().any(|finding| matches!(finding.kind, FindingKind::SnapshotBeyondLog { .. }))
     }
 
-    /// Makes a note of each snapshot beyond the log, which a broker deletes, once the log is known to be complete.
+    /// Lowers each finding of a snapshot beyond the log to a note. Call it once the log is known to be complete: a
+    /// broker then only deletes those snapshots.
     pub(super) fn excuse_later_snapshots(&mut self) {
         for finding in &mut self.kept {
             if matches!(finding.kind, FindingKind::SnapshotBeyondLog { .. }) {
@@ -230,8 +232,8 @@ impl Findings {
         }
     }
 
-    /// Makes notes of the wrong snapshots before `latest`, which is the only one that a clean startup reads. Any other
-    /// fault can make a broker recover a segment from an older snapshot, so then they remain errors.
+    /// Lowers the findings of wrong snapshots before `latest` to notes, because a clean startup reads only the latest.
+    /// It does nothing if there is any other fault, which can make a broker recover a segment from an older snapshot.
     pub(super) fn excuse_older_snapshots(&mut self, latest: Offset) {
         let is_older = |finding: &Finding| {
             finding.kind.is_wrong_snapshot() && finding.offset.is_some_and(|offset| offset < latest)
@@ -244,7 +246,7 @@ impl Findings {
         for finding in &mut self.kept {
             finding.severity = Severity::Note;
         }
-        // The first error of each kind is kept, so the omitted ones are of these kinds too.
+        // The first error of each kind is always listed, so the omitted errors are of the kinds just lowered.
         for tally in self.files.values_mut() {
             tally.notes += std::mem::take(&mut tally.errors);
         }
@@ -258,7 +260,7 @@ impl Findings {
             matches!(finding.kind, SnapshotBeyondLog { .. } | EpochBeyondLog { .. })
                 && finding.offset.is_some_and(|offset| offset <= closed_at)
         };
-        // A truncation also shortens or deletes the indexes.
+        // A truncation would also have shortened or deleted the indexes, so leftover indexes indicate a loss.
         let is_other_sign = |finding: &Finding| {
             finding.severity == Severity::Error && !is_explained(finding)
                 || matches!(finding.kind, NoSegment | IndexBeyondLog { .. })
@@ -291,7 +293,8 @@ impl Findings {
         let severity =
             if self.is_after_crash && location.is_repaired_at_start { Severity::Note } else { severity };
 
-        // The verdict and the remedies depend on which kinds of error there are.
+        // List the first error of each kind even beyond the limit. The overall result and the suggested remedies depend
+        // on which kinds of error there are.
         let is_new_error = severity == Severity::Error && !tally.error_kinds.contains(&kind.name());
         if is_new_error {
             tally.error_kinds.push(kind.name());

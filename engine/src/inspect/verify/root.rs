@@ -1,4 +1,5 @@
-//! Checkpoints and identity files of a log directory.
+//! Checks the top-level files of a log directory: the offset checkpoints, `meta.properties` and a store's journal. It
+//! also compares the checkpointed offsets with the ends of the partitions' logs.
 
 use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
@@ -37,13 +38,14 @@ impl RootOffsets {
         let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
         for notice in dir.notices() {
             let kind = match &notice.kind {
-                // These files are read again here.
+                // The checkpoints are read again below, which reports these faults.
                 NoticeKind::Checkpoint(_) | NoticeKind::RepeatedPartition(_) => continue,
                 // A broker parses every subdirectory as a partition name, and follows links.
                 NoticeKind::Foreign | NoticeKind::Link
                     if notice.kind == NoticeKind::Foreign || storage.list(&notice.path).is_ok() =>
                 {
-                    // No broker starts on a directory without these files.
+                    // A foreign directory stops a broker. But no broker starts on a log directory that has none of
+                    // these files, so there it is only a note.
                     let is_brokers = [META_PROPERTIES, METADATA_LOG, BOOTSTRAP].into_iter().any(has);
                     let severity = if is_brokers { Severity::Error } else { Severity::Note };
                     findings.push_as(severity, Location::file(&notice.path), FindingKind::ForeignName);
@@ -85,7 +87,8 @@ impl RootOffsets {
                 }
             }
 
-            // A running follower's high watermark stays too high for some seconds after a truncation.
+            // Ignore the high watermarks of a running broker: a follower's stays too high for some seconds after a
+            // truncation.
             if BOUNDED.contains(&name) && !(dir.is_held() && name == HIGH_WATERMARKS) {
                 offsets.files.push((name, entries));
             }
@@ -99,11 +102,12 @@ impl RootOffsets {
             findings.push(Location::file(&path), FindingKind::Identity(fault));
         }
 
-        // Only the copy next to the metadata log is read.
+        // A broker reads `bootstrap.checkpoint` only in the directory that has the metadata log.
         if !dir.is_single_partition() && has(METADATA_LOG) && has(BOOTSTRAP) {
             check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
         }
-        // These files mark a broker's own directory. A copy of selected partitions may lack anything.
+        // `meta.properties` is required only in a broker's own directory, which the two files below identify. A copy of
+        // selected partitions may lack anything.
         if !dir.is_single_partition()
             && (has(METADATA_LOG) || has(BOOTSTRAP))
             && matches!(dir.has_file(META_PROPERTIES), Ok(false))
@@ -130,15 +134,18 @@ impl RootOffsets {
         has_later_snapshot: bool,
     ) -> bool {
         let is_recorded = |file| self.get(file, partition) == Some(end);
-        // A follower's high watermark lags, and may be just where a lost segment began. The snapshot shows that.
+        // The high watermark alone is weaker evidence. A follower's lags, and may happen to equal the base offset of a
+        // lost segment. A producer snapshot after the end would show such a loss.
         let is_confirmed =
             is_recorded(RECOVERY_POINTS) || is_recorded(HIGH_WATERMARKS) && !has_later_snapshot;
-        // A high watermark of 0 is also what a replica has before it knows any.
+        // An end of 0 confirms nothing, because a replica also records 0 before it knows any high watermark.
         self.is_clean_shutdown && end.0 > 0 && is_confirmed
     }
 
-    /// The offset after `end` at which a clean shutdown closed a compacted log, if the checkpoints are as a truncation to
-    /// that offset leaves them. `last_base` is the base offset of the last segment.
+    /// Returns the offset after `end` at which a clean shutdown closed the log, if that offset may be in a compaction
+    /// gap. For that, the log must be compacted, and the checkpoints must be as a truncation to that offset leaves
+    /// them. `last_base` is the base offset of the last segment, and `has_gaps` says whether offsets are missing in the
+    /// log.
     pub(super) fn closed_in_gap(
         &self,
         partition: &TopicPartition,
@@ -149,7 +156,8 @@ impl RootOffsets {
         let closed_at =
             self.get(RECOVERY_POINTS, partition).filter(|point| self.is_clean_shutdown && *point > end)?;
         // A truncation lowers the cleaner's offset to the new active segment (LogManager.truncateTo). A follower whose
-        // cleaner has not run yet has none, but copies its leader's gaps.
+        // cleaner has not run yet has no such offset. Its log then counts as compacted if it has copied its leader's
+        // gaps.
         let is_compacted = self.get(CLEANER_OFFSETS, partition).map_or(has_gaps, |dirty| dirty <= last_base);
         (is_compacted && self.high_watermark(partition) <= Some(closed_at)).then_some(closed_at)
     }

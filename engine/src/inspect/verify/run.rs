@@ -161,7 +161,7 @@ impl Verify {
         let cluster = Cluster::new(&self.dirs)?;
         let mut findings = Findings::new(None);
 
-        // A partition directory and its log directory may both have been given.
+        // A partition directory and its log directory may both have been given. Check each log directory only once.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
         let (single, whole): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.is_single_partition());
         let mut disks = Vec::new();
@@ -237,8 +237,8 @@ impl Verify {
         roots.values().filter_map(|dir| Assignments::read(dir).ok()??.partition_count(topic_id)).max()
     }
 
-    /// Reports the faults in `-stray`, `-future` and `-delete` directories that stop a broker. Other faults do not matter,
-    /// because no client reads such a replica.
+    /// Reports those faults in `-stray`, `-future` and `-delete` directories that stop a broker at startup. Other
+    /// faults do not matter, because no client reads such a replica.
     fn check_inactive_replicas(
         &self,
         dir: &LogDir,
@@ -316,7 +316,8 @@ fn compare_replicas(
                 report(Severity::Note, &notice.path, FindingKind::ReplicaLags(kind.to_string()))
             }
             kind @ NoticeKind::ReplicaDiverges { offset, chosen } => {
-                // A former leader truncates its uncommitted tail when it becomes a follower (KIP-101).
+                // A former leader truncates its uncommitted tail when it becomes a follower (KIP-101). So it is only a
+                // note if the replica differs only from its high watermark on, and has an older leader epoch.
                 let committed = dir_of(&notice.path).and_then(|dir| roots[dir.root()].high_watermark(&name));
                 let is_tail = committed.is_some_and(|committed| committed <= *offset)
                     && latest_epoch(&notice.path).is_some_and(|own| Some(own) < latest_epoch(chosen));
@@ -325,7 +326,7 @@ fn compare_replicas(
             }
             _ => {}
         }),
-        // Only a broker has several log directories.
+        // A duplicate is a fault only between a broker's directories, since only a broker has several.
         Err(Error::DuplicatePartition { first, second, .. })
             if [first, second]
                 .into_iter()

@@ -38,7 +38,8 @@ pub(super) struct Snapshots<'a> {
     loaded_at: Offset,
     /// Whether `producers` is current: the log was readable since its start or the last valid snapshot.
     is_known: bool,
-    /// Whether the writer may have seen other batches since then: some were removed, or are below the log start offset.
+    /// Whether the snapshot's writer may have seen batches that this replay has not, since the last valid snapshot.
+    /// That is so if batches were removed, or are below the log start offset.
     has_gaps: bool,
     /// The offset of the first valid snapshot after the last gap, or 0.
     intact_from: Offset,
@@ -266,8 +267,9 @@ impl<'a> Snapshots<'a> {
         let mut missing = 0;
         for known in self.producers.entries().filter(|known| !stored.contains_key(&known.producer_id())) {
             match known.current_txn_first_offset() {
-                // Compaction removes markers without data but keeps the producer's last batch, emptied.
-                // Recovery ignores batches below the log start offset.
+                // A missing open transaction is an error only if the whole transaction is known. After a gap it may
+                // just look open, because compaction removes a marker without data but keeps the producer's last batch,
+                // emptied. And recovery ignores batches below the log start offset.
                 Some(first_offset)
                     if !self.has_gaps && first_offset >= self.log_start.max(self.intact_from) =>
                 {
@@ -285,14 +287,16 @@ impl<'a> Snapshots<'a> {
         is_right
     }
 
-    /// Whether a producer may have been idle at the last valid snapshot, and has not written since.
+    /// Whether a producer that the replay does not know may have expired earlier and returned in a rebuilt snapshot.
+    /// That needs it to have no open transaction, and no batch since the last valid snapshot.
     fn may_have_expired(&self, entry: &ProducerEntry) -> bool {
         entry.current_txn_first_offset.is_none()
             && entry.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.loaded_at
     }
 
-    /// The first field that differs between the snapshot and the log. If records are missing, only a snapshot
-    /// that is older than the log counts as different.
+    /// The first field that differs between the snapshot's entry, `stored`, and the replay's entry, `known`. It first
+    /// equalizes the fields in which a healthy snapshot may differ. If records are missing from the log, only a
+    /// snapshot that is older than the log counts as different.
     fn difference(&self, mut stored: ProducerEntry, mut known: ProducerEntry) -> Option<FindingKind> {
         /// The number of leading fields that never decrease: the epoch, and within an epoch the offset.
         const RISING: usize = 2;
@@ -301,19 +305,22 @@ impl<'a> Snapshots<'a> {
             forget_expired(&mut stored, &known);
         }
 
-        // Once compaction has removed a transaction's first records, recovery starts it at the next that remains, if any.
+        // Compaction may have removed the first records of an open transaction. A broker that rebuilds its state then
+        // starts the transaction at its first remaining record, if any. So accept a later start in the snapshot.
         if let Some(first) = known.current_txn_first_offset.filter(|first| *first < self.intact_from)
             && stored.current_txn_first_offset.is_none_or(|later| later > first)
         {
             known.current_txn_first_offset = stored.current_txn_first_offset;
         }
-        // The reverse: the previous snapshot was rebuilt in that way, and this one is still the original.
+        // The reverse: the previous snapshot, from which the replay continued, was rebuilt in that way. This snapshot
+        // still has the original start.
         if let Some(first) = stored.current_txn_first_offset.filter(|first| *first < self.intact_from)
             && known.current_txn_first_offset.is_none_or(|later| later > first)
         {
             known.current_txn_first_offset = Some(first);
         }
-        // A state that was rebuilt from a compacted range lacks what the markers there had set.
+        // State that was rebuilt from a compacted range lacks the timestamp and coordinator epoch that the removed
+        // markers had set.
         if known.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.intact_from {
             known.last_timestamp = stored.last_timestamp;
             known.coordinator_epoch = stored.coordinator_epoch;
@@ -337,7 +344,8 @@ impl<'a> Snapshots<'a> {
     }
 }
 
-/// The entry that the log implies, with the timestamp of an old broker if the stored entry has that.
+/// The entry that the log implies. Kafka 2.3 and older store the timestamp of the last data batch even after a marker,
+/// so that timestamp is accepted if `stored` has it.
 fn expected_entry(known: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> ProducerEntry {
     let mut expected = known.to_snapshot();
     if stored.last_timestamp == known.newest_batch().map_or(-1, |batch| batch.timestamp) {
@@ -370,9 +378,9 @@ fn impossible_field(entry: &ProducerEntry, offset: Offset) -> Option<(&'static s
 /// Clears the fields of `entry` that `other` lacks, if the producer's expiration can explain that.
 fn forget_expired(entry: &mut ProducerEntry, other: &ProducerEntry) {
     match (other.last_batch, other.coordinator_epoch) {
-        // It returned with a data batch.
+        // The producer expired and then wrote a data batch, so its new entry has no coordinator epoch.
         (Some(_), -1) => entry.coordinator_epoch = -1,
-        // It returned with a marker.
+        // The producer expired and then got a marker, so its new entry has no last batch.
         (None, _) if other.current_txn_first_offset.is_none() => entry.last_batch = None,
         _ => {}
     }

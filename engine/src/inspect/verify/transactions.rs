@@ -30,12 +30,14 @@ pub(super) struct Walked<'a> {
     pub(super) is_repaired_at_start: bool,
 }
 
-/// Index entries whose last stable offset is too large. Healthy followers write them. A lookup stops at such an entry, which
-/// matters only if a later entry is for a transaction that began below that offset.
+/// Collects the index entries whose last stable offset is too large, to decide at the end of the log whether they do
+/// harm. Healthy followers write such entries. A lookup stops at one, and so misses the later entries. That matters
+/// only if a later entry is for a transaction that began below the wrong last stable offset.
 #[derive(Debug, Default)]
 pub(super) struct StableOffsets {
     entries: Vec<TooLarge>,
-    /// Marker offset and first record of each abort that began before all later ones. Both increase.
+    /// The marker offset and first record of each abort that began before all later aborts. Both offsets increase, so
+    /// the first entry after a marker has the earliest start of all aborts after that marker.
     aborts: Vec<(Offset, Offset)>,
 }
 
@@ -50,7 +52,7 @@ struct TooLarge {
 }
 
 impl StableOffsets {
-    /// Adds the aborts of the segment that was just checked.
+    /// Adds the aborts of the segment that was just checked. They matter only after an entry that is too large.
     pub(super) fn add_aborts(&mut self, aborts: impl Iterator<Item = (Offset, Offset)>) {
         for (marker, first) in aborts.filter(|_| !self.entries.is_empty()) {
             self.aborts.truncate(self.aborts.partition_point(|(_, earlier)| *earlier < first));
@@ -88,6 +90,7 @@ pub(super) fn check(
     let bytes = match read_small(storage, path, INDEX_BYTES_MAX) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == ErrorKind::NotFound => {
+            // Against an empty index, every abort with records is a difference.
             let count = walked.endings.compare(&[]).len() as u64;
             if count > 0 && walked.has_offset_index {
                 let kind = FindingKind::MissingTransactionIndex { count };
@@ -161,7 +164,7 @@ fn compare_entries(
             IndexDifference::Missing(AbortedTransaction {
                 producer_id, first_offset, last_offset, ..
             }) => (None, last_offset, FindingKind::AbortedTransactionMissing { producer_id, first_offset }),
-            // Its marker may be in a corrupt range.
+            // The entry's marker may be in a corrupt range, so the entry may be right.
             IndexDifference::False(_) if !walked.is_whole => continue,
             IndexDifference::False(at) => {
                 let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entries[at];

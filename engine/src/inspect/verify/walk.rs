@@ -1,4 +1,7 @@
-//! The sequential scan that checks each batch against its predecessor, the indexes and the snapshots.
+//! The sequential scan, or *walk*, that checks each batch against its predecessor, the indexes and the snapshots.
+//!
+//! Runs of plain single-record batches take the fast path in `fast.rs`. After invalid bytes, the walk searches for the
+//! next valid batch and resumes there.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -74,6 +77,7 @@ pub(super) struct SegmentFacts {
 #[derive(Debug)]
 pub(super) struct LogWalk<'a> {
     context: VerifyContext<'a>,
+    /// Whether a broker is running on the log directory.
     is_held: bool,
     /// The leader epoch checkpoint need not cover batches below this offset.
     log_start: Offset,
@@ -85,6 +89,7 @@ pub(super) struct LogWalk<'a> {
     stable_offsets: StableOffsets,
     decompressor: Decompressor,
     pub(super) counts: VerifyCounts,
+    /// The lowest offset at which the next batch may begin.
     expected: Offset,
     /// One past the highest offset seen.
     end: Offset,
@@ -164,7 +169,8 @@ impl<'a> LogWalk<'a> {
         self.counts.segments += 1;
         self.end = self.end.max(segment.base_offset);
         if self.expected > segment.base_offset {
-            // Reported at the first overlapping batch; an empty segment may have any base offset.
+            // The segments overlap. That is reported at the first overlapping batch and not here, because an empty
+            // segment may have any base offset.
             self.snapshots.lose_track();
         }
 
@@ -179,11 +185,12 @@ impl<'a> LogWalk<'a> {
 
         let len = reader.len();
         self.counts.bytes += len;
+        // Bounds the search for valid batches after invalid bytes.
         let mut budget = search_budget(len);
         let mut is_whole = true;
         // One past the highest offset in this segment.
         let mut highest = segment.base_offset;
-        // All threads share the counter, so it is not updated for each batch.
+        // The bytes already added to the progress counter. All threads share it, so it is not updated for each batch.
         let mut counted = 0;
 
         let data_end = loop {
@@ -252,7 +259,7 @@ impl<'a> LogWalk<'a> {
         self.context.bytes.fetch_add(len - counted, Ordering::Relaxed);
         if data_end < len {
             self.snapshots.lose_track();
-            // A torn tail has no records after it.
+            // Records may have been skipped, unless this is the last segment: a torn tail has no records after it.
             if !segment.is_last {
                 self.contents.lose_track();
             }
@@ -492,8 +499,8 @@ impl<'a> LogWalk<'a> {
             Err(fault) => findings.push(location, FindingKind::Records(fault.to_string())),
         }
 
-        // If the leader's log starts inside a compressed message, a new follower names its first segment after that start,
-        // and stores the whole message.
+        // The first message of a log may begin below its segment's base offset. If the leader's log starts inside a
+        // compressed message, a new follower names its first segment after that start, and stores the whole message.
         let is_first_of_log = self.counts.segments == 1 && position == 0;
         if is_first_of_log {
             base_offset = base_offset.max(segment.base_offset.min(last_offset));
@@ -534,7 +541,7 @@ impl<'a> LogWalk<'a> {
         if checkpoint == Some(found) {
             self.last_mismatch = None;
         } else if self.last_mismatch.replace((found, checkpoint)) != Some((found, checkpoint)) {
-            // Recovery adds the increasing epochs of unflushed batches.
+            // Recovery adds the increasing epochs of unflushed batches to the checkpoint, so it repairs this case.
             let is_rebuilt = segment.is_recovered_at_start
                 && frame.base_offset() >= segment.flushed_below
                 && Some(found) > epochs.latest_epoch();
