@@ -6,8 +6,8 @@ use crate::machine::sync::AtomicU64;
 
 /// Counts the changes to one file or directory, and how many of them a sync has covered.
 ///
-/// A dirty flag would not do. While one thread's sync is still running, another thread must not consider the changes
-/// durable.
+/// A dirty flag would not do. If a sync cleared it at its start, another thread would consider the changes durable too
+/// early. If a sync cleared it at its end, the changes made during that sync would be forgotten.
 #[derive(Debug)]
 pub(crate) struct Changes {
     made: AtomicU64,
@@ -15,7 +15,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// For a file that another process may have left unsynced.
+    /// Starts with one unsynced change, for a file that another process may have left unsynced.
     pub(crate) fn unknown() -> Self {
         Self { made: AtomicU64::new(1), synced: AtomicU64::new(0) }
     }

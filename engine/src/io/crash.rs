@@ -78,7 +78,7 @@ pub enum Sabotage {
 
 #[derive(Debug, Default)]
 struct Machine {
-    /// The number of crashes so far. A handle from an earlier life is dead.
+    /// The number of crashes so far, which numbers the current process. A handle from an earlier process fails.
     life: u64,
     operations: Vec<Operation>,
     fault: Option<(usize, CrashFault)>,
@@ -103,7 +103,7 @@ enum CrashNode {
     File(Arc<CrashInode>),
 }
 
-/// A directory's entries, as the cache and the disk have them.
+/// A directory's entries, as the cache and the disk have them. `CACHE` and `DISK` are the indexes of the two copies.
 #[derive(Debug, Default)]
 struct CrashDir {
     names: Mutex<[BTreeMap<OsString, CrashNode>; 2]>,
@@ -133,16 +133,18 @@ struct CrashInode(Mutex<CrashContent>);
 #[derive(Debug, Default)]
 struct CrashContent {
     cache: Vec<u8>,
+    /// The copy on disk.
     device: Vec<u8>,
+    /// The numbers of the dirty pages.
     dirty: BTreeSet<usize>,
     /// Lengths since the last sync.
     lengths: Vec<usize>,
-    /// The end of the bytes that were lent out.
+    /// The end of the bytes that were returned as a `Region`.
     shared: u64,
     /// Cloned by each handle, to count them.
     handles: Arc<()>,
     birth: Option<u64>,
-    /// The number of changes, which stands for the modification time of a file with a birth time.
+    /// The number of changes. A file that has a birth time reports it as its modification time.
     changes: i64,
 }
 
@@ -191,7 +193,7 @@ impl CrashContent {
         pages.into_iter().for_each(|page| self.store(page * PAGE..(page + 1) * PAGE));
     }
 
-    /// Writes a random subset of the dirty sectors, and marks all sectors clean.
+    /// Writes the dirty sectors that survive according to `mood`, and marks all sectors clean.
     fn sync_in_part(&mut self, random: &mut Random, mood: Survival) {
         let pages = std::mem::take(&mut self.dirty);
         let lengths = std::mem::take(&mut self.lengths);
@@ -297,7 +299,7 @@ impl Machine {
         }
     }
 
-    /// Decides whether an operation is applied. A failed operation may be applied at random, if its fault allows that.
+    /// Decides whether an operation is applied. If its fault allows a failed operation to take effect, a coin decides.
     fn is_made(&mut self, begun: &Result<(), InjectedError>) -> bool {
         match begun {
             Ok(()) => true,
@@ -399,6 +401,7 @@ impl CrashStorage {
         let mut state = self.state.lock();
         let random = &mut Random(seed);
 
+        // The pending directory changes survive as none, all, a prefix (`in_order`) or a random subset.
         let in_order = random.flip();
         let mood = Survival::by(random);
         let pending = std::mem::take(&mut state.pending);
@@ -736,7 +739,8 @@ impl WritableFile for CrashFile {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
-        // Two references are the inode's own and this handle's. Regions are copies here, so they never see the change.
+        // The inode and this handle hold one reference each, so any more mean another handle. Regions need no check:
+        // they are copies here, and never see the truncation.
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }

@@ -1,7 +1,8 @@
 //! The lock on a log directory's `.lock` file.
 //!
-//! A broker takes a Java `FileChannel` lock, which is a POSIX record lock. An open file description lock conflicts with
-//! that, and unlike a process lock it survives the closing of another descriptor of the file.
+//! A broker takes a Java `FileChannel` lock, which is a POSIX record lock. This file takes an open file description
+//! lock, which conflicts with the broker's. Unlike a POSIX record lock, it is not released when the process closes
+//! another descriptor of the file.
 //!
 //! A lock on a file excludes nothing once the file is removed. So the holder also locks one byte of the parent
 //! directory, chosen by the file's name. A directory can have only shared locks, so each holder first takes its own
@@ -18,7 +19,8 @@ use nix::libc;
 use crate::machine::crc::crc32c;
 use crate::machine::fork::Process;
 
-/// Releases its locks on drop. Closing is not enough: a child that another thread is spawning shares them until it execs.
+/// The held locks, which are released explicitly on drop. Closing the files would not be enough: a child process that
+/// another thread is spawning shares the locks until it execs.
 #[derive(Debug)]
 pub(super) struct LockedFile {
     file: File,
@@ -80,7 +82,8 @@ fn open_parent(path: &Path) -> Option<File> {
     File::open(path.with_file_name(".")).ok()
 }
 
-// The `cfg` attributes keep the build on other systems down to the one clear error from the crate root.
+// The `cfg` attributes below avoid further compile errors on other systems, where the crate root already gives one
+// clear error.
 
 fn set_lock(file: &File, lock: libc::flock) -> nix::Result<()> {
     #[cfg(target_os = "linux")]

@@ -136,7 +136,7 @@ struct SystemFile {
     mapped: MappedFile,
     id: FileId,
     is_writable: bool,
-    /// Raised after the bytes below it are written.
+    /// The end of the written bytes. It is raised only after the bytes below it are written.
     written: Arc<AtomicU64>,
     /// The only process that may write. A forked child would overwrite its parent's appends, and its sync could consume
     /// an error that the parent must see.
@@ -189,8 +189,8 @@ impl SystemFile {
 
         let len = len.min(self.size()?);
         if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
-            // A writer is going to fill the preallocated space, so it cannot be lent out. Return a copy, whose
-            // untouched pages take no memory.
+            // A writer is going to fill the preallocated space, and a region must never change. So return a copy
+            // instead of the file's mapping. The copy's untouched pages take no memory.
             let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
             let end = self.data_end().unwrap_or(len).clamp(written, len);
             read_full_at(self, 0, &mut copy[..end as usize])?;

@@ -31,7 +31,7 @@ impl FileId {
         Self::in_overlay(inode, None)
     }
 
-    /// `birth` is unique within the storage.
+    /// The identity of an in-memory file with a simulated birth time, which must be unique within the storage.
     pub(super) fn in_memory_since<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
         Self {
             kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])),
@@ -39,7 +39,8 @@ impl FileId {
         }
     }
 
-    /// `base` identifies the file below the overlay, if the overlay's file is an unchanged prefix of it.
+    /// The identity of an overlay's file. `base` identifies the file below the overlay, if the overlay's file is an
+    /// unchanged prefix of it.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
         let content = base.and_then(|base| base.of_content());
         Self { kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), content), len: None }
@@ -54,8 +55,8 @@ impl FileId {
         }
     }
 
-    /// Like [`of_content`](Self::of_content), with a birth time of 0 where the file system has none. A copy then usually
-    /// differs, but may reuse the inode of a deleted original.
+    /// Like [`of_content`](Self::of_content), but uses a birth time of 0 where the file system has none. The inode
+    /// number alone usually tells a copy from its original, but a copy may reuse the inode of a deleted original.
     pub(crate) fn of_original(&self) -> Option<[u64; 2]> {
         match self.kind {
             FileIdKind::Inode((_, inode, _)) => self.persistent().or(Some([inode, 0])),

@@ -118,7 +118,7 @@ struct MemoryInode {
 #[derive(Debug, Default)]
 struct MemoryContent {
     bytes: FileBytes,
-    /// The end of the bytes that were lent out.
+    /// The end of the bytes that were returned as a `Region`.
     shared: u64,
     /// Cloned by each handle, to count them.
     handles: Arc<()>,
@@ -509,8 +509,8 @@ impl WritableFile for MemoryFile {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
-        // Two references are the inode's own and this handle's. Regions are copies or frozen here, so they never see
-        // the change.
+        // The inode and this handle hold one reference each, so any more mean another handle. Regions need no check:
+        // they are copies or immutable here, and never see the truncation.
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }

@@ -25,8 +25,8 @@ use crate::machine::mapping::{Pattern, borrowed_bytes};
 ///
 /// Memory: about 300 bytes per file that is opened, created, renamed or removed, plus the bytes written. Truncating,
 /// extending, renaming or copying a prefix stores no content. An append stores only the new bytes, but an overwrite
-/// first copies the base content. A region with written bytes is a copy, which is
-/// kept until the file changes.
+/// first copies the base content. A `Region` that includes written bytes is a copy, which is kept until the file
+/// changes.
 #[derive(Clone, Debug)]
 pub struct Overlay {
     base: Arc<dyn Storage>,
@@ -48,7 +48,7 @@ enum Override {
     Directory,
     /// A regular file that was created or opened.
     File(Arc<OverlayInode>),
-    /// A renamed link, pipe, socket or device, with its base path.
+    /// A renamed link, pipe, socket or device. Reads go through to this path in the base storage.
     Through(PathBuf, EntryKind),
 }
 
@@ -178,7 +178,7 @@ impl Overlay {
             Some(Override::Directory) => Ok(()),
             Some(_) => Err(io::ErrorKind::NotFound.into()),
             None if state.hides(path) => Err(io::ErrorKind::NotFound.into()),
-            // With the dot, the path resolves only if it is a directory. That saves listing it.
+            // With `.` appended, the path resolves only if it is a directory. That is cheaper than listing it.
             None => self.base.resolve(&path.join(".")).map(drop),
         }
     }
@@ -640,6 +640,7 @@ impl WritableFile for OverlayFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
         let mut content = self.inode.content.lock();
+        // Written bytes can only follow the kept part of the base file. To overwrite that part, copy it into memory.
         if position < content.kept && !bytes.is_empty() {
             let mut own = vec![0; usize::try_from(content.kept).map_err(too_long)?];
             self.read_base(0, &mut own)?;

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile};
 
-/// A [`FileSystem`] for changing another user's log directory, typically as root. A broker cannot start if it cannot
-/// write to its files.
+/// A [`FileSystem`] for changing another user's log directory, typically as root. New files would normally belong to
+/// the caller, and a broker cannot start if it cannot write to its files.
 ///
 /// A new file gets the owner, group and mode of the file that it replaces, or else of the largest file in its directory.
 /// A new directory gets those of its parent. Each directory is scanned once, before its first change.
@@ -46,7 +46,8 @@ impl FileOwnership {
             file.set_permissions(Permissions::from_mode(self.mode))?;
         }
         match fchown(file, Some(self.user), Some(self.group)) {
-            // Only root can give a file away, or assign a group that the caller is not a member of.
+            // Only root can give a file away, or assign a group that the caller is not a member of. So a failure is an
+            // error only if root cannot change the owner.
             Err(_) if current.user == self.user || current.user != 0 => Ok(()),
             result => result,
         }
@@ -83,7 +84,7 @@ impl PreservingFileSystem {
             directories.insert(parent.to_path_buf(), ScannedDirectory::scan(parent)?);
         }
         let directory = &directories[parent];
-        // A replacement is first written under the final name plus a suffix.
+        // A replacement is first written under the final name plus a suffix, so look for the name without it first.
         let mut names = [path.file_stem(), path.file_name()].into_iter().flatten();
         Ok(*names.find_map(|name| directory.files.get(name)).unwrap_or(&directory.default))
     }

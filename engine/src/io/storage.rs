@@ -112,8 +112,8 @@ pub trait Storage: Debug + Send + Sync {
     /// Creates a file from the first `len` bytes of another, open for reading and writing. All its bytes count as
     /// written.
     ///
-    /// The default copies in chunks of at most 1 MiB. It avoids `copy_file_range`, which may share disk blocks: after
-    /// a failed sync, those can differ from the page cache.
+    /// The default copies in chunks of at most 1 MiB. It avoids `copy_file_range`, which may share the source's disk
+    /// blocks instead of copying. After a failed sync, those blocks can differ from what the page cache has.
     ///
     /// # Errors
     /// `UnexpectedEof` if the source is too short, or the errors of [`open`](Self::open) and
@@ -316,7 +316,7 @@ pub trait WritableFile: StorageFile {
     ///
     /// # Errors
     /// `InvalidInput` for a length below [`written`](Self::written) once this handle has lent out a region, or for
-    /// one that would truncate another handle's region. Otherwise any I/O error.
+    /// one that would truncate another handle's region. Any I/O error is possible too.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
     /// Truncates the file if no reader can notice: this is its only handle, and no live [`Region`] covers the removed
@@ -389,8 +389,8 @@ pub trait WritableFile: StorageFile {
     /// process left. The default does nothing.
     fn free_unused(&self) {}
 
-    /// Sets the expected final length. A mapping normally takes up to twice the file's length in address space. While
-    /// the file is within `len`, its mapping is too.
+    /// Sets the expected final length. A mapping normally takes up to twice the file's length in address space. After
+    /// this call it takes at most `len`, as long as the file is no longer than that.
     fn reserve(&self, len: u64) {
         let _ = len;
     }

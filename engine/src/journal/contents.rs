@@ -1,4 +1,8 @@
-//! Reads a journal into what each log must contain.
+//! Reads the files of a store's commit journal, and works out what each log must contain.
+//!
+//! A file is a sequence of checksummed *frames*, each with the entries of one flush. Its first frame lists all logs,
+//! each under a number called its *slot*. A log's *facts* are values that have no checksum elsewhere, such as its start
+//! offset. A file's *identity* is its inode number and birth time, which a copy does not share.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -10,7 +14,7 @@ use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::types::{Offset, ProducerId};
 
-/// Above twice the largest `redrive.journal.file.bytes`.
+/// The largest file that is read. It is more than twice the largest `redrive.journal.file.bytes`.
 const FILE_BYTES_MAX: usize = 1 << 30;
 
 /// The journal that a directory has.
@@ -22,7 +26,7 @@ pub(crate) enum StoredJournal {
         path: PathBuf,
         reason: String,
     },
-    /// It may still have [damage](Contents::damage) after its first frame.
+    /// The first frame is intact. There may still be [damage](Contents::damage) after it.
     Readable(Contents),
 }
 
@@ -32,7 +36,7 @@ pub(crate) struct Expected {
     pub(crate) entry: LogEntry,
     /// The last bytes of the active segment, as far as the journal has them.
     pub(crate) tail: Vec<u8>,
-    /// The end without the last frame, which may not have been acknowledged.
+    /// The log's end before the last frame. That frame may not have been acknowledged, but all earlier ones were.
     pub(crate) confirmed: LogEnd,
     /// The log's facts, if the journal has an [identity](Contents::identity).
     pub(crate) facts: Facts,
@@ -49,14 +53,15 @@ impl Expected {
 /// What the journal's files say about the logs.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    /// By slot.
+    /// The logs, by slot.
     pub(crate) logs: HashMap<u32, Expected>,
     pub(crate) next_producer_id: i64,
     /// Whether the store was closed, with all logs synced.
     pub(crate) is_closed: bool,
     /// Whether it has version 1, whose writer let large runs of markers bypass it.
     pub(crate) markers_may_bypass: bool,
-    /// Why the journal may not describe the logs: frames are missing after those that were read, or it has files of another copy.
+    /// Why the journal may not describe the logs: frames are missing after those that were read, or the directory has
+    /// journal files of another copy of the store.
     pub(crate) damage: Option<String>,
     /// The identity that the newest file had when it was written. A journal without one has no facts either.
     pub(crate) identity: Option<[u64; 2]>,
@@ -67,7 +72,8 @@ pub(crate) struct Contents {
 }
 
 impl StoredJournal {
-    /// Of the older file, the intact start is used: if more is needed, a log will be found too short.
+    /// Reads the newest file and, if it is needed, the one before it. Damage in the older file is not reported: only
+    /// its frames before the damage are used. If a log needs the later ones, recovery finds that log too short.
     pub(crate) fn read(files: &JournalFiles) -> Result<Self, Error> {
         let read = |number| {
             let path = files.path(number);
@@ -84,7 +90,8 @@ impl StoredJournal {
             }
             Err(reason) => return Ok(Self::Unreadable { path, reason }),
         };
-        // An open and a close sync the logs before they start a file. A rotation does so afterwards.
+        // The older file is needed only after a rotation. An open and a close sync the logs before they start a new
+        // file, but a rotation syncs them afterwards.
         let older = number.checked_sub(1).filter(|older| files.numbers.contains(older));
         let older = older.filter(|_| header.origin == Origin::Rotation).map(read).transpose()?;
         Ok(match Contents::parse(older.as_deref(), &newest) {
@@ -112,13 +119,15 @@ impl Contents {
             && number.checked_add(1) == Some(header.number)
         {
             let _ = frames(older, salt).try_for_each(|frame| contents.apply(&frame, usize::MAX));
+            // The older file ends with `Continued`, which counts as damage only in the newest file.
             contents.damage = None;
         }
 
         let mut frames: Vec<_> = frames(newest, header.salt).collect();
         let (first, last) =
             frames.first().copied().zip(frames.last().copied()).ok_or("its first frame is damaged")?;
-        // A bad frame with nothing after it is a torn write, whose sync never returned. It acknowledged nothing.
+        // A bad frame with nothing after it is a torn write. Its sync never returned, so nothing in it was
+        // acknowledged. A bad frame with another frame after it is damage.
         if Frame::follows(newest, last.end(), header.salt) {
             contents.damage =
                 Some(format!("the frame at byte {} is damaged, and it is not the last", last.end()));
@@ -160,7 +169,8 @@ impl Contents {
         Ok(contents)
     }
 
-    /// Whether the newest file has the identity that it was written with. A storage without identities cannot show a copy.
+    /// Whether the newest file is the original and not a copy, because it has the identity that it was written with. On
+    /// a storage without identities, a copy cannot be detected.
     pub(crate) fn is_original(&self, files: &JournalFiles) -> Result<bool, Error> {
         let id = files.storage().file_id(&self.path).map_err(Error::io("open", &self.path))?;
         Ok(self.identity == Some(identity(id)))
@@ -185,7 +195,8 @@ impl Contents {
             match entry.ok_or_else(malformed)? {
                 FrameEntry::Log(slot, entry) => match self.logs.get_mut(&slot) {
                     Some(log) => {
-                        // The end moves without a write only after a sync of the segment.
+                        // The end moves without a `Write` entry only after a sync of the segment. The segment then has
+                        // the earlier bytes, so the tail is no longer needed.
                         if log.entry.end != entry.end {
                             log.tail.clear();
                         }

@@ -1,7 +1,8 @@
-//! The journal's copy of a log's values that are otherwise stored without a checksum.
+//! A log's *facts*: the journal's copy of those values of the log that are stored without a checksum elsewhere.
 //!
-//! Kafka's small files need no checksum, because a broker has replicas. A store has only one copy, and these values decide
-//! which records are shown or deleted. `log/vouch.rs` records them, and `log_dir/journal_recovery/repairs.rs` uses them.
+//! Kafka's small files have no checksum, and a broker can rely on its replicas. A store has only one copy, and these
+//! values decide which records are shown or deleted. `log/vouch.rs` records them, and
+//! `log_dir/journal_recovery/repairs.rs` uses them.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +79,7 @@ impl AbortDigest {
 }
 
 impl Facts {
-    /// Returns whether the value has changed.
+    /// Sets a value, and returns whether it has changed.
     pub(super) fn set(&mut self, fact: Fact) -> bool {
         match fact {
             Fact::LogStart(offset) => replace(&mut self.log_start, offset),
@@ -101,6 +102,7 @@ impl Facts {
             Fact::Addition(self.addition.clone()),
             Fact::Policy(self.policy),
         ];
+        // A fact differs from the default if setting it on default facts changes them.
         facts.retain(|fact| Self::default().set(fact.clone()));
         facts.extend(self.expirations.map(Fact::Expirations));
         facts.extend(self.aborts.iter().map(|(segment, digest)| Fact::Aborts(*segment, *digest)));

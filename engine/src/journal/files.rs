@@ -1,5 +1,11 @@
-//! The journal's files. Two alternate, and each gets the next number when it is reused, so that a backup which is copied
-//! over the directory does not replace the newest, and shows by its own files.
+//! Names, grows and reuses the journal's files.
+//!
+//! The journal alternates between two files, and renames each to the next number when it reuses it. So if a backup is
+//! copied over the directory, its files have older names. They do not replace the newest file, and their presence
+//! reveals the copy.
+//!
+//! A file has a header and then *frames*, each with the entries of one flush. Every frame starts with the file's random
+//! *salt*, which tells it from the old frames that a reused file still has.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -22,15 +28,16 @@ const SPARE: &str = "redrive-journal-spare";
 /// that is being deleted has one in each partition.
 pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
 
-/// No partition has a number this high.
+/// A file number above every partition number, so that a journal file's name cannot be that of a partition directory.
 const ABOVE_PARTITIONS: u64 = 1 << 31;
 
 /// The length of a new file.
 const BYTES_MIN: Threshold<u64> = Threshold::new(64 << 10, &[4096]);
-/// Always left for the frame that ends a file.
+/// The space that is always left for the frame that ends a file.
 const LAST_FRAME_BYTES: u64 = 64;
 const GROWTH_MAX: u64 = 1 << 20;
-/// Larger writes make larger folios in the page cache, and a sync visits every block of a dirty one.
+/// The zeros with which a file is grown, one write at a time. Larger writes would make larger folios in the page cache,
+/// and a sync visits every block of a dirty folio.
 const ZEROS: [u8; 16 << 10] = [0; 16 << 10];
 
 /// Durably creates the [`WITNESS`] in a partition directory.
@@ -100,8 +107,8 @@ impl JournalFiles {
         !self.numbers.is_empty()
     }
 
-    /// Describes the evidence that one copy of a store was written over another, if there is any. A store renames its two files,
-    /// and so never has more.
+    /// Describes the evidence that one copy of a store was written over another, if there is any. A store only renames
+    /// its two files, so a third must be from another copy.
     pub(super) fn foreign_files(&self) -> Option<String> {
         (self.numbers.len() > 2).then(|| {
             let names: Vec<String> = self.numbers.iter().map(|number| format!("{PREFIX}{number}")).collect();
@@ -113,7 +120,8 @@ impl JournalFiles {
         })
     }
 
-    /// Removes the files, the newest last. The first sync also covers what an earlier, failed call has removed.
+    /// Removes the files, the newest last, and syncs the directory after each. The first sync also covers any file that
+    /// an earlier, failed call has removed.
     pub(crate) fn remove(&self) -> Result<(), Error> {
         let paths = self.numbers.iter().map(|number| self.path(*number));
         for path in std::iter::once(self.directory.join(SPARE)).chain(paths) {
@@ -127,7 +135,8 @@ impl JournalFiles {
         self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
     }
 
-    /// Opens the newest file, or the one before it, or else a spare. Removes any that are older still.
+    /// Opens a file for use. The first call takes the newest file and the second the one before it. If none is left, it
+    /// opens or creates the spare. Any files older than the newest two are removed.
     pub(super) fn take(&mut self) -> Result<JournalFile, Error> {
         for number in self.numbers.drain(..self.numbers.len().saturating_sub(2)).collect::<Vec<_>>() {
             let path = self.path(number);
@@ -145,7 +154,8 @@ impl JournalFiles {
         Ok(file)
     }
 
-    /// Makes `file` the newest, with `table` at its start. It gets its name only once that is durable.
+    /// Makes `file` the newest, with `table`, the list of all logs, at its start. The file gets its new name only once
+    /// that list is durable.
     pub(super) fn start(
         &self,
         file: &mut JournalFile,
@@ -153,7 +163,8 @@ impl JournalFiles {
         table: LogTable,
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
-        // A closed journal gets no frame after its name, so none can be torn. As version 1, release 0.2.0 reads it too.
+        // A closed journal is written as version 1, whose checksums ignore the salt, so that release 0.2.0 can read it.
+        // That is safe because no frame is added once the file has its name, so none can be torn.
         let is_checksummed = origin != Origin::Close;
         let salt = Salt { value: RandomState::new().hash_one(number) | 1 << 63, is_checksummed };
         let header = FileHeader { origin, number, salt };
@@ -161,6 +172,7 @@ impl JournalFiles {
         file.position = HEADER_BYTES as u64;
         file.write(0, &header.encode())?;
         let mut frame = table.logs;
+        // In a closed journal, the identity and the facts go in a second frame, which older releases ignore.
         if origin == Origin::Close {
             file.append(&mut frame, next_producer_id)?;
             frame.clear();
@@ -196,12 +208,13 @@ impl JournalFile {
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
         let end = self.position + frame.bytes().len() as u64;
-        // A file grows early, so that frames record a new length before they depend on it.
+        // Each frame records the file's length, so that a truncation can be detected. Grow the file early, so that some
+        // frame has recorded the new length before any frame is stored in the new space.
         let headroom = BYTES_MIN.get() / 2;
         if end + headroom > self.len {
             let len = (end + headroom + self.len.min(GROWTH_MAX) / 2).next_multiple_of(BYTES_MIN.get());
             match self.grow(len) {
-                // The headroom lets a topic be deleted on a full disk.
+                // On a full disk, use up the headroom instead. That lets a topic still be deleted.
                 Err(error) if error.is_disk_full() && end + LAST_FRAME_BYTES <= self.len => {}
                 grown => grown?,
             }
@@ -225,7 +238,7 @@ impl JournalFile {
         self.file.sync_data().map_err(|error| Error::sync(&self.path)(error))
     }
 
-    /// Keeps a superseded file from passing for the newest if that one is lost.
+    /// Erases the header of a superseded file, so that it cannot pass for the newest file if that one is lost.
     pub(super) fn invalidate(&self) -> Result<(), Error> {
         self.write(0, &ZEROS[..HEADER_BYTES]).and_then(|()| self.sync())
     }
@@ -240,8 +253,8 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Makes the next sync cover the length, which frames record. If the sync that was to grow the file has failed, only
-    /// the page cache has it.
+    /// Dirties the file's last byte, so that the next sync makes the length durable. Frames record that length. If an
+    /// earlier sync failed while the file grew, only the page cache has it.
     fn rewrite_last_byte(&self) -> Result<(), Error> {
         let Some(position) = self.len.checked_sub(1) else { return Ok(()) };
         let mut byte = [0];

@@ -1,4 +1,7 @@
 //! The bytes of a journal file, versions 1 to 3. `docs/design/file-formats.md` has the layout.
+//!
+//! A file has a header and then *frames*. A frame has one checksum, and holds the *entries* of one flush. An entry
+//! names its log by a number, the log's *slot*. The first frame lists all logs.
 
 use bytes::{Buf, BufMut};
 
@@ -27,7 +30,7 @@ const IDENTITY: u8 = 7;
 /// Why a file was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The store opened. The logs are synced up to the first frame's ends.
+    /// The store opened. The logs are synced up to the ends that the first frame lists.
     Open = 1,
     /// The previous file was full. Its appends may not be synced in their logs yet.
     Rotation = 2,
@@ -43,18 +46,19 @@ pub(super) struct FileHeader {
     pub(super) salt: Salt,
 }
 
-/// Starts each frame. It is random, so neither an old frame nor a user's record can pass for one.
+/// The value with which each frame of a file starts. It is random, so neither an old frame nor a user's record can pass
+/// for a frame of this file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Salt {
     pub(super) value: u64,
-    /// Whether the checksums of frames depend on it, as they do from version 2 on. Files are reused, so without that, a
-    /// write that is torn right after the salt revives the old frame at its position.
+    /// Whether the checksums of frames depend on the salt, as they do from version 2 on. Files are reused, and a write
+    /// can be torn right after the salt. Without this, such a write would make the old frame at its position valid.
     pub(super) is_checksummed: bool,
 }
 
 impl Salt {
-    /// The salt of the frame with a closed journal's facts. Releases up to 0.5.0 would refuse those entries, but take a frame
-    /// with another salt for unused space.
+    /// The salt of the *appendix*, the frame with a closed journal's facts. Releases up to 0.5.0 would refuse those
+    /// entries, but they treat a frame with another salt as unused space.
     pub(super) fn of_appendix(self) -> Self {
         Self { value: !self.value, is_checksummed: true }
     }
@@ -123,7 +127,7 @@ pub(crate) struct LogEntry {
     pub(crate) is_open_ended: bool,
 }
 
-/// A log is named by a slot, which is unique until the store closes.
+/// An entry of a frame. Most entries start with the slot of their log, which is unique until the store closes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FrameEntry<'a> {
     Log(u32, LogEntry),
@@ -313,8 +317,8 @@ impl<'a> Frame<'a> {
         is_intact.then_some(Self { position, file_bytes, next_producer_id, payload })
     }
 
-    /// Whether a frame starts after `position`. It was written once the one at `position` was synced, so even a torn
-    /// one shows that.
+    /// Whether a frame starts after `position`. Finding its salt is enough, even if that frame is torn: it was written
+    /// only after the frame at `position` was synced, so that one must have been intact.
     pub(super) fn follows(file: &[u8], position: usize, salt: Salt) -> bool {
         let later = file.get(position + ALIGN..).unwrap_or_default();
         later.as_chunks().0.contains(&salt.value.to_be_bytes())

@@ -1,4 +1,8 @@
-//! The queue of appends, its flushes, and the checkpoints that bound the files.
+//! The journal of an open store: the queue of appends, its flushes, and the checkpoints that bound the files.
+//!
+//! A *flush* writes the queue to the current file as one *frame*, and then writes the appends to their segments. When
+//! the file is full, a *checkpoint* switches to the other file, the *spare*, and syncs the logs so that the full file
+//! can be reused. Each file starts with a *table* of all logs, in which each log has a numbered *slot*.
 //!
 //! Locks, in order: `spare`, any log's locks, `writer`, `queue`. A flush takes no lock of a log, so it may be called
 //! under any of them.
@@ -40,7 +44,7 @@ pub(crate) trait SyncedLog: Debug + Send + Sync {
 /// The journal of an open store. After any failure it refuses all work.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    /// Whether frames are synced. Without that, they still tell what a power loss has destroyed.
+    /// Whether frames are synced. Even unsynced frames let recovery detect what a power loss has destroyed.
     pub(crate) is_synced: bool,
     /// The configured size of a file.
     file_bytes: u64,
@@ -49,7 +53,7 @@ pub(crate) struct Journal {
     writer: Mutex<Writer>,
     /// The other file. Held during a checkpoint.
     spare: Mutex<Option<JournalFile>>,
-    /// The bytes in the current file, and the number at which a checkpoint is due.
+    /// The bytes in the current file. A checkpoint is due when they reach `limit`.
     used: AtomicU64,
     limit: AtomicU64,
     next_producer_id: AtomicI64,
@@ -71,7 +75,8 @@ struct Queue {
     pending: Pending,
     /// The number of frames that were taken. Queued entries belong to the next.
     taken: u64,
-    /// By slot, with the queued entries applied. Ordered, so that the same history causes the same I/O.
+    /// The logs by slot, with the queued entries applied. The map is ordered, so that the same history causes the same
+    /// I/O.
     logs: BTreeMap<u32, Slot>,
     next_slot: u32,
 }
@@ -80,7 +85,7 @@ struct Queue {
 struct Pending {
     frame: FrameBuilder,
     writes: Vec<Write>,
-    /// Whether the frame changes which files exist, and so is synced in every mode.
+    /// Whether the frame changes which files exist. Such a frame is synced in every durability mode.
     needs_sync: bool,
 }
 
@@ -190,13 +195,15 @@ impl Journal {
     /// Makes the queued appends durable with one sync, and writes them to their segments. Callers that arrive during a
     /// flush share the next one.
     pub(crate) fn flush(&self) -> Result<(), Error> {
-        // The number of the frame that has everything queued so far. Another thread may be writing it.
+        // The number of the frame that has everything queued so far: the next frame if entries are waiting, and the
+        // last one taken if not. Another thread may be writing that frame.
         let wanted = {
             let queue = self.queue.lock();
             queue.taken + u64::from(queue.pending.frame.entries() > 0)
         };
         let mut writer = self.writer.lock();
-        // Before the start only segments change, and the first frame will list them as they are then.
+        // Before `start` there is nothing to write. Only the lists of segments can change then, and the first frame
+        // will have their latest state.
         if writer.flushed >= wanted || !writer.is_started {
             return Ok(());
         }
@@ -223,8 +230,8 @@ impl Journal {
         self.used.load(Ordering::Relaxed) >= self.limit.load(Ordering::Relaxed)
     }
 
-    /// Makes space for an append: flushes a long queue, and waits for a checkpoint if those lag so far that the file has
-    /// twice its size. The caller must hold no log's lock.
+    /// Makes space for an append. It flushes a long queue. If checkpoints lag so far that the file has twice its size
+    /// limit, it also waits for one. The caller must hold no log's lock.
     pub(crate) fn admit(&self) -> Result<(), Error> {
         // Thresholds for group commit may postpone the flush for long.
         if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get() {
@@ -262,8 +269,8 @@ impl Journal {
         })
     }
 
-    /// Leaves a small file with the ends of the logs, which [`sync_logs`](Self::sync_logs) has made durable. After a failure it
-    /// only releases the files.
+    /// Ends the journal with a small file that lists the ends of the logs. [`sync_logs`](Self::sync_logs) must have
+    /// made those ends durable. If the journal has failed, this only releases the files.
     pub(crate) fn close(&self) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(mut spare) = held.take() else { return Ok(()) };
@@ -294,17 +301,18 @@ impl Journal {
         self.queue.lock().logs.values().any(|slot| slot.is_dirty)
     }
 
-    /// Makes `spare` the current file, and the current one the spare. The caller's lock on `spare` keeps that from being
-    /// reused until its logs are synced here. After a failure it never is.
+    /// Makes `spare` the current file, and the current one the spare. The old file must not be reused until its logs
+    /// are synced at the end of this method, which the caller's lock on `spare` ensures. After a failure it is never
+    /// reused.
     fn rotate(&self, spare: &mut JournalFile, origin: Origin) -> Result<(), Error> {
         let mut writer = self.writer.lock();
-        // Under the lock, so that no frame follows a failure.
+        // Record any failure while the writer is still locked, so that no frame is written after it.
         let dirty = self.guard(|| {
             let (table, dirty) = self.take(&mut writer, Queue::table);
             self.write(&mut writer)?;
             self.start_file(&mut writer, spare, origin, table)?;
             std::mem::swap(writer.file.as_mut().ok_or_else(closed)?, spare);
-            // Either way, the old file cannot pass for the newest if the new one is lost.
+            // Both branches mark the old file, so that it cannot pass for the newest if the new one is lost.
             if origin == Origin::Rotation {
                 spare.append_last(&mut FrameBuilder::of(&FrameEntry::Continued), self.next_producer_id())?;
                 if self.is_synced {
@@ -317,7 +325,8 @@ impl Journal {
         })?;
         drop(writer);
         if origin == Origin::Rotation && !self.is_synced {
-            // All of its frames are dirty, and appends need not wait for them.
+            // In this mode none of the old file's frames is synced yet. Sync it after the writer is unlocked, so that
+            // appends need not wait.
             spare.sync()?;
         }
         sync_logs(&dirty, 1)
@@ -356,10 +365,12 @@ impl Journal {
             if std::mem::take(needs_sync) || self.is_synced {
                 file.sync()?;
             }
-            // Only now, because the kernel may write a segment's pages at any moment.
+            // Write to the segments only now. The kernel may write a segment's pages to disk at any moment, and no log
+            // may get ahead of the journal.
             for Write { segment, entry, bytes } in writes {
                 segment.write(&frame.bytes()[bytes]).inspect_err(|_| {
-                    // Otherwise recovery would repeat the write, and could not open the store on a full disk.
+                    // Record that this write and the later ones failed. Without that, recovery would repeat them, and
+                    // could not open the store on a full disk.
                     let mut abandoned = FrameBuilder::of(&FrameEntry::Abandoned(entry));
                     let _ =
                         file.append_last(&mut abandoned, self.next_producer_id()).and_then(|()| file.sync());
@@ -468,7 +479,8 @@ impl JournaledLog {
         self.journal.sync()
     }
 
-    /// Queues a fact unless the journal has it, and returns whether it did.
+    /// Queues a *fact*, a value of the log that has no checksum elsewhere, unless the journal already has it. Returns
+    /// whether it was queued.
     pub(crate) fn vouch(&self, fact: Fact) -> bool {
         let queue = &mut *self.journal.queue.lock();
         let is_new = queue.logs.get_mut(&self.slot).is_some_and(|slot| slot.facts.set(fact.clone()));
@@ -492,23 +504,24 @@ impl JournaledLog {
         self.change(|entry| entry.topic_id = topic_id);
     }
 
-    /// Whether the records below `end` are queued or synced, so that no later entry can overtake them. It needs no lock of the
-    /// log, and holds for a deleted one.
+    /// Whether the records below `end` are queued or synced, so that no later entry can overtake them. It needs no lock
+    /// of the log. For a deleted log it returns true.
     pub(crate) fn covers(&self, end: Offset) -> bool {
         self.journal.queue.lock().logs.get(&self.slot).is_none_or(|slot| slot.entry.end.offset >= end)
     }
 
     /// Whether a checkpoint may have to sync the log.
     pub(crate) fn is_dirty(&self) -> bool {
-        // In this order: a checkpoint clears the flags when it starts, and syncs their logs afterwards.
+        // Check the flag first. A checkpoint clears the flags when it starts and syncs their logs afterwards, so a log
+        // whose flag was just cleared is caught by the second check.
         self.journal.queue.lock().logs.get(&self.slot).is_some_and(|slot| slot.is_dirty)
             || self.journal.is_checkpointing()
     }
 
     /// Durably records that the log no longer exists, unless the journal has failed.
     ///
-    /// A deletion must still free a full disk. The store then keeps its own record of the deletion, from which recovery
-    /// knows why a partition that the journal lists is missing.
+    /// A failure is ignored, because a deletion must still free a full disk. The store then keeps its own record of the
+    /// deletion, from which recovery knows why a partition that the journal lists is missing.
     pub(crate) fn delete(&self) {
         let mut queue = self.journal.queue.lock();
         queue.logs.remove(&self.slot);
@@ -516,14 +529,15 @@ impl JournaledLog {
         queue.pending.needs_sync = true;
         drop(queue);
         if self.journal.flush().is_err() {
-            // They would keep the deleted segments open.
+            // Drop the queued writes, which would keep the deleted segments open.
             self.journal.queue.lock().pending.writes.clear();
         }
     }
 
     /// Lets `write` append to the active segment directly, after everything that was queued before.
     pub(crate) fn bypass<E: From<Error>>(&self, write: impl FnOnce() -> Result<LogEnd, E>) -> Result<(), E> {
-        // Otherwise recovery would refuse the log for having batches that the journal lacks.
+        // First record that direct appends may follow. Without that, recovery would refuse the log for having batches
+        // that the journal lacks.
         self.change(|entry| entry.is_open_ended = true);
         self.journal.flush()?;
         let end = write()?;
@@ -543,7 +557,8 @@ impl JournaledLog {
             sync()?;
         }
         let mut unsynced = self.unsynced.lock();
-        // Only after the sync, because recovery requires every byte up to the recorded end. After a roll it is obsolete.
+        // Record the new end only after the sync, because recovery requires every byte up to the recorded end. If the
+        // log has rolled since, this end is obsolete and is not recorded.
         self.change(|entry| entry.end = if entry.end.segment == end.segment { end } else { entry.end });
         unsynced.take_if(|latest| *latest == end);
         Ok(())

@@ -33,7 +33,7 @@ pub(crate) struct Arena {
     is_full: AtomicBool,
 }
 
-/// The unused part of a worker's allocation.
+/// The unused part of a thread's extent, as word positions.
 #[derive(Debug, Default)]
 pub(crate) struct ArenaExtent {
     next: usize,
@@ -46,7 +46,7 @@ impl Arena {
         self.used.load(Ordering::Relaxed) * 8
     }
 
-    /// An empty arena in memory with arbitrary content.
+    /// Creates an empty arena in `lines`, which need not be zeroed.
     pub(crate) fn new(lines: Lines) -> Self {
         Self { lines, ..Self::default() }
     }
@@ -117,7 +117,7 @@ impl<'a> ArenaWriter<'a> {
         Some(note(at, len))
     }
 
-    /// The words from the start of a note's entry on. There are at least eight, so a whole block can be loaded.
+    /// The arena's words, starting at a note's entry. There are at least eight, so a whole block can be loaded.
     #[inline(always)]
     pub(crate) fn entry(&self, note: u64) -> &'a [AtomicU64] {
         &self.words[(note >> LEN_BITS) as usize..]
@@ -154,7 +154,7 @@ pub(crate) fn has_id(cpu: impl Cpu, note: u64, entry: &[AtomicU64], id: &[u8], l
     }
     let stored = entry.as_chunks().0;
     let blocks = id.as_chunks().0;
-    // `Iterator::all` is not always inlined, and each vector instruction in it then becomes a call.
+    // This is a loop because `Iterator::all` is not always inlined, and each vector instruction then becomes a call.
     for number in 0..len.div_ceil(BLOCK) {
         let mask = prefix_mask(len - number * BLOCK);
         if !cpu.is_like(&cpu.load_shared(&stored[number]), &blocks[number], mask) {

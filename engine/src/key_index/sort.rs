@@ -5,7 +5,7 @@
 
 use crate::threshold::Threshold;
 
-/// The bits of the highest digit. More buckets would exceed the TLB.
+/// The bits of the highest digit. With more buckets, the pages being written would not all fit in the TLB.
 const TOP_BITS: u32 = 8;
 /// The most bits of the other digits.
 const DIGIT_BITS_MAX: u32 = 11;
@@ -34,6 +34,7 @@ pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) ->
     for end in ends {
         let bucket = &mut sorted[start..end];
         start = end;
+        // For a bucket this small, clearing and summing the counts would cost more than a comparison sort.
         if bucket.len() < counts.len() / 8 {
             bucket.sort_unstable();
             continue;
@@ -59,6 +60,7 @@ fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl
         ends[digit(*entry) as usize & mask] += 1;
     }
 
+    // Turn the counts into the start of each bucket. Placing the entries then advances each start to its end.
     let mut total = 0;
     for end in ends.iter_mut() {
         total += std::mem::replace(end, total);

@@ -1,4 +1,5 @@
-//! A [`SlotTable`] as it is stored in a checkpoint file: the same lines of eight slots, with big-endian words.
+//! A [`SlotTable`] as it is stored in a checkpoint file: the same 64-byte *lines* of eight slots, with big-endian
+//! words.
 //!
 //! It is searched in place, so a store can answer lookups without first reading the whole index.
 
@@ -15,8 +16,8 @@ type StoredLine = [[u8; 8]; WORDS];
 const LINE_LEN: usize = size_of::<StoredLine>();
 const EMPTY_LINE: StoredLine = [[0; 8]; WORDS];
 
-/// A read-only table at the start of a checkpoint's contents. Whatever its bytes are, a search ends and stays inside
-/// them.
+/// A read-only table at the start of a checkpoint's contents. Even if its bytes are corrupt, a search ends and never
+/// reads outside them.
 #[derive(Debug)]
 pub(crate) struct StoredTable {
     contents: Arc<CheckedBlocks>,
@@ -46,7 +47,7 @@ impl StoredTable {
         self.shape
     }
 
-    /// As [`SlotTable::find`]. It reads and checks only the blocks of the lines that it searches.
+    /// As [`SlotTable::find`]. It reads and verifies only the checksummed blocks that hold the lines that it searches.
     #[inline]
     pub(crate) fn find(
         &self,

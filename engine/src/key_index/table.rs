@@ -13,9 +13,9 @@
 //! for that slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low
 //! 12 bits of a content must not all be 0.
 //!
-//! A table of 2^b lines takes the home from the low b bits of the hash. Growing needs more bits, but not the key: an
-//! entry's position and displacement give the bits that the initial table used, and its tag has the next 15. So growth
-//! is one sequential scan of the table.
+//! A table of 2^b lines takes the home from the low b bits of the hash. Growing needs more bits of the hash, but can
+//! recover them without the key. An entry's position and displacement give its home, and so the bits that the initial
+//! table used. Its tag has the next 15 bits. So growth is one sequential scan of the table.
 //!
 //! The same probe runs on plain words for a single thread ([`ExclusiveLines`]) and on atomics for several
 //! ([`SharedLines`]).
@@ -54,8 +54,8 @@ const FULL_SIXTEENTHS: usize = 13;
 #[derive(Debug)]
 pub(crate) struct SlotTable {
     lines: Lines,
-    /// An optional extra word for each slot, which moves with its entry. The caller uses it to find a copy or digest of
-    /// the key.
+    /// The *notes*: an optional extra word for each slot, which moves with its entry. The caller uses it to find a copy
+    /// or digest of the key.
     notes: Lines,
     shape: TableShape,
     entries: AtomicUsize,
@@ -302,8 +302,8 @@ impl TableShape {
         (hash & mask(self.bits)) as usize
     }
 
-    /// The hash bits above those that the initial table used for the home. Each doubling uses one of them for the home
-    /// too.
+    /// The tag: the 15 hash bits above those that the initial table used for the home. Each doubling of the table adds
+    /// one of these bits to the home.
     #[inline(always)]
     fn tag(self, hash: u64) -> u64 {
         hash >> self.first_bits & TAG_MASK
@@ -334,7 +334,8 @@ impl TableShape {
                     if is_key(found) {
                         return ProbeResult::Found(found);
                     }
-                    // Another thread may have replaced the content and freed the old key. If so, compare again.
+                    // Another thread may have replaced the content and freed the old key during the comparison. So read
+                    // the slot again, and repeat the comparison if it has changed.
                     if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
                         break;
                     }
@@ -349,6 +350,7 @@ impl TableShape {
             }
 
             line = (line + 1) & mask(self.bits) as usize;
+            // Add one to the displacement. It overflows the mask after the last line in reach.
             probe += 1 << TAG_BITS;
             if probe > PROBE_MASK {
                 return ProbeResult::Full;

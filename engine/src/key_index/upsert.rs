@@ -1,16 +1,17 @@
 //! The loop that applies *candidates*, the records that a scan has found, to a table: it inserts each new key, and
 //! keeps the newer record of each known key.
 //!
-//! A plain upsert waits for two cache misses in a row: the table line, and then the older key. But the order of the
-//! candidates does not matter. So a *run* of them passes through three loops, of which the first two prefetch far
-//! ahead:
+//! The table is made of cache *lines*, whose slots store no keys, only a *tag* of some hash bits. A matching tag must
+//! be confirmed by comparing the key of the slot's record. So a plain upsert waits for two cache misses in a row: the
+//! table line, and then that key. But the order of the candidates does not matter. So a *run* of them passes through
+//! three loops, of which the first two prefetch far ahead:
 //!
 //! 1. `probe_all` searches each candidate's line. It inserts the new keys, and lists the slots whose tag matches.
 //! 2. `update_all` compares the keys of those slots, and updates them.
 //! 3. `upsert_all` handles the few candidates that are left, with plain upserts.
 //!
-//! A slot never changes its key, so the comparison is valid even if the slot was updated in between. Each of the first
-//! two loops is compiled as a function of its own, so that it has all registers to itself.
+//! A slot never changes its key, so the comparison in step 2 is valid even if the slot was updated after step 1. Each
+//! of the first two loops is compiled as a function of its own, so that it has all registers to itself.
 
 use super::table::{ProbeResult, ProbedSlot, TableShape, Words};
 use crate::machine::cpu::{Cpu, Work, cold_path, loops};
@@ -26,7 +27,7 @@ pub(crate) enum Insertion {
     /// Another thread took the slot first.
     LostRace,
     Inserted,
-    /// Nothing was changed, because the arena must grow before it can take a copy of the key.
+    /// Nothing was changed, because the *arena*, the memory for copies of keys, must grow before it can take this key.
     ArenaFull,
 }
 
@@ -122,12 +123,13 @@ impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
             }
             let len = rest.len().min(space).min(RUN);
 
-            // Moving the state in and out lets a loop keep it in registers.
+            // Each loop takes `self` by value and returns it, which lets the loop keep the state in registers.
             self = cpu.call(
                 loops::ProbeIndex,
                 #[inline(always)]
                 || self.probe_all(cpu, rest, len, &mut matches, &mut left),
             );
+            // The candidates that neither matched nor are left have been inserted.
             self.words.count(len - matches.len - left.len());
             self = cpu.call(
                 loops::UpdateIndex,
@@ -161,6 +163,7 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
             if let Some(later) = later.next() {
                 self.prefetch(later);
             }
+            // Accept the first slot whose tag matches. `update_all` compares its key.
             match self.shape.probe(cpu, &mut self.words, E::hash(candidate), |_| true) {
                 ProbeResult::Found(slot) => {
                     matches.items[matched % RUN] = (candidate, slot);

@@ -1,5 +1,5 @@
 //! The handle that a [`FileCache`](super::FileCache) returns. Each call gets the open file from the pool, which reopens
-//! it if it was closed. State that must survive a close is in the handle's slot.
+//! it if it was closed. State that must survive a close is in the handle's *slot*, which the pool shares.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read};
@@ -83,8 +83,8 @@ impl WritableFile for CachedFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file()?;
         file.write_at(position, bytes).inspect_err(|error| {
-            // Remove a partial append now. If another handle is open during recovery, it could only do so by copying
-            // the file, for which a full disk has no space.
+            // Remove a partial append now, or recovery would have to. If another handle is open then, recovery could
+            // truncate only by copying the file, for which a full disk has no space.
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
                 && position == self.written()
             {
@@ -191,7 +191,7 @@ impl WritableFile for CachedFile {
 
 impl Drop for CachedFile {
     fn drop(&mut self) {
-        // A thread of the parent may have held the pool's locks.
+        // In a forked child, the pool's locks may be held forever by a thread that exists only in the parent.
         if !self.process.is_forked() {
             self.pool.forget(&self.slot);
         }

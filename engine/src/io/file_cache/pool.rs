@@ -1,5 +1,6 @@
 //! The open files of a [`FileCache`](super::FileCache). It closes idle files with the CLOCK algorithm, and reopens them
-//! on demand.
+//! on demand. In that algorithm, a *hand* cycles through the open files, and a *turn* is one full cycle. A file that
+//! has not been used for a turn is closed.
 //!
 //! Each handle has a *slot*, which keeps the file's path and state while its descriptor is closed.
 //!
@@ -29,8 +30,8 @@ const DIRTY_TURNS: u8 = 4;
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) limit: usize,
-    /// A third of the address space limit, if there is one. That leaves enough for the heap, the stacks and one more
-    /// segment.
+    /// The limit on mapped bytes: a third of the address space limit, if there is one. That leaves enough for the heap,
+    /// the stacks and one more segment.
     mapped_bytes_max: Option<u64>,
     /// If there is such a limit, the open files that are mapped, oldest first. Nothing is locked under this lock.
     mapped: Mutex<VecDeque<Weak<FileSlot>>>,
@@ -63,7 +64,8 @@ pub(super) struct FileSlot {
     pub(super) is_dirty: AtomicBool,
     /// Whether the slot is in [`Pool::mapped`].
     is_mapped: AtomicBool,
-    /// The error of the sync before a close. The kernel would not report it to a new descriptor.
+    /// The error of a sync that the pool ran before it closed the file. It is kept for the owner's next sync, because
+    /// the kernel would not report it to a new descriptor.
     pub(super) sync_error: OnceLock<io::Error>,
 }
 
@@ -113,7 +115,8 @@ impl Pool {
         self.mapped_bytes_max.is_some()
     }
 
-    /// Runs an operation that needs a descriptor, closing files for as long as the process has none.
+    /// Runs an operation that needs a descriptor. While it fails because the process has none left, closes one file and
+    /// tries again.
     pub(super) fn retry<T>(&self, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match operation() {
@@ -214,7 +217,8 @@ impl Pool {
 
     pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
         let removed = self.keep_open(path)?;
-        // Freeing a large file is slow. That happens here only if the file has no handle, and then the lock is not needed.
+        // Freeing a large file is slow, and must not happen under the lock. The removal frees the file only if it has
+        // no handle, and in that case the lock is not needed.
         let names = (!removed.is_empty()).then(|| self.names.write());
         let still_mapped = if removed.is_empty() { self.watch_if_in_use(path) } else { None };
         self.storage.remove_file(path)?;
@@ -290,13 +294,15 @@ impl Pool {
         Ok(region)
     }
 
-    /// Closes mapped files that are not in use. Regions keep their mappings, so this may not reach `bytes`.
+    /// Closes mapped files that are not in use, oldest first, until at most `bytes` are mapped. A live `Region` keeps
+    /// its mapping, so more may remain.
     fn unmap_down_to(&self, bytes: u64) {
         let count = self.mapped.lock().len();
         for _ in (0..count).take_while(|_| mapped_bytes() > bytes) {
             let Some(slot) = self.mapped.lock().pop_front().and_then(|slot| slot.upgrade()) else { continue };
             slot.is_mapped.store(false, Ordering::Relaxed);
             let is_open = self.clock.lock().open.contains_key(&slot.number);
+            // A file that is in use cannot be closed, and goes back to the end of the queue.
             if is_open && !self.try_close(&slot) && !slot.is_mapped.swap(true, Ordering::Relaxed) {
                 self.mapped.lock().push_back(Arc::downgrade(&slot));
             }
@@ -310,6 +316,7 @@ impl Pool {
     /// Closes one file, and returns false if all are in use. It prefers idle files, but on the last turn takes any file
     /// that it can.
     fn evict(&self) -> bool {
+        // A turn has one step for each open file. For `DIRTY_TURNS` turns, only idle files are closed.
         let turn = self.open_files();
         let patient_steps = turn * usize::from(DIRTY_TURNS);
         (0..patient_steps + turn).any(|step| {
@@ -320,6 +327,8 @@ impl Pool {
         })
     }
 
+    /// Closes a file unless it is in use. A dirty file is synced first. An unlinked file could not be reopened, so it
+    /// is kept as a mapping.
     fn try_close(&self, slot: &FileSlot) -> bool {
         let Some(mut state) = slot.state.try_lock() else { return false };
         let Some(Backing::Open(file)) = &mut *state else { return false };

@@ -24,13 +24,13 @@ const DEFAULT_LIMIT_MAX: u64 = 16_384;
 /// - Under an address space limit (`ulimit -v`), it closes idle files to keep mappings within a third of that.
 /// - A file with unsynced writes is synced before it is closed, and a failure is returned by all its later syncs. Set
 ///   the limit above the number of partitions that are written to at once, to avoid these syncs.
-/// - Handles follow renames. After a removal they stay readable, but may reject writes. Make both changes through this
-///   cache, and spell the path as it was opened.
+/// - Handles follow renames. After a removal they stay readable, but may reject writes. Rename and remove files only
+///   through this cache, and spell each path as it was opened.
 /// - Using a closed file fails if another program has replaced it.
-/// - A mapping takes at most twice its file's size in address space. Up to 4,096 files of the process have a second one
-///   [for lookups](WritableFile::region_for_lookups), except under an address space limit.
-///   Mappings outside the limit also count toward
-///   `vm.max_map_count`: those of live regions, of deleted segments that are still pinned, and of each sealed `.txnindex` over 16 KiB.
+/// - A mapping takes at most twice its file's size in address space. Up to 4,096 files of the process have a second
+///   mapping [for lookups](WritableFile::region_for_lookups), except under an address space limit.
+/// - Some mappings are outside the cache's limit but still count toward `vm.max_map_count`: those of live regions, of
+///   deleted segments that are still pinned, and of each sealed `.txnindex` over 16 KiB.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -61,8 +61,8 @@ impl FileCache {
         self.pool.open_files()
     }
 
-    /// The size of the files that were removed or replaced through this cache, but are still open or mapped. It counts only
-    /// the operating system's files, and a replaced one only if it had a writable handle then.
+    /// The size of the files that were removed or replaced through this cache, but are still open or mapped. Files of
+    /// an in-memory storage are not counted. A replaced file is counted only if it had a writable handle when replaced.
     pub(crate) fn unlinked_bytes(&self) -> u64 {
         self.pool.unlinked_bytes()
     }
