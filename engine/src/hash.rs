@@ -1,20 +1,28 @@
-//! The keyed hash of transactional ids and other record keys.
+//! The keyed hashes of transactional ids and other record keys. This file calls all such inputs *ids*, and uses *key*
+//! only for the secret random numbers that select a hash function.
 //!
-//! Clients choose the ids, so every hasher has random keys, which follow from its [`Seed`].
+//! Clients choose the ids, and must not be able to choose ones that collide. So every hasher has random keys, which are
+//! derived from its [`Seed`].
 //!
-//! There are two hashes. The *quick hash* is used where a collision is harmless: a map that also compares the ids only
-//! loses time, and statistics merge two counts. It is [`Cpu::nh32`] over the id's 64-byte blocks and its length,
-//! followed by a fixed mixing step.
+//! There are two hashes. Both start with the NH algorithm, which adds a key to each word of the input, multiplies the
+//! words in pairs and sums the products. The input is read in 64-byte *blocks*. A *CPU path* is the implementation for
+//! one instruction set.
 //!
-//! A *digest* replaces the id in a map, so it is stronger and has keys of its own:
+//! The *quick hash* is used where a collision is harmless: a map that also compares the ids only loses time, and
+//! statistics only merge two counts. It is [`Cpu::nh32`] over the id's blocks and its length, followed by a fixed
+//! mixing step.
+//!
+//! A *digest* is for maps that store it instead of the id, and so cannot detect a collision. It is stronger, has keys
+//! of its own, and takes two steps:
 //!
 //! 1. [`Cpu::nh`] reduces the length and the blocks to 128 bits. Two different ids give the same bits with probability
 //!    at most 2⁻⁶³. The bits depend on the CPU path.
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
 //!
-//! A hasher with digests also ends its quick hash with step 2. Two ids are then confused only if both their digests and
-//! their positions in a table collide, and the two probabilities multiply.
+//! In a hasher with digests, the quick hash uses step 2 in place of its fixed mixing step. The quick hash selects an
+//! id's position in a table. Two ids are then confused only if both their digests and their positions collide, and the
+//! two probabilities multiply.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -61,7 +69,7 @@ impl HashKeys {
     }
 
     /// Calls `add` for each block of the first `len` bytes, with the block, the id's remaining length and the block's keys.
-    /// Returns whether all calls returned true.
+    /// `add` returns whether the block's part of the id is ASCII, and this method returns whether the whole id is.
     #[inline(always)]
     fn all_blocks(
         &self,
@@ -69,6 +77,7 @@ impl HashKeys {
         len: usize,
         mut add: impl FnMut(&[u8; BLOCK], usize, &[u64; 8]) -> bool,
     ) -> bool {
+        // Fast path: the id fits in one block, and `bytes` is long enough to read that block without padding.
         if let (Some(block), ..=BLOCK) = (bytes.first_chunk(), len) {
             return add(block, len, &self.blocks[0]);
         }
@@ -137,8 +146,9 @@ pub(crate) fn mix(sum: u64) -> u64 {
     (product >> 64) as u64 ^ product as u64
 }
 
-/// The last step of the quick hash. The sums of numbered ids are evenly spaced, and [`mix`] alone is nearly linear: one seed in a
-/// hundred would put such ids into neighbouring lines of a table.
+/// The last step of the quick hash. The sums of ids that differ only in a counter are evenly spaced, and [`mix`] alone
+/// is nearly linear. Without the shift, one seed in a hundred would put such ids into neighbouring cache lines of a
+/// table.
 #[inline(always)]
 pub(crate) fn finish_quick(sum: u64) -> u64 {
     mix(sum ^ sum >> 32)
@@ -207,7 +217,8 @@ impl IdHasher {
         }
     }
 
-    /// Two independent digests. They replace [`hash_prefix`](Self::hash_prefix) and must not be used along with it.
+    /// Two independent digests of the first `len` bytes. Use them instead of [`hash_prefix`](Self::hash_prefix), and
+    /// never along with it: the first digest uses the keys of the quick hash, so those two are not independent.
     #[inline(always)]
     pub(crate) fn two_digests(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> [u64; 2] {
         [self.position.digest(cpu, bytes, len), self.digest(cpu, bytes, len)]
@@ -218,18 +229,18 @@ impl IdHasher {
         self.digest.is_none().then(|| &self.position.blocks[0])
     }
 
-    /// [`two_digests`](Self::two_digests) for callers outside a [`Work`].
+    /// [`two_digests`](Self::two_digests) of a whole id, for callers outside a [`Work`], which have no `cpu` to pass.
     pub(crate) fn two_digests_of(&self, id: &[u8]) -> [u64; 2] {
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
         self.cpu.run(TwoDigests(self, bytes, id.len()))
     }
 
-    /// [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`].
+    /// The quick hash of the first `len` bytes: [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`].
     pub(crate) fn hash_start(&self, bytes: &[u8], len: usize) -> u64 {
         self.cpu.run(HashPrefix(self, bytes, len)).0
     }
 
-    /// The hash of an id, for callers outside a [`Work`].
+    /// The quick hash of a whole id, for callers outside a [`Work`].
     pub(crate) fn hash(&self, id: &[u8]) -> u64 {
         // A padded short id takes the fast path for a single block.
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
@@ -237,6 +248,7 @@ impl IdHasher {
     }
 }
 
+/// A call of `hash_prefix` that `CpuKind::run` can dispatch to a CPU path: the hasher, the bytes and the id's length.
 struct HashPrefix<'a>(&'a IdHasher, &'a [u8], usize);
 
 impl Work for HashPrefix<'_> {
@@ -249,6 +261,7 @@ impl Work for HashPrefix<'_> {
     }
 }
 
+/// Like `HashPrefix`, for `two_digests`.
 struct TwoDigests<'a>(&'a IdHasher, &'a [u8], usize);
 
 impl Work for TwoDigests<'_> {

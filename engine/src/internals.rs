@@ -70,7 +70,7 @@ impl crate::log::Log {
         self.append_as_coordinator(records, leader_epoch, now_ms)
     }
 
-    /// Sets the keeper of this log's checkpoints. Only the first call has an effect.
+    /// Sets the owner that keeps this log's checkpoints. Only the first call has an effect.
     #[doc(hidden)]
     pub fn set_owner(&self, owner: std::sync::Arc<dyn LogOwner>) {
         self.set_checkpoint_owner(owner);
@@ -97,7 +97,7 @@ impl crate::replay::ReplayedPartition {
     /// The position of each id's newest record, including tombstones, in log order.
     ///
     /// # Errors
-    /// [`Error::Config`](crate::Error::Config) if the map may lack a live record; those of a query.
+    /// [`Error::Config`](crate::Error::Config) if the map may lack a live record, and the errors of a query of the map.
     #[doc(hidden)]
     pub fn live_positions(&self) -> Result<Vec<LivePosition>, crate::Error> {
         self.find_live_positions()

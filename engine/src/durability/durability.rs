@@ -9,8 +9,9 @@ use super::group_commit::GroupCommit;
 ///
 /// - A process crash loses no completed append in any mode, except an append with a pending ticket under
 ///   [write coalescing](crate::log::Log::set_write_coalescing) or in a [`Store`](crate::Store)'s journal.
-/// - After a power loss, the log is a prefix of what was appended, in whole, unchanged batches. The exception is `PageCache`, where,
-///   as in Kafka, a segment can survive the tail of the previous segment and leave an offset gap.
+/// - After a power loss, the log is a prefix of what was appended, in whole, unchanged batches. The exception is
+///   `PageCache`. There, as in Kafka, a segment can survive while the tail of the previous segment is lost, which
+///   leaves an offset gap.
 /// - An append whose write fails is invisible, both to readers and after a restart.
 /// - A failed append may be present, wholly or in part, if the failure came after the write (in the sync, the transaction index, or
 ///   a later segment of the same append), or if the process died during it. Retrying is safe for idempotent producers and for markers.

@@ -89,7 +89,8 @@ impl Syncer {
         Self::with_owner(|_| {})
     }
 
-    /// Creates a syncer that tells `wake` when to call [`sync_due`](Self::sync_due). Several calls may run at once.
+    /// Creates a syncer without threads, which calls `wake` with the time at which [`sync_due`](Self::sync_due) must
+    /// run. Several calls may run at once.
     pub(crate) fn with_owner(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self { queue: SyncQueue::new(wake), scheduler: None })
     }
@@ -163,8 +164,8 @@ impl SyncQueue {
     /// Syncs one queued log, and returns whether there was one.
     fn sync_next(&self) -> bool {
         let Some(next) = self.due.pop() else { return false };
-        // Start writeback on all due logs, so that the disk works on them during this sync. A lone log gains nothing
-        // from it.
+        // Start writeback on all due logs, so that the disk works on them during this sync. Skip that if the log to
+        // sync is the only one, because it would gain nothing.
         while let Some(target) = self.unstarted.pop() {
             if !(Arc::ptr_eq(&target, &next) && self.due.is_empty()) {
                 target.start_writeback();

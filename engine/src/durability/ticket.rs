@@ -192,8 +192,8 @@ impl Notification {
     }
 }
 
-/// The durable offset of a log, and the waiters for higher offsets. A truncation starts a new instance, because it
-/// reuses offsets.
+/// The durable offset of a log, and the waiters for higher offsets. The log starts a new instance after a truncation,
+/// because the truncated offsets will be reused for other records.
 #[derive(Debug)]
 pub(crate) struct Progress {
     partition: TopicPartition,
@@ -262,7 +262,7 @@ impl Progress {
         waiters.ended.as_ref().map(|reason| Err(self.not_durable(offset, reason)))
     }
 
-    /// Registers a waiter, or returns it with the result if that is already known.
+    /// Registers a waiter and returns its id. If the result is already known, returns it with the waiter as the `Err`.
     fn register(&self, offset: Offset, waiter: Waiter) -> Result<u64, (Result<(), NotDurable>, Waiter)> {
         let mut waiters = self.waiters.lock();
         if let Some(status) = self.status_of(&waiters, offset) {

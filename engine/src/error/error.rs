@@ -207,8 +207,8 @@ pub enum Error {
     /// Other files in the log directory show that a partition has lost records.
     #[error(transparent)]
     MissingRecords(Box<MissingRecords>),
-    /// A [`Store`](crate::Store)'s directory lacks acknowledged data, or its files are from different moments. Nothing
-    /// was changed, unless the reason says that recovery could not keep the records.
+    /// A [`Store`](crate::Store)'s directory lacks acknowledged data, or its files are from different points in time.
+    /// No file was changed, unless the reason says that recovery could not keep the records.
     #[error(
         "{} does not match the rest of the store: {reason}; restore the whole directory, or accept the loss with \
          StoreOptions::accept_data_loss or `redrive recover --accept-data-loss`",

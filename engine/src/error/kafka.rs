@@ -85,16 +85,21 @@ pub(crate) fn error_name(code: i16) -> &'static str {
 ///
 /// | request | code | replacement |
 /// |---|---|---|
-/// | Produce | 14 and 15; 51 before version 12 | NOT_ENOUGH_REPLICAS (19), which every producer retries |
-/// | Produce | 16, because the coordinator is in the same store | NOT_LEADER_OR_FOLLOWER (6) |
-/// | Produce before 4, Fetch before 6 | KAFKA_STORAGE_ERROR (56) | NOT_LEADER_OR_FOLLOWER (6) |
-/// | Produce before 11, TxnOffsetCommit before 4 | TRANSACTION_ABORTABLE (120) | INVALID_TXN_STATE (48) |
-/// | Produce, TxnOffsetCommit; InitProducerId before 4; AddPartitionsToTxn, AddOffsetsToTxn and EndTxn before 2 | PRODUCER_FENCED (90) | INVALID_PRODUCER_EPOCH (47) |
-/// | requests to a coordinator | 6 and 56 | NOT_COORDINATOR (16) |
-/// | OffsetCommit, OffsetFetch, TxnOffsetCommit | 3, for the coordinator's own topic | COORDINATOR_NOT_AVAILABLE (15) |
-/// | OffsetCommit, OffsetFetch, TxnOffsetCommit | 10 and 18 | INVALID_COMMIT_OFFSET_SIZE (28) |
-/// | OffsetCommit before 9, TxnOffsetCommit | GROUP_ID_NOT_FOUND (69) | ILLEGAL_GENERATION (22) |
-/// | TxnOffsetCommit | 51; 14 before version 2 | COORDINATOR_NOT_AVAILABLE (15) |
+/// | Produce | COORDINATOR_LOAD_IN_PROGRESS (14), COORDINATOR_NOT_AVAILABLE (15) | NOT_ENOUGH_REPLICAS (19) |
+/// | Produce before v12 | CONCURRENT_TRANSACTIONS (51) | NOT_ENOUGH_REPLICAS (19), which every producer retries |
+/// | Produce | NOT_COORDINATOR (16) | NOT_LEADER_OR_FOLLOWER (6), because the coordinator is in the same store |
+/// | Produce before v4, Fetch before v6 | KAFKA_STORAGE_ERROR (56) | NOT_LEADER_OR_FOLLOWER (6) |
+/// | Produce before v11, TxnOffsetCommit before v4 | TRANSACTION_ABORTABLE (120) | INVALID_TXN_STATE (48) |
+/// | Produce, TxnOffsetCommit; InitProducerId before v4 | PRODUCER_FENCED (90) | INVALID_PRODUCER_EPOCH (47) |
+/// | AddPartitionsToTxn, AddOffsetsToTxn and EndTxn before v2 | PRODUCER_FENCED (90) | INVALID_PRODUCER_EPOCH (47) |
+/// | requests to a coordinator | NOT_LEADER_OR_FOLLOWER (6), KAFKA_STORAGE_ERROR (56) | NOT_COORDINATOR (16) |
+/// | offset requests | UNKNOWN_TOPIC_OR_PARTITION (3) for the coordinator's topic | COORDINATOR_NOT_AVAILABLE (15) |
+/// | offset requests | MESSAGE_TOO_LARGE (10), RECORD_LIST_TOO_LARGE (18) | INVALID_COMMIT_OFFSET_SIZE (28) |
+/// | OffsetCommit before v9, TxnOffsetCommit | GROUP_ID_NOT_FOUND (69) | ILLEGAL_GENERATION (22) |
+/// | TxnOffsetCommit | CONCURRENT_TRANSACTIONS (51) | COORDINATOR_NOT_AVAILABLE (15) |
+/// | TxnOffsetCommit before v2 | COORDINATOR_LOAD_IN_PROGRESS (14) | COORDINATOR_NOT_AVAILABLE (15) |
+///
+/// The offset requests are OffsetCommit, OffsetFetch and TxnOffsetCommit.
 pub fn error_code_for(code: i16, api_key: i16, version: i16) -> i16 {
     match api_key {
         PRODUCE => for_produce(code, version),

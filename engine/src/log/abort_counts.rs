@@ -1,6 +1,8 @@
-//! The number of entries in each transaction index of a partition. A missing or truncated index looks valid, and
-//! would make aborted records appear committed, so the counts are stored in a file that brokers ignore. It has the
-//! checkpoint format, with one line per segment that has entries: base offset and count.
+//! Stores the number of entries in each transaction index of a partition, so that lost entries can be detected.
+//!
+//! A missing or truncated index looks valid, and would make aborted records appear committed. The counts are in a file
+//! that brokers ignore. It has the checkpoint format, with one line per segment that has entries: base offset and
+//! count.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,7 +19,7 @@ const FILE: &str = "redrive-abort-counts";
 /// The maximum file size, enough for several hundred thousand segments.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Segments with aborted transactions, as the file has them.
+/// The entry counts that are in the file, by the base offset of each segment that has aborted transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AbortCounts(BTreeMap<Offset, usize>);
 

@@ -19,6 +19,8 @@ pub(crate) struct Addresses {
 const BLOCK_BITS: u32 = 22;
 
 impl Addresses {
+    /// Computes the addresses of a listing's segments.
+    ///
     /// # Errors
     /// [`Error::LogTooLong`].
     pub(crate) fn of(listing: &LogListing) -> Result<Self, Error> {

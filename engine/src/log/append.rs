@@ -63,8 +63,8 @@ pub struct AppendInfo {
     pub is_duplicate: bool,
 }
 
-/// The result of an append, with a ticket that completes when it is as durable as the log's [durability](Log::durability) promises.
-/// For a duplicate, the ticket tracks the original batch.
+/// The result of an append, with a ticket that completes when the append is as durable as the log's
+/// [durability](Log::durability) promises. For a duplicate, the ticket tracks the original batch.
 #[derive(Debug)]
 pub struct Appended {
     /// The details of the append.
@@ -126,7 +126,8 @@ impl AppendError {
         match self {
             Self::Rejected(rejection) => rejection.error_code(),
             Self::Producer(rejection) => Some(rejection.error_code()),
-            // Only a follower truncates: the producer has to look for the leader.
+            // Only a follower truncates, so this broker is no longer the leader, and the producer must find the new
+            // one.
             Self::NotDurable(NotDurable { reason: WhyNotDurable::Truncated(_), .. }) => {
                 Some(kafka::NOT_LEADER_OR_FOLLOWER)
             }
@@ -274,7 +275,8 @@ impl Log {
     ) -> Result<Option<AppendInfo>, AppendError> {
         self.check_epoch(leader_epoch)?;
         let first_offset = self.log_end_offset();
-        // The buffer leaves the writer, which `write` borrows too. After an error it is only allocated again.
+        // Take the buffer out of the writer, because `write` borrows both. An early return does not put it back, which
+        // only costs a new allocation.
         let mut batches = std::mem::replace(
             &mut writer.batches,
             crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
@@ -366,8 +368,8 @@ impl Log {
             Err(error) if restart_offset(&error).is_some() => {}
             result => return result,
         }
-        // Restarting the log needs `segment_files`, which is locked before the writer. The log may change while neither lock is
-        // held, so the append is tried again first.
+        // The log must restart at the first batch. That needs the `segment_files` lock, which must be taken before the
+        // writer lock. The log may change while neither lock is held, so try the append again before restarting.
         let appended = self.change_segments(|writer| {
             let mut result = append(writer);
             if let Some(offset) = result.as_ref().err().and_then(restart_offset) {
@@ -388,8 +390,8 @@ impl Log {
         self.finish_append(appended)
     }
 
-    /// Adds the ticket. The caller holds the writer lock, so that no truncation comes first. A duplicate's ticket covers the
-    /// original batch.
+    /// Adds the ticket to the result of an append. The caller must still hold the writer lock, so that no truncation
+    /// comes between the append and its ticket. A duplicate's ticket covers the original batch.
     fn with_ticket(&self, info: Option<AppendInfo>) -> Option<Appended> {
         info.map(|info| Appended { info, ticket: self.core.ticket(info.last_offset.next(), info.bytes) })
     }
@@ -411,7 +413,8 @@ impl Log {
             let synced = self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error));
             self.core.notify();
             synced?;
-            // The log may have been truncated concurrently, and have grown again.
+            // A concurrent truncation may have removed the append, and the log may have grown again. The sync then
+            // covered other records at these offsets, which only the ticket shows.
             ticket.status().transpose()?;
         }
         Ok(())
@@ -432,8 +435,9 @@ impl Log {
         })
     }
 
-    /// Spares the first append of each leader epoch two syncs. The next flush writes the epoch instead, or
-    /// [`write_deferred_epochs`](Self::write_deferred_epochs). Only for the durability modes that do not sync.
+    /// Defers the writes of `leader-epoch-checkpoint`, which saves two syncs in the first append of each leader epoch.
+    /// The next flush or [`write_deferred_epochs`](Self::write_deferred_epochs) writes the file instead. This is only
+    /// for the durability modes that do not sync.
     pub(crate) fn defer_epochs(&self) {
         self.lock().defers_epochs = true;
     }
@@ -517,7 +521,8 @@ impl Log {
         self.write_run(writer, bytes, None, bypass, now_ms, apply)
     }
 
-    /// Like [`write`](Self::write). With `batch_size`, `writer.facts` has one entry for all batches, which are markers of that size.
+    /// Like [`write`](Self::write). If `batch_size` is given, all batches are markers of that size, and `writer.facts`
+    /// has a single entry for the whole run.
     pub(super) fn write_run(
         &self,
         writer: &mut Writer,
@@ -542,7 +547,8 @@ impl Log {
             && self.core.storage.is_sync_required()
             && self.durable_offset() == self.log_end_offset()
         {
-            // The sync that this append starts has to open the directory.
+            // The sync that this append starts has to open the directory. Fail now, before anything is written, if no
+            // descriptor is free for that.
             self.core.check_descriptors(1)?;
         }
 
@@ -579,6 +585,8 @@ impl Log {
                         |offset| BatchFacts { size, base_offset: offset, last_offset: offset, ..first };
                     writer.facts = (first.base_offset.0..=last.last_offset.0).map(Offset).map(each).collect();
                 }
+                // A transient error does not poison the log by itself. Here it must if part of the append is already
+                // in the log.
                 self.write_one_by_one(writer, bytes, now_ms).inspect_err(|error| {
                     if let Some(error) = error.of_storage()
                         && error.is_transient()
@@ -627,8 +635,9 @@ impl Log {
         result
     }
 
-    /// Publishes each batch before writing the next, because an aborted transaction belongs in the index of the
-    /// segment that has its marker. If a write fails, the earlier batches stay in the log.
+    /// Writes the batches separately, rolling where needed. It publishes each batch before writing the next, because an
+    /// aborted transaction belongs in the index of the segment that has its marker. If a write fails, the earlier
+    /// batches stay in the log.
     fn write_one_by_one(&self, writer: &mut Writer, bytes: &[u8], now_ms: i64) -> Result<(), AppendError> {
         let mut rest = bytes;
         let mut at = 0;

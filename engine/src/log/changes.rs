@@ -9,15 +9,17 @@ use std::sync::Arc;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
-/// The edits of each kind that a history tells apart. Older ones are merged, which can only cause a needless reload.
+/// The number of edits of each kind that a history keeps. Older ones are merged, which can only cause a needless
+/// reload.
 const EDITS_MAX: usize = 16;
 
 /// What has happened to a log since an earlier version, for a follower that has applied the records below some offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogChange {
-    /// Records were appended and segments were rolled, at most.
+    /// Nothing has happened except appends and segment rolls.
     Appended,
-    /// The follower's state is still right for its offset, and the segments that it has pinned still hold its records.
+    /// Segments have changed, or the log start offset has. The follower's state is still right for its offset, and the
+    /// segments that it has pinned still hold its records.
     Rewritten {
         /// Segments below this offset were replaced or deleted. If it is above the follower's offset, the log may have lost
         /// records that the follower has not seen, such as a tombstone.
@@ -61,7 +63,7 @@ impl LogChange {
         matches!(self, Self::Appended | Self::Rewritten { log_start: None, .. })
     }
 
-    /// Whether the log still has the same segments, from the one with this base offset on.
+    /// Whether the segment with this base offset and all later ones are unchanged, apart from appends.
     pub(crate) fn keeps_segments_from(self, base_offset: Offset) -> bool {
         match self {
             Self::Appended => true,
@@ -76,7 +78,8 @@ impl LogVersion {
     pub(crate) fn change_since(&self, earlier: &Self, applied: Offset) -> LogChange {
         let History { log, edits, truncations, rewrites } = &*self.history;
         let known_edits = earlier.history.edits;
-        // A version from before `earlier` cannot vouch for what the follower has read.
+        // Reload if this is another log, or if this version is older than `earlier` and so may lack what the follower
+        // has read.
         if !Arc::ptr_eq(log, &earlier.history.log) || *edits < known_edits {
             return LogChange::MustReload;
         }
@@ -84,7 +87,8 @@ impl LogVersion {
         if *edits == known_edits && log_start.is_none() {
             return LogChange::Appended;
         }
-        // In both lists, the first edit that the follower does not know reaches furthest.
+        // Each edit removes the earlier ones that it supersedes. So in both lists, the first edit that the follower
+        // does not know is the one that affects the most records.
         let first_new = |edits: &[Edit]| edits.iter().find(|edit| edit.number > known_edits).copied();
         match (first_new(truncations), first_new(rewrites)) {
             (Some(truncation), _) if truncation.offset < applied => LogChange::MustReload,
@@ -128,13 +132,14 @@ impl History {
 fn push(edits: &mut Vec<Edit>, edit: Edit) {
     edits.push(edit);
     if edits.len() > EDITS_MAX {
-        // The oldest edit reaches furthest, so the next one takes over its offset.
+        // Merge the two oldest edits. The oldest affects more records, so the merged edit keeps its offset.
         let oldest = edits.remove(0);
         edits[0].offset = oldest.offset;
     }
 }
 
-/// The offset from which `new` has the segments of `old`, or `None` if it only has further ones at the end.
+/// The offset below which segments of `old` were replaced or deleted in `new`. Returns `None` if `new` only has further
+/// segments at the end.
 fn replaced_below(old: &[Arc<Segment>], new: &[Arc<Segment>]) -> Option<Offset> {
     let active = old.last().expect("a log has a segment");
     let Some(position) = new.iter().rposition(|segment| Arc::ptr_eq(segment, active)) else {
