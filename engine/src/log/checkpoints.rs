@@ -1,9 +1,15 @@
 //! Writing recovery checkpoints and deferred producer snapshots, concurrently with appends.
 //!
-//! A roll takes a snapshot in Kafka's format, at 46 bytes per producer. With many producers it only keeps a copy of the
-//! state, and the next checkpoint writes the file. Until then, redrive and Kafka can both rebuild that snapshot from the
-//! previous one and the sealed segment. So it is written before anything that changes those or skips them: a compaction
-//! swap, a new log start offset, a truncation, another roll, a recovery checkpoint and a close.
+//! A recovery checkpoint stores a flushed point in the active segment and the producer state there, so that crash
+//! recovery scans only the later batches.
+//!
+//! A roll normally writes a producer snapshot in Kafka's format, at 46 bytes per producer. With many producers, the
+//! roll *defers* the snapshot: it keeps a copy of the state, and the next checkpoint writes the file. After a crash in
+//! between, redrive and Kafka can both rebuild the snapshot from the previous snapshot and the sealed segment.
+//!
+//! A deferred snapshot must therefore be written before any step that changes those two inputs, or lets recovery skip
+//! them: a swap of compacted segments, a new log start offset, a truncation, another roll, a recovery checkpoint and a
+//! close.
 
 use std::sync::Arc;
 
@@ -15,7 +21,8 @@ use crate::error::Error;
 use crate::scheduler::{Occasion, Payoff};
 use crate::segment::ResumePoint;
 
-/// Log bytes that must be appended for each byte of idle producers that a checkpoint writes.
+/// A checkpoint is due only after the log has grown by this many bytes for each byte of idle producers (those without
+/// an open transaction) that the checkpoint would write.
 const LOG_BYTES_PER_BYTE: u64 = 4;
 
 impl Log {
@@ -59,14 +66,17 @@ impl Log {
         let syncing = self.core.lock_syncs();
         drop(writer);
 
+        // Everything up to the checkpoint must be durable before the file is written.
         let flushed = self.core.check().and_then(|()| match point.next_offset {
             end if end > self.recovery_point() => self.core.flush_locked(&syncing, end),
-            // A resumed recovery leaves its index entries unflushed.
+            // The batches are durable already, but a recovery that resumed from a checkpoint leaves its index entries
+            // unflushed.
             _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
         });
         drop((segment, syncing));
 
         let mut file = self.written_checkpoint.lock();
+        // The earlier file is updated in place only if it is known to be intact.
         let earlier = file.take().filter(|_| is_file_intact);
         let written = flushed
             // Recovery trusts the transaction index up to the checkpoint.
@@ -77,7 +87,8 @@ impl Log {
             .map(|written| *file = written);
         drop((file, deferred));
 
-        // The checkpoint is a cache, but the directory also has the names of the segments.
+        // Losing the checkpoint is harmless, because it is a cache. But a failed sync of the directory may also have
+        // lost the names of segments, so that failure poisons the log.
         if let Err(error) = &written
             && self.core.storage.has_failed()
         {
@@ -86,8 +97,10 @@ impl Log {
         written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
     }
 
-    /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), if the checkpoint pays off. It costs as much as scanning `cost_bytes`,
-    /// or more if many idle producers change between two checkpoints. That keeps the bytes written linear.
+    /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), but only if the checkpoint saves more than it costs.
+    ///
+    /// The cost counts as a scan of `cost_bytes`, or of more if many idle producers change between two checkpoints. So
+    /// the bytes written to checkpoints stay proportional to the bytes appended.
     pub(crate) fn checkpoint_recovery_if_due(
         &self,
         occasion: Occasion,
@@ -106,7 +119,7 @@ impl Log {
         };
         drop(writer);
         if has_many_producers && (occasion == Occasion::Closing || covered.is_none()) {
-            // Otherwise the next open would load the newer snapshot, which is many times larger.
+            // Without a new checkpoint, the next open would load the producer snapshot, which is many times larger.
             self.checkpoint_recovery(0)
         } else if payoff.is_due(occasion, bytes_min) {
             self.checkpoint_recovery(bytes_min)
@@ -154,8 +167,9 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the snapshot that a roll has deferred, if any. The caller holds no lock, so appends continue. A change that
-    /// depends on the snapshot must also call [`settle_snapshots`](Self::settle_snapshots).
+    /// Writes the snapshot that a roll has deferred, if any. The caller holds no lock, so appends continue, and a roll
+    /// may defer another snapshot. A change that depends on the snapshot must therefore also call
+    /// [`settle_snapshots`](Self::settle_snapshots) under its lock.
     pub(super) fn write_deferred_snapshot(&self) -> Result<(), Error> {
         self.check_process()?;
         let written = self.settle_snapshots();
@@ -183,6 +197,7 @@ impl Log {
     }
 }
 
+/// The bytes of the active segment after the last checkpoint, which crash recovery would scan.
 fn recovery_tail_bytes(writer: &mut Writer) -> u64 {
     let covered = covered_bytes(writer).unwrap_or(0);
     writer.active().size().saturating_sub(covered)

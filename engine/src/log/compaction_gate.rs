@@ -1,4 +1,5 @@
-//! Synchronises compaction with deleting or reopening a log, and with its tables.
+//! State that a log shares with its compaction passes: a gate that lets a deletion or a reopening of the log cancel a
+//! pass and wait for it, a flag that lifts the pass's throttle, and the tombstones that the pass must keep.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,12 +15,13 @@ use crate::types::Offset;
 #[derive(Clone, Debug)]
 pub(crate) enum KeptTombstones {
     None,
-    /// Their base offsets, ascending.
+    /// The batches with these base offsets, ascending.
     In(Arc<[Offset]>),
     All,
 }
 
 impl KeptTombstones {
+    /// Whether the tombstones of this batch must be kept.
     pub(crate) fn has(&self, frame: &BatchFrame<'_>) -> bool {
         match self {
             Self::None => false,
@@ -37,7 +39,8 @@ pub(crate) struct CompactionGate {
     running: ReentrantMutex<()>,
     is_closed: AtomicBool,
     is_hurried: AtomicBool,
-    /// The result of a search of the topic's other partitions. A store sets it before each pass.
+    /// The tombstones that the next pass must keep. A store finds them by searching the topic's other partitions, and
+    /// sets them before each pass.
     pub(crate) kept_tombstones: Mutex<Option<KeptTombstones>>,
 }
 
@@ -61,7 +64,8 @@ impl CompactionGate {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Lifts the throttles of the log's passes and checkpoints during `work`, for which a start or a close waits.
+    /// Runs `work` with the throttles of the log's passes and checkpoints lifted. It is for work that delays a startup
+    /// or a close.
     pub(crate) fn hurry<T>(&self, work: impl FnOnce() -> T) -> T {
         self.is_hurried.store(true, Ordering::Relaxed);
         let result = work();

@@ -1,7 +1,8 @@
 //! `redrive-compacting-N`: an empty file which says that the cleaner may have removed records below offset N.
 //!
-//! The cleaner checkpoint is written after the last swap of a pass. Without this file, the gaps that an interrupted pass
-//! leaves above the checkpoint would look like lost segments. Brokers ignore the file.
+//! A compaction pass swaps in its segments first, and writes the cleaner checkpoint last. An interrupted pass can
+//! therefore leave offset gaps above that checkpoint. Without this *marker*, those gaps would look like lost segments.
+//! Brokers ignore the file.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +27,8 @@ pub(crate) fn marker_path(directory: &Path, offset: Offset) -> PathBuf {
 }
 
 impl Log {
-    /// Creates or raises the marker before a pass that ends at `end`. The first swap syncs it.
+    /// Creates or raises the marker before a pass that ends at `end`. The pass syncs the directory before it replaces
+    /// a segment, which makes the marker durable in time.
     pub(crate) fn mark_compacting(&self, end: Offset) -> Result<(), Error> {
         self.check_process()?;
         // This guard keeps the directory from being renamed.
@@ -45,7 +47,7 @@ impl Log {
         }
     }
 
-    /// Removes the marker if the cleaner checkpoint, which is durable at `first_dirty`, has reached it.
+    /// Removes the marker if the cleaner checkpoint has reached it. `first_dirty` is the checkpoint's durable value.
     pub(crate) fn unmark_compacting(&self, first_dirty: Offset) -> Result<(), Error> {
         let Ok(_running) = self.compaction.enter() else { return Ok(()) };
         let storage = &*self.core.storage;

@@ -1,4 +1,11 @@
-//! State shared by a log's reader, writer and sync threads.
+//! State shared by a log's reader, writer and sync threads, and the code that syncs the log and records its failures.
+//!
+//! - A *sync* makes batches durable. A *flush* also syncs the indexes, and advances the recovery point.
+//! - An append returns a *ticket*, which completes once its batches are durable. The *syncer* runs syncs in the
+//!   background.
+//! - The log of a store may have a *journal*: a file that several logs share, so that one sync covers the appends to
+//!   all of them. A large append can bypass the journal, and is then synced in its own segment.
+//! - A *poisoned* log rejects writes. A *lost* log has also stopped syncing.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Debug};
@@ -113,7 +120,7 @@ impl SegmentList {
         Self { history, ..Self::new(directory, segments) }
     }
 
-    /// The segments from the one that holds `offset`, without the sealed ones that have no aborted transactions.
+    /// The segment that holds `offset` and all later ones, except sealed segments that have no aborted transactions.
     pub(super) fn with_aborts_from(&self, offset: Offset) -> impl Iterator<Item = &Arc<Segment>> {
         let count = self.segments.len();
         let may_have = |number: &usize| {
@@ -139,6 +146,7 @@ impl SegmentList {
 pub(super) struct Core {
     pub(super) storage: Arc<DirectoryStorage>,
     pub(super) topic_partition: TopicPartition,
+    /// The current list of segments. Each change replaces the whole list.
     pub(super) view: ArcSwap<SegmentList>,
     pub(super) decompressed_bytes_max: AtomicUsize,
     /// Updated under the writer lock, after the bytes are written.
@@ -162,9 +170,10 @@ pub(super) struct Core {
     pub(super) is_in_store: AtomicBool,
     /// The base offsets of the segments that retention has taken from the view, until their removal is durable.
     pub(super) leaving_segments: Mutex<BTreeSet<Offset>>,
-    /// Leader epochs that are newer than their file. Locked last, and held while that file is written.
+    /// Leader epochs that are not yet written to their file. This lock is taken after all others, and is held while
+    /// the file is written.
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
-    /// Cleared when writing ends, because it may hold the log directory's lock.
+    /// Cleared when writing ends, because the owner may hold the log directory's lock.
     pub(super) owner: Mutex<Option<Arc<dyn LogOwner>>>,
     /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure. Taken after the
     /// writer lock, never before it.
@@ -197,7 +206,8 @@ impl Listener {
     }
 
     pub(super) fn rearm(&self) {
-        // Both sides swap, so either the change finds the listener armed, or the caller sees the change.
+        // `Core::changed` also uses a swap, so the two calls are ordered. Either a concurrent change finds the listener
+        // armed, or the caller of this method sees that change.
         self.is_armed.swap(true, Ordering::AcqRel);
     }
 }
@@ -295,7 +305,7 @@ impl Core {
         }
     }
 
-    /// Call it after each change that may need upkeep.
+    /// Calls the listener, if it is armed. Call this after each change that may need upkeep, such as retention.
     #[inline]
     pub(super) fn changed(&self) {
         if let Some(listener) = self.listener.get()
@@ -395,8 +405,8 @@ impl Core {
         }
     }
 
-    /// Fails if the process has no descriptors for a change that cannot be stopped halfway. Another thread can still take
-    /// them afterwards, and then the change poisons the log.
+    /// Fails unless the process can open `count` more files. Call it before a change that cannot be stopped halfway.
+    /// The descriptors are not reserved: if another thread takes them, the change fails and poisons the log.
     pub(super) fn check_descriptors(&self, count: usize) -> Result<(), Error> {
         let Some(path) = self.view.load().segments.last().map(|last| last.path(SegmentFileKind::Log)) else {
             return Ok(());
@@ -438,8 +448,10 @@ impl Core {
         if self.durable_offset() >= offset { Ok(()) } else { self.sync_locked(&syncing) }
     }
 
-    /// Makes all appends durable and returns true, if every append that is not yet durable is in the journal. That syncs no
-    /// file of this log, so it does not wait for a checkpoint that holds the sync lock.
+    /// Tries to make all appends durable by flushing only the journal. Returns false, and does nothing, if the log has
+    /// no journal or an unsynced append has bypassed it.
+    ///
+    /// This syncs no file of the log, so it need not wait for a checkpoint that holds the sync lock.
     fn sync_queued(&self) -> Result<bool, Error> {
         // Read first: a later append may bypass the journal.
         let end = self.log_end_offset();
@@ -477,7 +489,7 @@ impl Core {
         Ok(())
     }
 
-    /// Writes the coalesced appends, or fails their tickets.
+    /// Writes the appends that wait in the active segment's buffer. If that fails, their tickets fail.
     fn write_buffered(&self, view: &SegmentList) -> Result<(), Error> {
         let written = view.segments.last().map_or(Ok(()), |active| active.write_buffered());
         written.inspect_err(|error| self.lose(error))
@@ -519,8 +531,8 @@ impl Core {
         Ok(())
     }
 
-    /// Records the abort counts of the first `count` segments, which must be sealed, starting with the one that holds
-    /// `from`.
+    /// Records the number of aborted transactions in each segment of a range. The range starts at the segment that
+    /// holds `from`, and ends before segment number `count`. These segments must be sealed.
     pub(super) fn note_aborts(
         &self,
         syncing: &Syncing<'_>,
@@ -547,12 +559,12 @@ impl Core {
         noted.update(&*self.storage, &view.directory, counts, is_there)
     }
 
-    /// How many aborted transactions a segment is noted to have at least.
+    /// The recorded number of aborted transactions of a segment. The segment may have more.
     pub(super) fn noted_aborts(&self, _: &Syncing<'_>, base_offset: Offset) -> usize {
         self.abort_counts.lock().get(base_offset)
     }
 
-    /// Syncs the directory if records depend on its new names.
+    /// Syncs the directory if records depend on a change of it that is not yet durable, such as a new segment.
     pub(super) fn sync_names(&self, view: &SegmentList) -> Result<(), Error> {
         self.storage.sync_if_required(&view.directory)
     }
@@ -562,6 +574,7 @@ impl Core {
         self.defer(self.progress.load().advance(offset));
     }
 
+    /// Queues notifications for the next call of `notify`.
     fn defer(&self, notifications: Vec<Notification>) {
         self.notifications.lock().extend(notifications);
         self.has_notifications.store(true, Ordering::Release);
@@ -586,8 +599,8 @@ impl Core {
         self.owner.lock().take();
     }
 
-    /// Records a truncation: the log ends at `offset`, and the rest is durable. Pending tickets fail, except that those below
-    /// `offset` complete if the log `keeps` those records.
+    /// Records a truncation: the log now ends at `offset`, and all that remains is durable. If the truncation `keeps`
+    /// the records below `offset`, their pending tickets complete. All other pending tickets fail.
     pub(super) fn truncated(&self, _: &Syncing<'_>, offset: Offset, keeps: bool) {
         self.durable.store(offset.0, Ordering::Release);
         let before = self.progress.swap(Progress::new(self.topic_partition.clone(), offset));
@@ -610,7 +623,8 @@ impl Core {
 
     // ---- tickets ----
 
-    /// Returns the previous syncer. Drop it with no lock held, because that may wait for its pending syncs.
+    /// Sets the durability mode and the syncer, and returns the previous syncer. The caller must drop that with no
+    /// lock held, because the drop may wait for pending syncs.
     pub(super) fn set_durability(
         self: &Arc<Self>,
         durability: Durability,
@@ -658,7 +672,7 @@ impl Core {
         self.schedule.lock().durability
     }
 
-    /// The ticket for an append of so many bytes that ends below `end`.
+    /// Returns the ticket for an append of `bytes` bytes that ends below `end`. With group commit, it schedules a sync.
     pub(super) fn ticket(self: &Arc<Self>, end: Offset, bytes: usize) -> Ticket {
         if !self.is_synced() {
             return Ticket::done(end);
@@ -684,6 +698,7 @@ impl Core {
     fn schedule_sync(self: &Arc<Self>, schedule: &mut SyncSchedule) {
         let Some(syncer) = &schedule.syncer else { return };
         let target = || Arc::clone(self) as Arc<dyn SyncTarget>;
+        // How long the waiting appends may still wait. `None` means that there is no reason to delay the sync.
         let interval = match schedule.durability {
             Durability::Group(bounds) if !bounds.is_reached(schedule.appends, schedule.bytes) => {
                 (schedule.appends > 0).then_some(bounds.interval)
@@ -706,6 +721,7 @@ impl Core {
         }
     }
 
+    /// Does the work of one scheduled sync: syncs the appends, and flushes the sealed segments if the log has rolled.
     fn sync_scheduled(&self, has_rolled: bool) -> Result<(), Error> {
         if !has_rolled && !self.is_deleted.load(Ordering::Acquire) && self.sync_queued()? {
             return Ok(());

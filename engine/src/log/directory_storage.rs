@@ -1,8 +1,9 @@
 //! The owner of the syncs of one partition directory.
 //!
-//! A log syncs its directory for rolls, swaps, truncations, snapshots and leader epochs, from several threads. The kernel
-//! may report a failure to only one of them, although it has lost the names of all. So every such sync passes through one
-//! [`DirectoryStorage`], which runs them one at a time and repeats the first failure to every later caller.
+//! A log syncs its directory from several threads: for rolls, compaction, truncations, snapshots and leader epochs. A
+//! failed sync may lose the file names of all those threads, but the kernel may report it to only one of them. So every
+//! such sync passes through one [`DirectoryStorage`], which runs the syncs one at a time and repeats the first failure
+//! to every later caller.
 
 use std::ffi::OsStr;
 use std::io;
@@ -15,7 +16,7 @@ use crate::error::Error;
 use crate::io::{Changes, Entry, Storage, StorageFile, WritableFile, clone_error};
 use crate::machine::sync::Mutex;
 
-/// The storage through which an open log and its segments reach their directory, and no other.
+/// The storage through which an open log and its segments reach their directory. Do not use it for another directory.
 #[derive(Debug)]
 pub(crate) struct DirectoryStorage {
     inner: Arc<dyn Storage>,

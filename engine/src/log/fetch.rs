@@ -62,8 +62,8 @@ impl Log {
     /// Fetches from one segment, starting at the first batch that ends at or after `offset`. Stops at the high
     /// watermark, or at the last stable offset for `ReadCommitted`.
     ///
-    /// Cost: that of [`read`](Self::read). `ReadCommitted` also searches the transaction indexes from this segment
-    /// on, until an entry shows that all fetched transactions were decided.
+    /// Cost: that of [`read`](Self::read). `ReadCommitted` also searches the transaction indexes of this segment and
+    /// later ones, until an entry shows that all fetched transactions were decided.
     ///
     /// # Errors
     /// Like [`read`](Self::read); [`Error::Index`] for a transaction index that cannot be read.
@@ -93,7 +93,8 @@ impl LogView {
         Ok(Fetch { read, fetch_offset: offset, isolation, aborted_transactions })
     }
 
-    /// The aborted transactions with data at or above `start` in so many bytes of a segment (`collectAbortedTransactions`).
+    /// The aborted transactions that have data at or above `start` in a fetched range (`collectAbortedTransactions`).
+    /// The range is `bytes` long, and begins at `position` in the segment with this `base_offset`.
     fn aborted_transactions(
         &self,
         start: Offset,
@@ -125,7 +126,8 @@ impl LogView {
         let mut found = Vec::new();
         for segment in self.view.with_aborts_from(start) {
             for mut aborted in segment.aborted_transactions_from(start)? {
-                // A follower may have written a higher value, based on transactions that began later.
+                // A follower may have stored a stable offset beyond the marker, based on transactions that began later.
+                // That value could end this search too early, so cap it.
                 aborted.last_stable_offset = aborted.last_stable_offset.min(aborted.last_offset.next());
                 if aborted.first_offset < end {
                     found.push(aborted);

@@ -1,4 +1,8 @@
 //! A log whose appends pass through a [`Journal`], and the appends of a store's own producers.
+//!
+//! The journal is one queue for the logs of a store. A *flush* of the journal writes and syncs the queued appends
+//! together, and then copies them to their segments. A large append may *bypass* the journal: it goes straight to its
+//! segment, which then needs a sync of its own.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,15 +23,16 @@ use crate::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWrite
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// An append of this size is written once, and synced in its own segment.
+/// An append of at least this size may bypass the journal, which saves writing it twice.
 pub(crate) const BYPASS_BYTES_MIN: Threshold<usize> = Threshold::new(64 << 10, &[150, 600]);
 
 /// The proof that a transactional batch belongs to an open transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Verified {
-    /// As for a client: the transaction may have been aborted since.
+    /// The batch is checked against this guard, like a client's batch, because the transaction may have been aborted
+    /// since it was verified.
     By(Option<VerificationGuard>),
-    /// Only the caller can end the transaction.
+    /// No proof is needed, because only the caller can end the transaction.
     Exclusive,
 }
 
@@ -139,7 +144,7 @@ impl Log {
     }
 
     fn queue<T>(&self, append: impl FnOnce(&mut Writer) -> Result<T, AppendError>) -> Result<T, AppendError> {
-        // Otherwise the append would go straight to its segment, and no flush of the journal would make it durable.
+        // Without a journal, the append would go straight to its segment, and no flush would make it durable.
         assert!(self.core.journal.get().is_some(), "{} has no journal", self.topic_partition());
         self.change(append)
     }
@@ -214,7 +219,8 @@ impl Log {
         })
     }
 
-    /// Appends to the active segment, through the journal if there is one. `coalesces` is the log's setting.
+    /// Appends to the active segment, through the journal if there is one. `coalesces` says whether the log lets small
+    /// appends wait in a buffer and share one write.
     pub(super) fn append_to(
         &self,
         active: &mut SegmentWriter,
@@ -224,13 +230,14 @@ impl Log {
         coalesces: bool,
     ) -> Result<(), SegmentAppendError> {
         let (Some(journal), Some(last)) = (self.core.journal.get(), facts.last()) else {
-            // Only a later sync would write the buffer out.
+            // An append may wait in the buffer only if a later sync will write that buffer out.
             let may_wait = coalesces && self.core.is_synced() && !self.core.syncs_each_append();
             let route = if may_wait { Route::Coalesced } else { Route::Direct };
             return active.append_through(route, bytes, facts).map(drop);
         };
 
-        // Recovery extends segments, but does not create them.
+        // Recovery from the journal extends segments, but does not create them. So a new segment's name must be
+        // durable before its first append.
         if active.size() == 0 {
             let _syncing = self.core.lock_syncs();
             self.core.sync_names(&self.core.view.load())?;
@@ -247,7 +254,8 @@ impl Log {
             });
         }
 
-        // The journal has only the bytes from here on, and recovery could not add them after a gap.
+        // Sync the earlier appends that bypassed the journal. If a power loss took them, the segment would end before
+        // this append's position, and recovery could not restore this append from the journal.
         if journal.has_bypassed() {
             self.core.sync_bypassed(&self.core.lock_syncs())?;
         }
@@ -257,7 +265,8 @@ impl Log {
     /// Makes the log independent of the journal and removes it from there, before its directory is renamed.
     pub(super) fn leave_journal(&self) -> Result<(), Error> {
         let Some(log) = self.core.journal.get() else { return Ok(()) };
-        // A crash before the rename keeps the log. A full disk must not prevent its deletion, though.
+        // A crash before the rename keeps the log, so its records are synced first. A failed flush is ignored, because
+        // a full disk must not prevent the deletion.
         if log.journal.flush().is_ok() && log.is_dirty() && !self.is_poisoned() {
             self.core.sync_active(&self.core.lock_syncs())?;
         }
@@ -265,7 +274,8 @@ impl Log {
         Ok(())
     }
 
-    /// In `PageCache` mode a flush is not synced, so a sync on request has to cover the journal and the segment.
+    /// Syncs the journal and the active segment in `PageCache` mode, in which a flush of the journal does not sync. In
+    /// the other modes it does nothing.
     pub(super) fn sync_page_cache(&self) -> Result<(), Error> {
         match self.core.journal.get().filter(|log| !log.journal.is_synced) {
             Some(log) => {

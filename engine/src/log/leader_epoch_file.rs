@@ -1,5 +1,6 @@
-//! The checkpoint text format (Kafka's CheckpointFile and LeaderEpochCheckpointFile): a line with the version, a line
-//! with the number of entries, and one line per entry.
+//! The `leader-epoch-checkpoint` file, and the text format that it shares with other checkpoint files (Kafka's
+//! LeaderEpochCheckpointFile and CheckpointFile): a line with the version, a line with the number of entries, and one
+//! line per entry.
 
 use crate::types::Offset;
 use std::fmt::Write;
@@ -89,8 +90,8 @@ pub(crate) fn fields<const N: usize>(line: &str) -> Option<[&str; N]> {
     fields.next().is_none().then_some(found)
 }
 
-/// Reads the two head lines and gives every entry line with its number to `entry`, which returns `None` for a line
-/// that is no entry.
+/// Checks the version and count lines, and calls `entry` with the number and text of each further line. `entry` returns
+/// `None` for a malformed line.
 pub(crate) fn read_entries(
     file: &[u8],
     mut entry: impl FnMut(usize, &str) -> Option<Result<(), CheckpointError>>,
@@ -119,7 +120,7 @@ pub(crate) fn read_entries(
     Ok(())
 }
 
-/// The two head lines of a file.
+/// The version and count lines of a file.
 pub(crate) fn head(entries: usize) -> String {
     format!("{VERSION}\n{entries}\n")
 }
@@ -158,7 +159,7 @@ impl LeaderEpochCheckpoint {
                 return Some(Err(CheckpointError::NegativeEpoch { line, epoch, start_offset }));
             }
             let entry = LeaderEpochEntry { epoch, start_offset: Offset(start_offset) };
-            // An entry that is not added is a duplicate.
+            // `assign` returns the number of entries that it removed, or `None` if this one line is a duplicate.
             checkpoint.dropped += assign(&mut checkpoint.entries, entry).unwrap_or(1);
             Some(Ok(()))
         })?;

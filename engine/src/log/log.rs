@@ -1,4 +1,8 @@
-//! The writable log of one partition (Kafka's UnifiedLog and LocalLog).
+//! The writable log of one partition (Kafka's UnifiedLog and LocalLog): its state, settings, locking, syncing and
+//! closing. Appends, reads and the removal of data are in the other files of this directory.
+//!
+//! An append returns a *ticket*, which completes once its batches are durable. Syncs queue their *notifications* for
+//! waiting tickets, and `Core::notify` delivers them once no lock is held.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -40,7 +44,8 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 pub struct Log {
     pub(super) core: Arc<Core>,
     pub(super) writer: PoisoningMutex<Writer>,
-    /// Locked while the deferred snapshot or a recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
+    /// The producer state of a snapshot that a roll has left to be written later. Locked while that snapshot or a
+    /// recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
     pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
     /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. Taken after `deferred_snapshot`.
     pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
@@ -66,7 +71,7 @@ impl Log {
             });
         }
         let before = self.change(|_| {
-            // Otherwise tickets from the previous mode might never complete.
+            // Sync now, because tickets from the previous mode might never complete in the new one.
             if durability.is_synced() || self.core.durability().is_synced() {
                 self.core.sync_to(self.log_end_offset())?;
             }
@@ -182,7 +187,8 @@ impl Log {
         self.core.view.load().segments.iter().map(|segment| segment.size()).sum()
     }
 
-    /// Like [`size`](Self::size), without its flush of the journal, which would cost a batch of commits a second sync.
+    /// Like [`size`](Self::size), but does no I/O. `size` first flushes the appends that wait in a store's journal,
+    /// which would cost a batch of commits a second sync.
     pub(crate) fn appended_size(&self) -> u64 {
         self.core.view.load().segments.iter().map(|segment| segment.appended_size()).sum()
     }
@@ -218,7 +224,7 @@ impl Log {
         self.lock().epochs.clone()
     }
 
-    /// Sets the number of producers up to which none is made idle, that is, moved to the compact form.
+    /// Sets the number of producers above which the log starts to move idle producers to a compact form.
     pub(crate) fn set_active_producers_min(&self, count: usize) {
         self.lock().producers.set_active_min(count);
     }
@@ -248,7 +254,7 @@ impl Log {
         producers.start_verification(producer_id, sequence, producer_epoch, supports_epoch_bump, now_ms)
     }
 
-    /// Checks the transaction indexes against the batch headers, starting with the segment that holds `from`. Returns
+    /// Checks the transaction indexes against the batch headers, in the segment that holds `from` and later. Returns
     /// the base offsets of segments with missing or wrong entries, and corrects those for readers. Entries for
     /// records that the cleaner removed are allowed. The active segment's index file is rewritten; the others stay as
     /// they are until their segments are recovered.
@@ -284,7 +290,7 @@ impl Log {
                 }
             }
         });
-        // The list remembers which segments have no entries.
+        // The segment list caches which segments have no aborted transactions. Publishing a new list resets that cache.
         self.publish(&writer, view.segments.clone());
         wrong
     }
@@ -392,7 +398,8 @@ impl Log {
         self.check_writable(&writer)?;
         let result = change(&mut writer);
         if let Some(error) = result.as_ref().err().and_then(Failure::of_storage) {
-            // Changes that a transient error leaves half done have poisoned the log themselves.
+            // A transient error need not poison the log here: a change that it left half done has done that already.
+            // But a log that the change has left without an active segment cannot continue.
             if writer.active.is_some() {
                 self.core.fail_unless_transient(error)
             } else {
@@ -568,7 +575,8 @@ impl Log {
         *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
-        // Otherwise a reader of this log would later write the buffered appends into the reopened log's file.
+        // Write the buffered appends now. If they stayed, a reader of this log would later write them into the file of
+        // the reopened log.
         let _ = writer.write_buffered();
         self.core.lose("the log was reopened");
         writer.active = None;
@@ -608,7 +616,7 @@ impl Drop for Log {
 
 /// An error type that can wrap a storage failure.
 pub(super) trait Failure: From<Error> {
-    /// The error after which the log can no longer be trusted.
+    /// The wrapped error, if it is a storage failure that can poison the log.
     fn of_storage(&self) -> Option<&Error>;
 }
 

@@ -28,8 +28,10 @@ pub struct MarkersAppended {
     pub ticket: Option<Ticket>,
 }
 
-/// Validates and encodes markers from the front into a *group*, which shares one write. It stops at a marker whose producer is
-/// already in the group, because that marker must be checked against the result of the earlier one.
+/// Validates and encodes a prefix of `markers` into a *group*, which shares one write, and adds their `results`.
+///
+/// The group ends before a marker whose producer is already in it, because that marker must be checked against the
+/// result of the producer's earlier marker.
 fn take(
     producers: &ProducerStateManager,
     mut markers: &[MarkerRequest],
@@ -50,6 +52,7 @@ fn take(
         let (taken, after) = markers.split_at(group.len() - before);
         batches.extend(taken.iter().map(|request| &request.marker), now_ms);
         results.extend((0..taken.len() as i64).map(|number| Ok(Offset(first.0.saturating_add(number)))));
+        // A rejected marker does not end the group: record its error, and continue with the next marker.
         let Err(NotTaken::Rejected(rejection)) = rest else { return };
         results.push(Err(rejection));
         markers = &after[1..];
@@ -115,7 +118,7 @@ impl Log {
         })
     }
 
-    /// Returns each marker's result, and the bytes written.
+    /// Writes the valid markers, one group at a time. Returns each marker's result, and the bytes written.
     pub(super) fn write_marker_groups(
         &self,
         writer: &mut Writer,
@@ -124,6 +127,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<(Vec<Result<Offset, ProducerRejection>>, usize), AppendError> {
         self.check_epoch(leader_epoch)?;
+        // Some producers may still be only in the recovery checkpoint's file. Load those that the markers name.
         if writer.producers.has_unread() {
             markers.iter().try_for_each(|request| writer.producers.read_idle(request.marker.producer_id))?;
         }
@@ -132,7 +136,8 @@ impl Log {
         let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
         // The buffer is not kept per log, because with many logs a fresh allocation is more likely to be in the CPU cache.
         let mut batches = MarkerBatches::with_capacity(self.log_end_offset(), leader_epoch, count_max);
-        // The group leaves the writer, which `write_group` borrows too. After an error it is only allocated again.
+        // Take the reusable buffer out of the writer, because `write_group` borrows the whole writer. An early return
+        // drops the buffer, which only costs a new allocation.
         let mut group = std::mem::take(&mut writer.markers);
         let mut results = Vec::with_capacity(markers.len());
         let mut bytes = 0;

@@ -1,4 +1,7 @@
 //! A log's producer state as a whole: copies of it, and expiration.
+//!
+//! An *idle* producer has no open transaction. The recovery checkpoint stores idle producers in *blocks*, which an open
+//! log may leave *unread* until it needs them. So a complete copy of the state may have to read that file.
 
 use std::time::Duration;
 
@@ -35,7 +38,8 @@ impl Log {
     pub fn try_producer_state(&self) -> Result<ProducerStateManager, Error> {
         let mut producers = self.clone_producers_without_io();
         let Err(error) = producers.read_all_idle() else { return Ok(producers) };
-        // A concurrent truncation may have emptied the log.
+        // A concurrent truncation may have emptied the log, which fails the read. The log then no longer needs the
+        // blocks, and its current state is complete.
         let current = self.clone_producers_without_io();
         if !current.has_unread() {
             return Ok(current);
@@ -44,7 +48,8 @@ impl Log {
         Err(error)
     }
 
-    /// Reads the remaining blocks of the recovery checkpoint without the writer lock. All copies of the state share them.
+    /// Reads the remaining blocks of the recovery checkpoint without the writer lock. It does so through a copy of the
+    /// state. That also serves the log's own state, because all copies share their blocks.
     pub(super) fn read_idle_blocks(&self) -> Result<(), Error> {
         let has_unread = self.lock().producers.has_unread();
         if has_unread {
@@ -65,7 +70,8 @@ impl Log {
     /// It does no I/O. Expired producers that share an unread block of the recovery checkpoint with others are dropped when that
     /// block is read, and are not counted.
     pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
-        // The log will never read its expired blocks, so a truncation must not return to a state that needs them.
+        // Expire the savepoints' unread blocks too. Savepoints are earlier copies of the state, to which a truncation
+        // can return. They must not depend on a block that the log will never read.
         self.lock().savepoints.iter_mut().for_each(|state| state.expire_unread(now_ms));
         let mut removed = 0;
         let mut next = None;

@@ -1,4 +1,6 @@
 //! Removing the files of segments that compaction, retention or a truncation has deleted.
+//!
+//! As in Kafka, the files are first renamed to `.deleted`, and are unlinked after `file.delete.delay.ms`.
 
 use std::sync::Arc;
 
@@ -12,7 +14,8 @@ use crate::segment::segment::Segment;
 
 impl Log {
     /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago, and returns the number of
-    /// segments. Regions of those files stay valid. Appends can run concurrently.
+    /// segments. A `Region` (mapped bytes) that a reader holds of such a file stays valid. Appends can run
+    /// concurrently.
     ///
     /// # Errors
     /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
@@ -25,16 +28,22 @@ impl Log {
         result.map(|()| unlinked.len())
     }
 
-    /// Like [`remove_deleted`](Self::remove_deleted), but does nothing during a swap, and adds the segments to `unlinked`.
-    /// Dropping the last handle of one frees its disk space, which is slow.
+    /// Like [`remove_deleted`](Self::remove_deleted), but does nothing while another thread renames or removes segment
+    /// files, as compaction does.
+    ///
+    /// It adds the removed segments to `unlinked`. Dropping the last handle of a segment frees its disk space, which is
+    /// slow, so the caller should drop them where that delays no other work.
     pub(crate) fn unlink_deleted(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
         let Some(_files) = self.core.segment_files.try_lock() else { return Ok(()) };
         self.unlink_due(now_ms, unlinked)
     }
 
     fn unlink_due(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
-        // A swap that failed halfway may have given a segment the name of an earlier one, and recovery needs that file
-        // to explain the indexes that were left. On a full disk, the space matters more.
+        // A poisoned log removes nothing. A failed compaction may have renamed a segment's `.log` file to `.deleted`,
+        // but not its indexes. If an earlier deleted segment has the same base offset, removing it would take that
+        // file. Recovery would then find indexes without a `.log` file, and report a lost segment.
+        //
+        // The exception is a full disk, where freeing the space matters more.
         if self.is_poisoned() && !self.is_disk_full() {
             return Ok(());
         }
@@ -50,6 +59,7 @@ impl Log {
         result
     }
 
+    /// Takes the segments whose delay has ended from the writer's list, each with the time at which it was due.
     fn take_due(&self, now_ms: i64) -> Vec<(Arc<Segment>, i64)> {
         let mut writer = self.lock();
         // Setting the clock back must not extend the delay.
@@ -83,6 +93,7 @@ impl Log {
         Ok(())
     }
 
+    /// Returns the log's settings for giving disk space back early.
     pub(crate) fn reclaim(&self) -> Reclaim {
         *self.core.reclaim.lock()
     }

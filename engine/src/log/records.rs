@@ -22,9 +22,9 @@ const STEP_OFFSETS_MAX: Threshold<i64> = Threshold::new(1 << 16, &[2]);
 /// The records that a consumer would receive from a view of a log, in offset order. Each is borrowed until the
 /// next call.
 ///
-/// A read checks whole batches, so one record of a large or compressed batch costs as much as the batch. For readers that page
-/// through such batches, a log keeps the results of up to 16, within 8 MiB or one batch. It frees them when a reader finishes the
-/// batch, or when the log rolls.
+/// A read checks whole batches, so one record of a large or compressed batch costs as much as the batch. To help
+/// readers that page through such batches, a log caches up to 16 checked batches. The cache holds at most 8 MiB, or a
+/// single larger batch. An entry is freed when a reader finishes its batch, or when the log rolls.
 ///
 /// ```no_run
 /// # fn show(log: &redrive::log::Log) -> Result<(), redrive::Error> {
@@ -41,7 +41,7 @@ pub struct LogRecords {
     isolation: Isolation,
     options: ConsumeOptions,
     next_offset: Offset,
-    /// The offset from which no batch is read.
+    /// No batch that starts at or after this offset is read.
     end: Offset,
     /// The number of offsets in the next *step*: the range for which the aborted transactions are looked up together.
     step: i64,
@@ -126,7 +126,8 @@ impl LogRecords {
         self.end = self.end.min(end);
     }
 
-    /// Like [`CommittedRecords::take_run`], over all segments. The result is 0 only at the end.
+    /// Passes the next run of records to `sink`, and returns their number, which is 0 only at the end. It is
+    /// [`CommittedRecords::take_run`], continued over all segments.
     pub(crate) fn take_run(
         &mut self,
         count_max: usize,

@@ -1,20 +1,20 @@
-//! Replacing segments with their compacted versions (LocalLog.replaceSegments).
+//! Replacing segments with their compacted versions (LocalLog.replaceSegments). This *swap* is a series of renames:
 //!
 //! | step | names of the new files | names of the old ones | crash recovery |
 //! |---|---|---|---|
 //! | 1 | `.cleaned` | their own | removes the new ones |
-//! | 2 | some `.swap`, the first ones last | their own | the same |
+//! | 2 | renamed to `.swap`, the last segment first | their own | removes the new ones |
 //! | 3 | `.swap` | their own, then `.deleted` | continues with step 4 |
 //! | 4 | their own | `.deleted` | removes the old ones |
 //!
 //! The directory is synced between the steps, so that a power loss cannot reorder them. Recovery discards the `.swap`
-//! files at or after any `.cleaned` file, which in step 3 are the only copy of their records. So:
+//! files at or after any `.cleaned` file. In step 3, those `.swap` files are the only copy of their records. So:
 //!
 //! - A failure from step 2 on poisons the log, and only recovery touches the files again.
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
 //!
-//! A swap holds `segment_files` throughout. Appends wait only between steps 2 and 3, while the new segments are published
-//! and a journal syncs their size.
+//! A swap holds the `segment_files` lock throughout. Appends wait only between steps 2 and 3, while the new segments
+//! are published and a store's journal records their size.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -103,8 +103,9 @@ impl Log {
     /// Replaces the consecutive segments `old` with `new`, which must be sealed, durable, sorted, and start at the
     /// same base offset. Readers can keep using the old segments, whose files are removed after a delay.
     ///
-    /// Returns false if a segment of `old`, or of `after`, which hold the newer records, was truncated or replaced
-    /// concurrently. Deletion by retention is tolerated.
+    /// `after` are the following segments, whose newer records justify what the pass has removed. Returns false, and
+    /// replaces nothing, if a segment of `old` or `after` was truncated or replaced concurrently. Deletion by retention
+    /// is tolerated.
     ///
     /// # Errors
     /// [`Error::Io`]; the log is poisoned if a file was renamed. The next recovery then finishes or undoes the swap.
@@ -136,11 +137,13 @@ impl Log {
         })
     }
 
-    /// Lowers the abort counts to what both the old and the new segments have, because recovery may find either. `end` is
-    /// the base offset of the segment after them.
+    /// Lowers the recorded number of aborted transactions of each segment to what both its old and its new version
+    /// have. A crash may leave either version, and recovery treats fewer entries than recorded as damage. `end` is the
+    /// base offset of the first segment after the replaced ones.
     fn prepare_abort_counts(&self, new: &[Arc<Segment>], end: Offset) -> Result<(), Error> {
         self.with_syncs(|syncing| {
-            // Otherwise a flush during the swap would note the old segments' counts again, and write their indexes.
+            // Flush the old segments now. A flush during the swap would record their counts again, and write their
+            // indexes.
             self.core.flush_locked(syncing, end)?;
             let counts = new.iter().map(|segment| {
                 let base_offset = segment.base_offset();

@@ -52,7 +52,8 @@ impl Log {
     /// else. The active segment stays, so [roll](Self::roll) first to free it. Files, cost and errors are as for
     /// [`delete_old_segments`](Self::delete_old_segments).
     pub fn delete_segments_below_start(&self, now_ms: i64) -> Result<SegmentsSize, Error> {
-        // On a full disk, the segments that the snapshot does not depend on must still be deleted.
+        // A failed write of the deferred producer snapshot is ignored. On a full disk, the segments that the snapshot
+        // does not depend on must still be deleted.
         let _ = self.write_deferred_snapshot();
         // A closed or poisoned log reports that, even if no segment is due.
         self.change(|_| Ok::<_, Error>(()))?;
@@ -78,7 +79,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`], which keeps earlier deletions and leaves no gap; [`Error::Closed`]; [`Error::Poisoned`].
     pub fn delete_old_segments(&self, now_ms: i64) -> Result<DeletedSegments, Error> {
-        // On a full disk, the segments that the snapshot does not depend on must still be deleted.
+        // A failed write is ignored, as in `delete_segments_below_start`.
         let _ = self.write_deferred_snapshot();
         let passes = self.change(|writer| self.raise_to_kept(writer, now_ms))?;
         let mut deleted = DeletedSegments::default();
@@ -102,7 +103,8 @@ impl Log {
         self.core.leaving_segments.lock().first().map_or(in_view, |leaving| in_view.min(*leaving))
     }
 
-    /// The log start offset that a crash would leave, if the owner knows its checkpoint.
+    /// The log start offset that a crash would leave. If `owner` does not know the checkpointed value, it returns the
+    /// current log start offset.
     ///
     /// A rebuild of the producer state must start here. From a later offset it would forget the transactions that are
     /// open there: their abort markers would get no index entry, and the cleaner would remove the markers but not the
@@ -131,7 +133,7 @@ impl Log {
             return Ok(passes(below));
         }
 
-        // An empty active segment is never deleted.
+        // A segment may be deleted only if it ends at or below the high watermark, and is not an empty active segment.
         let is_last = |number: usize| number + 1 == view.segments.len();
         let may_go = |number: usize| {
             let segment = view.segments.get(number).filter(|_| end_of(number) <= high_watermark);
@@ -170,7 +172,8 @@ impl Log {
         if second_base.is_none_or(|base| base > self.log_start_offset()) {
             return Ok(None);
         }
-        // The rebuild of a damaged block may need this segment or its snapshot.
+        // Load the producers that are still only in the recovery checkpoint. If a block of that file is damaged, its
+        // rebuild may need this segment or its snapshot.
         self.read_idle_blocks()?;
         let Some(first) = self.change_unnotified(|writer| self.withdraw_first(writer))? else {
             return Ok(None);
@@ -207,7 +210,7 @@ impl Log {
         Ok(Some(Arc::clone(first)))
     }
 
-    /// Syncs the directory if it is dirty. The caller delivers the notifications.
+    /// Syncs the directory if it has a change that must be durable. The caller must then call `Core::notify`.
     pub(super) fn sync_names(&self) -> Result<(), Error> {
         let _syncing = self.core.lock_syncs();
         self.core

@@ -27,7 +27,8 @@ impl Log {
         })
     }
 
-    /// Like [`roll`](Self::roll), but spares appends the syncs of the old segment's data and of the new one's name.
+    /// Like [`roll`](Self::roll), but syncs the old segment's data before the roll, and the new segment's name after
+    /// it. Both syncs run without the writer lock, so that appends need not wait for them.
     pub(crate) fn roll_in_background(&self, now_ms: i64) -> Result<(), Error> {
         self.write_deferred_snapshot()?;
         SyncedLog::sync_segments(&*self.core)?;
@@ -60,7 +61,7 @@ impl Log {
         let mut defers_snapshot = false;
         let active = writer.active();
         if active.base_offset() == base_offset {
-            // The active segment is empty, but its indexes have no capacity, so a new segment replaces it.
+            // The active segment is empty. It is rolled only because its indexes have no capacity, so replace it.
             let empty = Arc::clone(active.segment());
             writer.active = None;
             segments.pop();
@@ -81,7 +82,8 @@ impl Log {
 
             self.vouch_for_aborts(&sealed)?;
             writer.producers.set_map_end_offset(base_offset);
-            // A log with a recovery checkpoint will get another checkpoint, and that call writes the snapshot.
+            // A large snapshot is left to the next recovery checkpoint, so that appends need not wait for it. That
+            // requires a log that writes checkpoints, and a snapshot that could be rebuilt after a crash.
             defers_snapshot = matches!(writer.recovery_checkpoint, CheckpointFile::At(_))
                 && writer.producers.is_large()
                 && writer.producers.is_snapshot_due(writer.newest_snapshot)

@@ -1,4 +1,5 @@
-//! Recent copies of the producer state, so that a truncation replays a few batches instead of the whole active segment.
+//! *Savepoints* are recent copies of the producer state, kept in memory. A truncation rebuilds the state from one, and
+//! so replays a few batches instead of the whole active segment.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -14,7 +15,7 @@ use crate::types::Offset;
 const INTERVAL_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[100, 500]);
 /// The interval grows with the state, so that copying it stays a small part of the cost of appending.
 const INTERVAL_BYTES_PER_PRODUCER: Threshold<usize> = Threshold::new(16 << 10, &[1, 20, 50]);
-/// Of two savepoints, the older is always at least an interval before the log end.
+/// The number of savepoints kept. The newest may be just before the log end, but the other is a whole interval older.
 const KEPT: usize = 2;
 
 #[derive(Debug, Default)]
@@ -35,7 +36,7 @@ impl Savepoints {
     }
 
     /// Drops the savepoints after `offset`. If the batches to be removed from the `active` segment have no producer, the
-    /// current state is also the state at `offset`.
+    /// current state is also the state at `offset`, and may become a new savepoint.
     pub(super) fn before_truncation(
         &mut self,
         producers: &ProducerStateManager,
@@ -44,7 +45,7 @@ impl Savepoints {
     ) {
         self.states.retain(|state| state.map_end_offset() <= offset);
         let is_worthwhile = active.base_offset() < offset && active.size() >= INTERVAL_BYTES.get() as u64;
-        // The removed batches may be corrupt.
+        // An error only means that no savepoint is taken: the batches to be removed may be corrupt.
         if is_worthwhile && matches!(has_producers(active, offset), Ok(false)) {
             let mut state = producers.clone();
             state.set_map_end_offset(offset);
@@ -73,6 +74,7 @@ impl Savepoints {
     }
 }
 
+/// Whether any batch at or after `from` has a producer id.
 fn has_producers(segment: &Segment, from: Offset) -> Result<bool, Error> {
     let mut is_found = false;
     segment.visit_from(from, |found| {

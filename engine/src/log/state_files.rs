@@ -1,4 +1,5 @@
-//! The small files of a partition directory that a log writes: producer snapshots and leader epochs.
+//! The small files of a partition directory that a log writes: producer snapshots, leader epochs, and the marker of a
+//! failed sync.
 
 use std::fmt::Display;
 use std::io::ErrorKind;
@@ -28,8 +29,9 @@ pub(super) fn snapshot_path(directory: &Path, offset: Offset) -> PathBuf {
     directory.join(name)
 }
 
-/// Creates an empty marker file, ignored by brokers, that tells the next recovery that a sync failed. It need not be
-/// durable, because a reboot also clears the page cache.
+/// Creates an empty marker file, ignored by brokers, that tells the next recovery that a sync failed. Recovery then
+/// rewrites the unflushed data, because the page cache may hold bytes that never reached the disk. The marker need not
+/// be durable: a power loss that removes it also clears the page cache.
 pub(super) fn note_failed_sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let path = directory.join(SYNC_FAILED);
     match storage.create_file(&path) {
@@ -87,7 +89,7 @@ pub(super) fn write_snapshot(
     replace_file(storage, &path, &bytes).map_err(Error::replace(path))
 }
 
-/// Like [`write_snapshot`], for a state at its end offset, and in bounded memory.
+/// Like [`write_snapshot`], but writes a producer state to the snapshot at its end offset, in bounded memory.
 pub(super) fn write_producers(
     storage: &dyn Storage,
     directory: &Path,
@@ -125,7 +127,7 @@ pub(super) fn snapshot_crc(storage: &dyn Storage, directory: &Path, offset: Offs
     (read == crc.len()).then_some(u32::from_be_bytes(crc))
 }
 
-/// A snapshot, or why it cannot be used.
+/// Reads a snapshot. The outer error is a failed read. The inner error says why the file's content cannot be used.
 pub(super) fn read_snapshot(
     storage: &dyn Storage,
     directory: &Path,

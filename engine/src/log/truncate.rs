@@ -1,4 +1,4 @@
-//! Log truncation.
+//! Log truncation: to an offset (Kafka's truncateTo), or of the whole log (truncateFullyAndStartAt).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,13 +25,14 @@ impl Log {
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
     /// map holds it, and otherwise truncated in place.
     ///
-    /// A transaction whose marker is truncated is open again, unless compaction has already removed its records, because the leader
-    /// may no longer have that marker. To find such transactions, a truncation that removes whole segments reads the remaining
-    /// producer snapshots.
+    /// A transaction whose marker is truncated is open again. The exception is a transaction whose records compaction
+    /// has already removed: it stays ended, because the leader may no longer have its marker to send again. To find
+    /// such transactions, a truncation that removes whole segments reads the remaining producer snapshots.
     ///
-    /// Cost: producer state is rebuilt from one of two copies in memory, which are taken every 1 MiB of appends or every 16 KiB per
-    /// producer, whichever is more. Removing producers' batches from before both copies replays the batch headers since the last
-    /// producer snapshot, as in Kafka. So does removing batches from before a restart, unless they follow the recovery checkpoint.
+    /// Cost: the producer state is rebuilt from one of two copies in memory. A copy is taken every 1 MiB of appends or
+    /// every 16 KiB per producer, whichever is more. If the truncation removes producers' batches that are older than
+    /// both copies, it replays the batch headers since the last producer snapshot, as in Kafka. It does the same for
+    /// batches from before a restart, unless they follow the recovery checkpoint.
     ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
@@ -57,7 +58,7 @@ impl Log {
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             self.settle_snapshots()?;
-            // The truncation may remove the checkpoint that holds the unread producers.
+            // Load the producers that are still only in the recovery checkpoint, because the truncation may remove it.
             writer.producers.read_all_idle()?;
             let syncing = self.core.lock_syncs();
             self.truncate_segments(&syncing, writer, offset, now_ms)
@@ -74,7 +75,8 @@ impl Log {
         offset: Offset,
         now_ms: i64,
     ) -> Result<(), Error> {
-        // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones.
+        // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones. So
+        // such a truncation is reported as affecting the whole log.
         self.record_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
         let view = self.core.view.load_full();
         let Some(last) =
@@ -162,7 +164,8 @@ impl Log {
         Ok(())
     }
 
-    /// Tells the [followers](super::changes) of the log that the records from `offset` on are affected. This precedes every other step of a truncation.
+    /// Tells the log's [followers](super::changes) that the records at or after `offset` are affected. These followers
+    /// are not replicas, but code that derives state from the log. This precedes every other step of a truncation.
     fn record_truncation(&self, _: &Writer, offset: Offset) {
         let mut list = SegmentList::clone(&self.core.view.load());
         list.history = list.history.with_truncation(offset);
@@ -200,8 +203,9 @@ impl Log {
         writer.recovery_checkpoint.truncate(storage, &writer.directory, Offset(0))
     }
 
-    /// Makes a restart take the log start to be at most `offset`, because recovery refuses a log that ends below its start.
-    /// Neither a checkpoint nor a reopened log gets a start above the recovery point, so that is lowered too.
+    /// Makes a restart find a log start offset of at most `offset`, because recovery refuses a log that ends below its
+    /// start. The recovery point is lowered too: it caps the start offset that a later checkpoint or a reopened log
+    /// gets, so neither can bring the old value back.
     fn lower_log_start(&self, offset: Offset) -> Result<(), Error> {
         self.core.set_recovery_point(self.recovery_point().min(offset));
         let owner = self.core.owner.lock().clone();
@@ -238,7 +242,7 @@ impl Log {
 
     /// Poisons the log after a failed truncation, which leaves its content unknown.
     fn lose(&self, writer: &mut Writer, error: &Error) {
-        // Recovery removes the `.deleted` files instead. They tell it to drop the leader epochs of their segments.
+        // Leave the `.deleted` files for recovery to remove. They tell it to drop the leader epochs of their segments.
         writer.deleted.clear();
         if let Some(error) = error.of_storage() {
             self.core.fail(error);
@@ -328,8 +332,8 @@ impl Log {
             Ok::<_, Error>(active)
         };
 
-        // Create the new segment first, so that the log does not restart at 0 after a crash, unless it would overlap
-        // an old one.
+        // Create the new segment before the old ones are deleted, because a crash that left no segment would restart
+        // the log at 0. That is not possible if the new segment would overlap an old one.
         let is_inside = (first..self.log_end_offset()).contains(&offset)
             || view.segments.iter().any(|segment| segment.base_offset() == offset);
         let early = if is_inside { None } else { Some(create(&writer.directory)?) };
@@ -356,7 +360,8 @@ impl Log {
         debug_assert!(gone.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];
         writer.active = Some(active);
-        // If the log start stayed lower, readers could treat their old segments as decided.
+        // Publish the new log start before the new segments. With a lower start, a reader that still holds the old
+        // segments could treat their transactions as decided.
         self.core.offsets.write(LogOffsets {
             log_start_offset: log_start,
             last_stable_offset: log_start,
@@ -371,7 +376,8 @@ impl Log {
     }
 }
 
-/// Whether a truncation to `offset` leaves `segment`, the last one, ending below `log_start`.
+/// Whether a truncation to `offset` makes the data in `segment`, the last segment that remains, end below `log_start`.
+/// That can happen because the batch that contains `offset` is removed whole.
 fn loses_start(segment: &Segment, log_start: Offset, offset: Offset) -> Result<bool, Error> {
     if segment.base_offset() >= log_start {
         return Ok(false);

@@ -1,4 +1,5 @@
-//! Tells a log's owner when the log has changed, and what upkeep it needs.
+//! Tells a log's owner when the log has changed, and what *upkeep* it needs: background work such as retention,
+//! compaction, the expiration of producers and the removal of deleted files.
 
 use super::changes::{LogChange, LogVersion};
 use super::core::Listener;
@@ -44,19 +45,21 @@ impl Log {
         Ok(self.view())
     }
 
-    /// What has happened since `earlier`, for a follower that has applied the records below `applied`. It takes no lock, and
-    /// already reports a truncation that has only begun.
+    /// What has happened to the log since version `earlier`. It is for code that derives state from the log, such as a
+    /// table's index, and has applied the records below `applied`. It takes no lock, and already reports a truncation
+    /// that has only begun.
     pub(crate) fn change_since(&self, earlier: &LogVersion, applied: Offset) -> LogChange {
         self.view().version().change_since(earlier, applied)
     }
 
-    /// Has `listener` called at the first change after each [`take_change`](Self::take_change). A change is a new offset, a
-    /// new list of segments, or a failure. The listener may run under the log's locks. Only the first call has an effect.
+    /// Registers `listener`, which is then called at the first change after each [`take_change`](Self::take_change). A
+    /// change is a new offset, a new list of segments, or a failure. The listener may run under the log's locks. Only
+    /// the first registration has an effect.
     pub(crate) fn listen(&self, listener: impl Fn() + Send + Sync + 'static) {
         let _ = self.core.listener.set(Listener::new(listener));
     }
 
-    /// Has the listener called again at the next change. Call it before looking at the log, so that no change is missed.
+    /// Arms the listener for the next change. Call it before looking at the log, so that no change is missed.
     pub(crate) fn take_change(&self) {
         if let Some(listener) = self.core.listener.get() {
             listener.rearm();
@@ -78,7 +81,7 @@ impl Log {
             has_producers: writer.producers.has_expirable(),
             has_many_producers: writer.producers.is_large(),
             next_removal_ms: writer.deleted.iter().map(|(_, due_ms)| *due_ms).min(),
-            // The lock is held while the file is written.
+            // The lock is held while the file is written, so do not wait for it: a held lock counts as deferred epochs.
             has_deferred_epochs: self.core.deferred_epochs.try_lock().is_none_or(|epochs| epochs.is_some()),
         }
     }

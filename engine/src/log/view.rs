@@ -89,8 +89,8 @@ impl Log {
             let before = self.core.view.load_full();
             let offsets = self.offsets();
             let visible = self.core.visible(offsets.log_end_offset);
-            // The view is replaced after the offsets, so an unchanged view matches them. After a truncation the same
-            // offsets could refer to other records.
+            // Retry if the segment list was replaced while the offsets were read. The two might then not belong
+            // together: after a truncation, the same offsets could refer to other records.
             let view = self.core.view.load();
             if Arc::ptr_eq(&before, &view) {
                 return LogView { limits: self.limits(), view: before, offsets, visible };
@@ -302,7 +302,8 @@ fn max_timestamp_from(segment: &Segment, overall: i64, start: Offset, limits: &L
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    // The header of a batch that begins below `start` also covers deleted records, so only its records tell.
+    // The scan has skipped the header of a batch that begins below `start`, because its maximum includes deleted
+    // records. Search the records themselves for a larger timestamp, until there is none.
     while largest < overall
         && let Some(later) = segment.find_by_timestamp(largest + 1, start, limits)?
     {

@@ -1,6 +1,7 @@
 //! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
 //!
-//! To *vouch* for a small file is to copy its content, or a digest of it, to the journal, so that recovery can check the file.
+//! A *fact* is a value that has no checksum in the log's own files. To *vouch* for it is to copy it, or a digest of it,
+//! to the store's journal, so that recovery can check the file that holds it.
 //!
 //! Recovery prefers the journal to the files. So each fact must be durable there before anything depends on it:
 //!
@@ -9,6 +10,8 @@
 //! | log start offset, cleaner offset | before its checkpoint file changes |
 //! | leader epochs | with the epoch's first batch, or with the deletion of a segment |
 //! | transaction index | before recovery would stop rebuilding it: at a roll, a swap, a recovery checkpoint and a close |
+//!
+//! A *swap* is the step in which compaction replaces segments.
 
 use super::log::Log;
 use super::writer::Writer;
@@ -44,7 +47,8 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the leader epochs after a change. They are queued even after a failure, because they stay changed in memory.
+    /// Writes the leader epochs to their file after a change, and queues them for the journal. They are queued even if
+    /// the write fails, because they stay changed in memory.
     pub(super) fn store_epochs(&self, writer: &mut Writer) -> Result<(), Error> {
         let written = writer.write_epochs(&*self.core.storage);
         self.vouch_for_epochs(writer);

@@ -82,7 +82,8 @@ impl Log {
             self.refuse_in_store("Log::increment_log_start_offset", "Topic::compact")?;
         }
 
-        // After a failure, `raise_log_start` tries again if the new start depends on the snapshot.
+        // Write the producer snapshot that a roll has deferred, if any, before taking the writer lock. A failure is
+        // ignored here, because `raise_log_start` tries again if the new start requires the snapshot.
         let _ = self.write_deferred_snapshot();
         self.change(|writer| {
             if offset > self.high_watermark() {
@@ -96,6 +97,8 @@ impl Log {
         if offset <= self.log_start_offset() {
             return Ok(false);
         }
+        // A deferred producer snapshot can be rebuilt only from the last sealed segment. If the new start rules that
+        // out, write the snapshot now.
         let sealed = self.core.view.load().segments.iter().rev().nth(1).map(|sealed| sealed.base_offset());
         if sealed.is_some_and(|sealed| !can_rebuild_snapshot(sealed, offset)) {
             self.settle_snapshots()?;

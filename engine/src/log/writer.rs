@@ -29,13 +29,13 @@ pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
 /// A snapshot is recent if at most this many bytes follow it. Replaying them costs less than the two syncs of a new one.
 const RECENT_SNAPSHOT_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0, 300]);
 
-/// Whether a large append may bypass the log's journal, if it has one.
+/// Whether a large append may bypass the log's journal, if it has one, and go straight to its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bypass {
-    /// The caller syncs the segment, or waits for a ticket, whose sync covers it.
+    /// It may. The caller then syncs the segment, or waits for a ticket, whose sync covers the segment.
     IfLarge,
-    /// The caller relies on the journal's order, or on its flush alone. Markers and a coordinator's records never bypass
-    /// it either, so that recovery knows every decision that a log may have.
+    /// It may not, because the caller relies on the journal's order, or flushes only the journal. Markers and a
+    /// coordinator's records never bypass the journal, so that recovery finds every transaction's outcome there.
     Never,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Writer {
     pub(super) producers: ProducerStateManager,
     pub(super) savepoints: Savepoints,
     pub(super) recovery_checkpoint: CheckpointFile,
-    /// The status of the checkpoint that the open has read.
+    /// The status of the recovery checkpoint that was read when the log was opened.
     pub(super) checkpoint_status: Arc<RecoveryCheckpointHealth>,
     pub(super) epochs: LeaderEpochFileCache,
     /// Whether the last write of the leader epochs failed.
@@ -78,11 +78,12 @@ pub(super) struct Writer {
     pub(super) facts: Vec<BatchFacts>,
     /// Segments renamed to `.deleted`, and when each may be removed.
     pub(super) deleted: Vec<(Arc<Segment>, i64)>,
-    /// Offset of the newest producer snapshot, or one up to which none is due.
+    /// The offset of the newest producer snapshot. It can also be an offset that needs no snapshot, such as the log
+    /// start.
     pub(super) newest_snapshot: Option<Offset>,
     /// How many truncations removed whole segments.
     pub(super) truncations: u64,
-    /// Whether an open or a close takes no snapshot while the newest one is recent.
+    /// Whether an open or a close reuses a recent producer snapshot instead of taking a new one.
     pub(super) keeps_recent_snapshot: bool,
 }
 
@@ -116,7 +117,8 @@ impl Writer {
         self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered())
     }
 
-    /// Whether the epochs of `stored` may be written later. Recovery rebuilds only those that increase.
+    /// Whether the leader epochs of `stored` may be written to their file after the batches. That is safe only if they
+    /// do not decrease, because recovery rebuilds only increasing epochs from the batches.
     pub(super) fn may_defer_epochs(&self) -> bool {
         let appended = self.stored.iter().map(|batch| batch.leader_epoch);
         self.defers_epochs
@@ -127,16 +129,18 @@ impl Writer {
     /// Writes the leader epochs.
     pub(super) fn write_epochs(&mut self, storage: &dyn Storage) -> Result<(), Error> {
         let mut deferred = self.deferred_epochs.lock();
-        // An epoch that starts after the end of the file would look like lost records.
+        // Write the buffered appends first. An epoch that starts after the end of the segment file would look like
+        // lost records.
         let written = self
             .write_buffered()
             .and_then(|()| state_files::write_epochs(storage, &self.directory, &self.epochs));
         self.are_epochs_dirty = written.is_err();
+        // A successful write leaves nothing deferred. After a failure, deferred epochs are updated to the current ones.
         *deferred = (self.are_epochs_dirty && deferred.is_some()).then(|| self.epochs.clone());
         written
     }
 
-    /// Writes the producers to a snapshot named after the map's end, if there is none.
+    /// Writes a producer snapshot at the end offset of the producer state, unless there already is one.
     pub(super) fn take_snapshot(&mut self, storage: &dyn Storage) -> Result<(), Error> {
         let end = self.producers.map_end_offset();
         if self.producers.is_snapshot_due(self.newest_snapshot) {
@@ -146,10 +150,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the producer state at the log end can be left to a replay of the batches after the newest snapshot.
+    /// Whether the newest snapshot is so close to the log end that no new one is needed. The next open then replays the
+    /// few batches after it.
     ///
-    /// There must be such a snapshot, because Kafka takes a cleanly closed log without any for one without producers. It
-    /// must be above the log start offset, or a load would ignore it, and in the active segment, which is never compacted.
+    /// Some snapshot must exist, because Kafka assumes that a cleanly closed log without any has no producers. The
+    /// snapshot must be above the log start offset, or a load would ignore it. It must also be in the active segment,
+    /// which is never compacted.
     pub(super) fn has_recent_snapshot(&self, active: &Segment, log_start: Offset) -> Result<bool, Error> {
         let Some(snapshot) = self.newest_snapshot else { return Ok(false) };
         if !self.keeps_recent_snapshot
@@ -180,7 +186,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Renames the files of segments that readers no longer find, with their snapshots.
+    /// Renames the files of segments that readers no longer find to `.deleted`, and removes their producer snapshots.
     pub(super) fn delete_segments(
         &mut self,
         storage: &DirectoryStorage,

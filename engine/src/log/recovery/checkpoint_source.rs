@@ -39,8 +39,8 @@ const ACCESS: Access = Access::Positioned { buffer_bytes: 256 << 10 };
 /// Whether opening a log may leave blocks unread. There are two conditions:
 ///
 /// - The snapshot and the batches that a rebuild would need must be kept.
-/// - No snapshot may be newer than the checkpoint. Such a snapshot would be loaded instead, so the blocks would never be read,
-///   although a truncation can still return to the checkpoint's state.
+/// - No snapshot may be newer than the checkpoint. The log would load that snapshot instead, and so never read the
+///   blocks. But a truncation can still return to the checkpoint's state, which needs them.
 pub(super) fn can_leave_unread(
     point: &ResumePoint,
     active_base: Offset,
@@ -115,8 +115,8 @@ impl PageSource for CheckpointSource {
     }
 
     fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<ProducerPages, Error> {
-        // After a shortage the block may well be intact. Fail instead of rebuilding, which finds fewer batches of each
-        // producer.
+        // If the read failed for lack of resources, the block may well be intact. Fail instead of rebuilding it,
+        // because a rebuild finds fewer of each producer's recent batches than the block has.
         if is_shortage(&cause) {
             return Err(Error::io("read", &self.path)(cause));
         }
@@ -247,8 +247,8 @@ impl CheckpointSource {
         Ok(segments)
     }
 
-    /// Applies a segment's batches to `producers`, from that state's end offset on. It stops at the checkpoint's
-    /// offset, because appends may be in progress after it.
+    /// Applies a segment's batches to `producers`, starting at the end offset of that state. It stops at the
+    /// checkpoint's offset, because appends may be in progress after it.
     fn replay_segment(
         &self,
         reader: &mut SegmentReader,

@@ -19,8 +19,9 @@ use crate::types::{Offset, ProducerId};
 /// Drops the open transactions that have no records left because the cleaner has removed them. The cleaner never passes
 /// an open transaction, so these transactions have ended.
 ///
-/// If retention has deleted a transaction's records, it is dropped only if the log was compacted before the producer's
-/// next batch. Otherwise it stays open, as in Kafka.
+/// The records may also be missing because retention has deleted them, and then the transaction may really be open. It
+/// is dropped only if the log shows compaction before the producer's next batch, where its marker may have been.
+/// Without such a sign it stays open, as in Kafka.
 ///
 /// The batches after the end offset of `producers` need not have been recovered yet.
 pub(crate) fn forget_cleaned(
@@ -94,6 +95,8 @@ fn find_cleaned(
 ) -> Result<BTreeSet<OpenInState>, Error> {
     let mut cleaned = BTreeSet::new();
     let Some(start) = segments.first().map(|segment| segment.base_offset()) else { return Ok(cleaned) };
+    // A transaction that began before the first segment may have lost its records to retention, so their absence
+    // alone does not show that it has ended.
     let deleted = open.iter().filter(|open| open.first_offset < start).map(|open| open.producer_id);
     let may_lack_marker = compacted_before_next_batch(deleted.collect(), segments, end)?;
     for open in open {
@@ -142,10 +145,12 @@ fn compacted_before_next_batch(
     let mut next = from;
     let mut is_compacted = false;
     for segment in segments_from(segments, from) {
+        // A segment that starts above `next` follows an offset gap, which is a sign of compaction too.
         if producers.is_empty() || is_compacted || segment.base_offset() > next {
             return Ok(producers);
         }
 
+        // A segment is torn if bytes remain after the last batch that the scan could read.
         let mut is_torn = segment.base_offset() >= from && segment.size() > 0;
         let visited = segment.visit_before_torn_tail(from, |found| {
             is_torn = found.position + found.size < segment.size();

@@ -41,7 +41,7 @@ pub(super) fn with_first_epochs(
             Ok(ControlFlow::Continue(()))
         });
         match visited {
-            // Recovery does not otherwise read these batches, so their damage must not fail it.
+            // Only this optional step reads these batches, so their damage must not fail the recovery.
             Err(Error::Corrupt(_)) => return Ok(None),
             visited => visited?,
         }

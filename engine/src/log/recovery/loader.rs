@@ -2,9 +2,9 @@
 //!
 //! 1. `.deleted` and `.cleaned` files are removed, and `.swap` files replace the segments that they cover.
 //! 2. A segment is recovered if its index files are missing or contradict its batches.
-//! 3. After an unclean shutdown, every segment from the one that holds the recovery point is *unclean*, and is recovered too. If
-//!    one must be truncated, the segments after it are deleted. If the log has a valid recovery checkpoint and the opener allows
-//!    it, the scan *resumes* there instead of at the start of the segment.
+//! 3. After an unclean shutdown, the segment that holds the recovery point and all later segments are *unclean*, and
+//!    are recovered too. If one must be truncated, the segments after it are deleted. If the log has a valid recovery
+//!    checkpoint (a flushed point inside a segment) and the opener allows it, the scan *resumes* at that point.
 //! 4. Overlapping segments are repaired.
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
@@ -90,8 +90,9 @@ pub(super) struct LogLoader {
     /// Recovery then continues from the checkpoint in the previous segment, and defers that snapshot again.
     is_roll_unfinished: bool,
     deferred_snapshot: DeferredSnapshot,
-    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. They keep the time
-    /// linear: if the snapshots are lost too, each such segment would otherwise replay all earlier segments.
+    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. The next such rebuild
+    /// continues from this state. Without it, and with the snapshots lost too, each rebuild would replay all earlier
+    /// segments, which takes quadratic time.
     open_before_rebuilt: Option<ProducerStateManager>,
     writer: Writer,
 }
@@ -278,8 +279,8 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Whether the log still has the batches before `point`. At position 0 there are none, so the snapshot there is
-    /// compared.
+    /// Whether the log still has the batches before `point`. At position 0 the segment has no batch to compare, so the
+    /// CRC of the producer snapshot at its base offset is compared instead.
     fn matches(&self, segment: &Segment, point: &ResumePoint) -> Result<bool, Error> {
         match point.position {
             0 => Ok(snapshot_crc(&*self.storage, &self.directory, point.base_offset) == Some(point.tail_crc)),
@@ -314,6 +315,7 @@ impl LogLoader {
                 let holds = self.segments.partition_point(|segment| segment.base_offset() <= unclean_from);
                 holds.saturating_sub(1)
             };
+            // `Some` is the number of a segment that must be split. `None` means that all segments are recovered.
             match self.recover_from(first_unclean)? {
                 None if self.repair_overlaps()? => self.load_segments()?,
                 None => return Ok(()),
@@ -415,7 +417,8 @@ impl LogLoader {
         }
 
         let LogState { recovery_point, may_reset, .. } = self.state;
-        // A store needs no such check, because it compares the log end with its journal.
+        // After a clean shutdown the log ends at the recovery point, so another end may mean a damaged last batch. A
+        // store needs no such check, because it compares the log end with its journal.
         let needs_check = is_active && !may_reset && !matches!(self.opener, Opener::Store { .. });
         if needs_check
             && recovery_point > segment.base_offset()
@@ -429,8 +432,8 @@ impl LogLoader {
         })
     }
 
-    /// Fails if the segment's bytes from `position` on include records that a store has acknowledged. `fault` is the
-    /// damage that recovery was about to repair.
+    /// Fails if a store has acknowledged records at or after byte `position` of the segment. `fault` is the damage that
+    /// recovery was about to repair.
     fn check_may_change(&self, segment: &Segment, position: u64, fault: &str) -> Result<(), Error> {
         let Opener::Store { acknowledged: Some(end), .. } = self.opener else { return Ok(()) };
         if (segment.base_offset(), position) >= (end.segment, end.position) {

@@ -27,8 +27,8 @@ impl Log {
     /// segment to `redrive-overlap-*`, which you must delete yourself.
     ///
     /// Cost: after a clean shutdown, the end of each segment and of its indexes, and the batches after the latest producer
-    /// snapshot. Otherwise also one scan of the segments from the recovery point on. Rebuilding lost indexes takes linear time,
-    /// even if the producer snapshots are lost too.
+    /// snapshot. After a crash, also one scan of the segments at or after the recovery point. Rebuilding lost indexes
+    /// takes linear time, even if the producer snapshots are lost too.
     ///
     /// # Errors
     /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
@@ -64,8 +64,10 @@ impl Log {
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        // The store has already removed the witness files that are out of date. A witness file in a data partition is
-        // left from a topic's deletion, and is removed.
+        // A witness file is named like a deleted segment, so any other program that opens the log removes it. While it
+        // exists, a store knows that its journal has seen every write. The store keeps these files in its transaction
+        // log, and has already removed those that are out of date. A witness file in any other partition is left from
+        // a topic's deletion, and is removed.
         let witnesses: &[&str] = match opener {
             Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
                 &[OPENING_WITNESS, WITNESS]
@@ -87,9 +89,9 @@ impl Log {
             )
             .map_err(note)?;
             opening.load_segments()?;
-            // The partition directory's name must be durable before its first segment is created. A directory without a
-            // segment is new, or an earlier open has failed at this sync. After a crash, another program may have
-            // created it without a sync.
+            // The partition directory's name must be durable before its first segment is created. The name may be
+            // unsynced in two cases. A directory without a segment is new, or an earlier open has failed at this sync.
+            // And after a crash, the directory may come from another program that did not sync it.
             let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
             if may_be_unsynced && let Some(root) = directory.parent() {
                 storage.sync_directory(root).map_err(Error::sync(root))?;

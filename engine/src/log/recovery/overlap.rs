@@ -6,8 +6,8 @@
 //! | has a name that is too low, but no overlapping batch | it is renamed |
 //! | anything else | the earlier one is copied to `redrive-overlap-B-N`, then truncated |
 //!
-//! In the last case the later segment wins, because a broker would read those offsets from it. B is the base offset of the
-//! earlier segment and N its length. Brokers ignore the copy.
+//! In the last case the later segment wins, because a broker would read those offsets from it. In the name of the copy,
+//! B is the base offset of the earlier segment and N its length. Brokers ignore the copy.
 
 use std::path::Path;
 

@@ -1,5 +1,6 @@
 //! Rebuilds the producer state from the newest usable snapshot and the batches after it (Kafka's
-//! ProducerStateManager.truncateAndReload and UnifiedLog.rebuildProducerState).
+//! ProducerStateManager.truncateAndReload and UnifiedLog.rebuildProducerState). The same replay also serves to check
+//! transaction indexes against their batches.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -60,7 +61,8 @@ pub(crate) fn rebuild_producers(
     let savepoint = savepoints.newest();
     let savepoint =
         savepoint.filter(|state| (extent.log_start.next()..=extent.end).contains(&state.map_end_offset()));
-    // A small snapshot is read even if the savepoint is as new, so that a damaged snapshot is noticed and replaced.
+    // A large savepoint supersedes the snapshots up to its offset, so they are not read. With a small savepoint, the
+    // snapshot is read anyway, so that a damaged snapshot is noticed and replaced.
     let superseded = savepoint.filter(|state| state.is_large()).map(ProducerStateManager::map_end_offset);
     let candidates = reload.candidates.iter().copied();
     let candidates = candidates.filter(|offset| *offset <= extent.snapshot_max && Some(*offset) > superseded);
@@ -80,7 +82,8 @@ pub(crate) fn rebuild_producers(
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
     report.replayed_batches = replay(producers, segments, extent, |producers, base_offset, has_gaps| {
         // Replay cannot see what compaction has removed, such as a marker's coordinator epoch. A snapshot that was
-        // skipped for being above `snapshot_max` still has it.
+        // skipped for being above `snapshot_max` still has it, so merge that snapshot when the replay reaches it. The
+        // comparison is reversed because the candidates are in descending order.
         if has_gaps
             && reload.candidates.binary_search_by(|offset| base_offset.cmp(offset)).is_ok()
             && base_offset > extent.snapshot_max
@@ -186,9 +189,9 @@ fn replay(
     Ok(batches)
 }
 
-/// Checks transaction indexes against their batches. For each wrong index, passes the right entries to `correct` and
-/// returns the base offset. `producers` is the state at the start of the first segment. Batches below the log start
-/// offset are ignored, as in recovery.
+/// Checks transaction indexes against their batches, and returns the base offsets of the segments with a wrong index.
+/// For each of those, it passes the right entries to `correct`. `producers` is the state at the start of the first
+/// segment. Batches below the log start offset are ignored, as in recovery.
 ///
 /// Without this check, a missing entry looks like a committed transaction.
 pub(crate) fn check_transaction_indexes(
@@ -214,6 +217,7 @@ pub(crate) fn check_transaction_indexes(
             }
             let entry = entries.next_if(|entry| entry.last_offset == marker);
             let stable = producers.first_undecided_offset().unwrap_or(marker.next());
+            // Compare the transaction that this batch has ended, if any, with the index entry at its offset, if any.
             misleads |= match (&ended, entry) {
                 (None, None) => false,
                 // This entry may still be right: the cleaner removes aborted records first, and keeps the marker and

@@ -70,7 +70,7 @@ pub(crate) enum CheckpointFile {
     At(ResumePoint),
 }
 
-/// The file of version 3 that a log has written since it was opened.
+/// The checkpoint file of version 3 that a log has written since it was opened. The next checkpoint can append to it.
 #[derive(Debug)]
 pub(crate) struct WrittenFile {
     file: Updatable,
@@ -138,14 +138,16 @@ impl RecoveryCheckpoint {
         Some((Self { point, producers }, file))
     }
 
-    /// Updates the `earlier` file if possible, and otherwise replaces the file.
+    /// Writes the checkpoint. It appends an update to the `earlier` file if possible, and otherwise replaces the file.
+    /// Returns the file for the next update, or `None` if there are so few producers that it has written version 1.
     pub(crate) fn write(
         mut self,
         storage: &dyn Storage,
         directory: &Path,
         earlier: Option<WrittenFile>,
     ) -> Result<Option<WrittenFile>, Error> {
-        // The blocks are shared with the log's own state, so reading them here also ends that state's need for the old file.
+        // Read the remaining blocks before the old file is replaced. The log's own state shares them with this copy,
+        // so it then no longer needs that file either.
         self.producers.read_all_idle()?;
         let path = directory.join(FILE);
         let failed = |error| Error::io("write", &path)(error);
@@ -160,6 +162,7 @@ impl RecoveryCheckpoint {
         let mut update_bytes = 0;
 
         if let Some(WrittenFile { mut file, base_offset: earlier_segment, leaves, .. }) = earlier {
+            // Append only the changed blocks, unless the log has rolled or most of the file would be outdated blocks.
             let (tree, leaves) = idle.encode(&leaves, file.len);
             let changed_bytes = tree.blocks.len() as u64;
             update_bytes = whole_bytes.min(2 * changed_bytes);

@@ -32,7 +32,8 @@ pub(crate) fn split(
     };
     let sync = || storage.sync_directory(directory).map_err(Error::sync(directory));
 
-    // Make earlier renames durable: a new `.cleaned` file would invalidate a `.swap` file that a power loss brings back.
+    // Make earlier renames durable first. A power loss could otherwise bring back an earlier `.swap` name, and recovery
+    // discards the `.swap` files that follow a `.cleaned` file.
     sync()?;
     let bytes = segment.bytes()?;
     for (base_offset, range) in &parts {

@@ -1,4 +1,8 @@
 //! Completes or undoes interrupted segment replacements and deletions, as Kafka's LogLoader does.
+//!
+//! Compaction renames a new segment from `.cleaned` to `.swap` to its live name, and an old one to `.deleted`. At
+//! startup, `.cleaned` and `.deleted` files are removed, as are the `.swap` files at or after a `.cleaned` file. The
+//! other `.swap` files replace the live segments that they cover.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +35,8 @@ pub(crate) fn tidy_up(
     }
 
     if files.iter().any(|name| name.state != Live) {
-        // These names justify the deletions below. After a kill or a failed sync, a power loss could still undo the names.
+        // The temporary names decide which files are deleted below, so they must be durable first. The previous
+        // process may have been killed before it synced them, or its sync may have failed.
         sync(&**storage, directory)?;
     }
 
@@ -92,8 +97,8 @@ fn drop_deleted_epochs(
     Ok(false)
 }
 
-/// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. A leftover would make startup
-/// discard a later swap whose old segments are already deleted.
+/// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. If one stayed, recovery would
+/// discard the `.swap` files of a later pass, even when the segments that they replace are already deleted.
 pub(crate) fn remove_left_over(
     storage: &dyn Storage,
     directory: &Path,

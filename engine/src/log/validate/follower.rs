@@ -105,6 +105,7 @@ impl FollowerAppend<'_> {
 
             let stored = StoredBatch::of(&found, position);
             let previous = batches.last().map_or(Offset(-1), |batch| batch.last_offset);
+            // Only remember this error, because an invalid header or CRC in a later batch takes precedence.
             if stored.base_offset <= previous && out_of_order.is_none() {
                 let StoredBatch { base_offset, last_offset, .. } = stored;
                 out_of_order =
@@ -147,7 +148,7 @@ pub(super) fn next_batch<'a>(
     if let Some(found) = cursor.next_before_torn_tail().map_err(rejected)? {
         return Ok(Some((position, found.frame)));
     }
-    // Kafka checks the length field even if the magic byte is missing.
+    // Only an incomplete batch is left, if anything. Kafka rejects a length field that is too small even then.
     match cursor.rest().get(..LOG_OVERHEAD).and_then(<[u8]>::last_chunk).copied().map(i32::from_be_bytes) {
         Some(length @ ..LENGTH_MIN) => {
             Err(rejected(FrameError::Length { length, magic: 0, least: LENGTH_MIN }))

@@ -162,6 +162,7 @@ impl LogValidator {
         }))
     }
 
+    /// Checks a batch's header and records, and decides whether it can be stored in place or must be rebuilt.
     fn decide(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -172,7 +173,8 @@ impl LogValidator {
         let source = frame.compression().map_err(InvalidBatch::UnknownCodec)?;
         // Control batches keep their form, whatever the topic's codec.
         let target = if frame.is_control() { source } else { append.config.compression_type.target(source) };
-        // Only a batch that is never rebuilt must have the right offset deltas, because rebuilding corrects them.
+        // An uncompressed batch that stays uncompressed is never rebuilt, and neither is a control batch. Only these
+        // must arrive with the right offset deltas. In any other batch, a rebuild corrects the deltas.
         let is_kept = target == source && (source == Compression::None || frame.is_control());
 
         // The scan has checked the CRC.
@@ -273,8 +275,10 @@ fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(),
 /// The rules for a batch's records, derived from the log's settings and the batch's header.
 struct RecordRules {
     needs_key: bool,
+    /// Whether each record's offset delta must equal its index in the batch.
     needs_index_as_delta: bool,
     is_create_time: bool,
+    /// Whether the batch's header has the LogAppendTime flag.
     says_append_time: bool,
     base_offset: i64,
     earliest: i64,
@@ -322,6 +326,7 @@ impl RecordRules {
         Ok((max_timestamp, is_consecutive))
     }
 
+    /// Returns why a record is invalid, if it is. `is_in_place` says whether its offset `delta` equals its index.
     #[inline]
     fn check_record(&self, record: &Record<'_>, is_in_place: bool, delta: i64) -> Option<RecordRejection> {
         let timestamp = record.timestamp;

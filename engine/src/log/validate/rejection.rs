@@ -84,6 +84,7 @@ pub enum AppendRejection {
     },
 }
 
+/// The first rejected record, for the error message. The fallback only avoids a panic on an empty list.
 fn first(records: &[RejectedRecord]) -> RejectedRecord {
     records.first().copied().unwrap_or(RejectedRecord { index: 0, why: RecordRejection::NullKey })
 }

@@ -133,12 +133,14 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Rebuilds the producer state at the log end. It takes a snapshot there, unless the next open can do without.
+    /// Rebuilds the producer state at the log end, and takes a snapshot there. It skips the snapshot if the next open
+    /// can use the recovery checkpoint or a recent snapshot instead.
     fn restore_producers(&mut self, extent: Extent) -> Result<(), Error> {
         let Extent { log_start, end, .. } = extent;
         let active = &self.segments[self.segments.len() - 1];
 
-        // The steps below may delete the snapshot from which a damaged block of the recovery checkpoint would be rebuilt.
+        // A damaged block of the recovery checkpoint is rebuilt from a snapshot, which the steps below may delete. In
+        // that case, read all blocks first.
         let newest_snapshot = self.snapshots.last().copied();
         if self
             .resume
@@ -176,6 +178,7 @@ impl LogLoader {
         };
         // After a failed sync, recovery has rewritten and synced every batch from the recovery point on.
         let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
+        // The recovery point and the durable offset.
         let synced = (recovery_point, if is_durable { end } else { recovery_point });
 
         let view = SegmentList::new(self.directory, self.segments);

@@ -23,7 +23,8 @@ use crate::segment::segment::Segment;
 use crate::segment::{RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
 use crate::types::Offset;
 
-/// The producer state at the end of a longer segment may be large, so it is not copied into a savepoint.
+/// The largest segment whose final producer state is copied into a savepoint (a copy in memory). After a longer segment
+/// the state may be large.
 const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
 
 /// Where the scan of a segment starts.
@@ -35,6 +36,7 @@ struct ScanStart {
 }
 
 impl LogLoader {
+    /// Runs the five steps above on segment `number`, and adds the segment to the report.
     pub(super) fn recover_segment(
         &mut self,
         number: usize,
@@ -56,9 +58,9 @@ impl LogLoader {
             Ok(scan) => scan,
             Err(RecoveryError::OffsetOverflow { position, fault }) => {
                 self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
-                // After a real overflow, the next segment's base offset is out of range too. If it is in range, this
-                // batch's base offset is damaged, and a split would move the batch to the end of the log. Readers
-                // refuse that batch.
+                // If the offsets had really overflowed, the next segment's base offset would be out of range too. If it
+                // is in range, this batch's base offset is damaged, and a split would move the batch to the end of the
+                // log. So the segment is kept as it is, and readers refuse the batch.
                 let is_next_in_reach =
                     next_base.is_some_and(|next| next.0 - base_offset.0 <= i32::MAX.into());
                 if is_next_in_reach && is_for_indexes {
@@ -87,6 +89,7 @@ impl LogLoader {
             }
         }
 
+        // After a failed sync, the page cache may hold bytes that never reached the disk, so all files are rewritten.
         let files = if self.report.sync_had_failed && is_unclean {
             RebuildFiles::All
         } else {
@@ -174,8 +177,8 @@ impl LogLoader {
             }
             // Prefer the checkpoint to a later snapshot, which lacks the transactions with unreplicated markers.
             let snapshot_max = if follows_checkpoint { producers.map_end_offset() } else { base_offset };
-            // Searching the later segments for compacted transactions is worth its cost only if the state goes into
-            // snapshots.
+            // The later segments are searched for transactions that compaction has removed. That is worth its cost
+            // only for an unclean segment, whose producer state is written to snapshots.
             let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
             producer_state::producers_at(
                 &*self.storage,
@@ -244,8 +247,9 @@ impl LogLoader {
         self.directory_storage.sync(&self.directory)
     }
 
-    /// Keeps the producer state at `end`, the end of a recovered segment: in a savepoint (a copy in memory), as the writer's
-    /// state, or also in a snapshot. After a scan that has only rebuilt a flushed segment, the state is usually dropped.
+    /// Keeps the producer state at `end`, the end of a recovered segment, for the next step. The state goes into a
+    /// savepoint if it comes from the recovery checkpoint. After a scan of an unclean segment, it becomes the writer's
+    /// state and is written to a snapshot. After a scan that has only rebuilt a flushed segment, it is usually dropped.
     fn keep_producers(
         &mut self,
         number: usize,
