@@ -1,8 +1,10 @@
 //! Finds the files that a recovery changes, by watching its storage.
 //!
-//! A list that each step kept itself could miss a file. This one cannot, and a dry run on an overlay gives the same list as the real
-//! run. The first change of a path notes what it held, and the end compares that with what it holds then. So a temporary file is
-//! not listed, and neither is a file that gets its old bytes back.
+//! If each step of the recovery listed its own changes, it could miss a file. Watching the storage misses none, and a
+//! dry run on an overlay gives the same list as the real run.
+//!
+//! Before the first change of a path, the tracker notes a fingerprint of its content. At the end, it compares that with
+//! the final content. So a temporary file is not listed, and neither is a file that gets its old bytes back.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

@@ -172,7 +172,7 @@ struct Results {
 
 impl Results {
     fn new(transactions: &[EndedTransaction]) -> Self {
-        // Each is set once.
+        // A placeholder: every result is overwritten exactly once.
         let unset = |_| Err(MarkerError::UnknownTopicOrPartition);
         let partitions = transactions.iter().map(|one| one.partitions.iter().map(unset).collect());
         Self { partitions: partitions.collect(), tickets: transactions.iter().map(|_| Vec::new()).collect() }

@@ -1,8 +1,9 @@
-//! `redrive-topic-change`, in the log directory: the topic changes that have begun. It exists only during one, or after
-//! one was interrupted. Brokers ignore it. It is replaced atomically.
+//! `redrive-topic-change`, in the log directory: the topic changes that have begun. The file exists only during a
+//! change, or after a change was interrupted. Brokers ignore it. It is replaced atomically.
 //!
-//! A change touches many files, but is decided by one: it has happened if and only if `redrive-store.conf` shows it.
-//! This file is durable before any other is touched, and tells recovery what to undo or to complete.
+//! A change touches many files, but one file decides it: the change has happened if and only if `redrive-store.conf`
+//! shows it. `redrive-topic-change` is durable before any other file is touched, and tells recovery what to undo or to
+//! complete.
 //!
 //! ```text
 //! version=1
@@ -51,7 +52,8 @@ pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Vec
     }
 }
 
-/// Like [`read`], for a caller that looks for an explanation of what it has found. A damaged file explains nothing.
+/// Like [`read`], but a missing or damaged file counts as no changes. It is for a caller that only asks whether an
+/// interrupted change explains what it has found.
 pub(crate) fn read_unless_damaged(storage: &dyn Storage, directory: &Path) -> Result<Vec<Change>, Error> {
     match read(storage, directory) {
         Ok(changes) => Ok(changes.unwrap_or_default()),

@@ -33,6 +33,8 @@ impl DirectoryName {
     /// Rejects names that Kafka accepts but never writes: the number must match `0|[1-9][0-9]*`, and the topic must be
     /// legal.
     pub fn parse(name: &str) -> Option<Self> {
+        // A name is `topic-number`, or `topic-number.unique-suffix` with one of these suffixes. `base` is its
+        // `topic-number` part.
         let (state, base) = [
             ("-delete", DirectoryState::Delete),
             ("-future", DirectoryState::Future),
@@ -59,7 +61,7 @@ pub(crate) const NAME_LEN_MAX: usize = 255;
 /// Returns a unique `-delete` name (LocalLog.logDeleteDirName), truncating the topic if necessary.
 pub(crate) fn deleted_name(partition: &TopicPartition) -> String {
     use std::hash::BuildHasher as _;
-    // Each of these hashers has keys of its own.
+    // Each `RandomState` has new random keys, so each half is a random number.
     let half = |number: u8| std::hash::RandomState::new().hash_one(number);
     let unique = format!("{:016x}{:016x}", half(0), half(1));
     let suffix = format!("-{}.{unique}-delete", partition.partition);

@@ -252,6 +252,7 @@ pub fn java_properties(file: &[u8]) -> HashMap<String, String> {
             continue;
         }
         let mut logical = line.to_owned();
+        // A line continues if it ends in an unescaped backslash, that is, in an odd number of them.
         while logical.bytes().rev().take_while(|&byte| byte == b'\\').count() % 2 == 1 {
             logical.pop();
             logical.push_str(lines.next().unwrap_or_default().trim_start_matches(BLANKS));

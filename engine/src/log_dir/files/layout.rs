@@ -27,7 +27,7 @@ pub const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
 pub const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 /// A partition's topic id, in its directory.
 pub const PARTITION_METADATA: &str = "partition.metadata";
-/// A store writes this file to the first partition of each addition.
+/// A store writes this file whenever it adds partitions to a topic, in the first of the new partitions.
 pub(crate) const PARTITIONS_ADDED: &str = "redrive-partitions-added";
 /// Files that identify a log directory even if it has no partitions.
 pub(crate) const ROOT_FILES: [&str; 7] =
@@ -43,10 +43,11 @@ pub(crate) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry])
     let mut result = Ok(());
     for entry in entries.iter().filter(|entry| is_named_like_partition(entry)) {
         let Ok(inner) = list_names(storage, &path.join(&entry.name)) else { continue };
+        // One real partition shows that this is a log directory.
         if has_log_files(&inner) && !has_root_files(&inner) {
             return Ok(());
         }
-        // A misnamed segment is reported when the partition is read.
+        // Any `.log` file counts as a partition's here, because a misnamed segment is reported when it is read.
         let is_foreign =
             |name: &OsStr| !is_partition_file(name) && Path::new(name).extension() != Some("log".as_ref());
         if is_log_directory(&inner)
@@ -66,7 +67,8 @@ pub(crate) fn too_high(path: &Path) -> Error {
     }
 }
 
-/// Whether a directory named like a partition is one: `kafka-logs-1` is also a common name for a log directory.
+/// Whether a directory with these entries is a partition. Its name does not tell: `kafka-logs-1` looks like a
+/// partition's name, but is common for a log directory.
 pub(crate) fn is_partition(entries: &[Entry]) -> bool {
     (has_log_files(entries) || entries.is_empty()) && !is_log_directory(entries)
 }

@@ -1,5 +1,7 @@
-//! The checkpoint files of a log directory and of a partition (Kafka's CheckpointFile, OffsetCheckpointFile,
-//! LeaderEpochCheckpointFile): text, one item per line.
+//! The names and formats of the small files in a log directory and its partitions.
+//!
+//! The checkpoint files (Kafka's CheckpointFile, OffsetCheckpointFile, LeaderEpochCheckpointFile) are text, with one
+//! item per line:
 //!
 //! | line | content |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! Reads a store's `redrive-store.conf` as far as the code below the store needs it, and without validating it.
+//! Reads a store's settings file, `redrive-store.conf`, without validating it. Recovery and the read-only view of a log
+//! directory need a few of its values, but cannot depend on the store's code.
 //!
 //! `store/config/file.rs` has the format, and is the only writer.
 
@@ -30,7 +31,7 @@ pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<String, Error> 
     }
 }
 
-/// Each topic, with its lines.
+/// The name and the lines of each topic. A topic's section starts with its name in square brackets.
 pub(crate) fn sections(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.split("\n[").skip(1).filter_map(|section| section.split_once(']'))
 }

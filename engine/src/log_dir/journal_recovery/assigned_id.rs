@@ -1,7 +1,8 @@
-//! Tells a topic id that was changed for Kafka from a damaged one.
+//! Distinguishes a topic id that was deliberately changed, to move the topic to Kafka, from a damaged id.
 //!
-//! A broker serves a partition only under the id that its cluster has assigned. If recovery put the store's id back, the broker would
-//! set the partition aside and serve an empty topic.
+//! Recovery normally restores the id that the store's journal has. But a broker serves a partition only under the id
+//! that its cluster has assigned. If recovery replaced that id, the broker would set the partition aside and serve an
+//! empty topic.
 
 use std::io::ErrorKind;
 
@@ -14,8 +15,8 @@ const METADATA_LOG: &str = "__cluster_metadata-0";
 
 /// Whether the directory's KRaft metadata log, or one of its snapshots, gives this id to the topic.
 ///
-/// A TopicRecord has the name and then the id, and is never compressed. Damage cannot make those 16 random bytes match, so a search
-/// for them is proof enough. Cost: may read the whole metadata log.
+/// A TopicRecord has the name directly before the id, and is never compressed, so it is enough to search the files for
+/// those bytes. A damaged id will not match 16 random bytes by chance. Cost: may read the whole metadata log.
 pub(super) fn is_assigned(dir: &LogDir, topic: &str, id: Uuid) -> Result<bool, Error> {
     let storage = &**dir.storage();
     let directory = dir.root().join(METADATA_LOG);

@@ -1,9 +1,12 @@
 //! What has happened to a directory since a store last wrote its journal, and what its logs must then contain.
 //!
-//! A store acknowledges a record only once the journal has it, or has the log's end after it. So a directory is safe to
-//! open if each log reaches the journal's end, by itself or with the journal's bytes. The cases differ in what else
-//! may have changed the logs, which the [witness file](crate::journal::WITNESS) tells. One case cannot be checked
-//! completely: see [`Findings::crashed_then_written`].
+//! A store acknowledges a record only once the journal has either the record, or a log end offset after it. So a
+//! directory is safe to open if each log reaches the end that the journal has recorded, by itself or after the
+//! journal's bytes are added.
+//!
+//! The cases differ in whether another program may have changed the logs. The [witness file](crate::journal::WITNESS)
+//! tells that: it is named like a deleted segment, so any other program that opens its partition removes it. One case
+//! cannot be checked completely: see [`Findings::crashed_then_written`].
 //!
 //! `docs/design/crash-recovery.md` lists the refusals for users.
 
@@ -22,8 +25,9 @@ use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// After a crash, a log that is within its share of this many bytes is checked from its start. In a larger one, damage to
-/// flushed batches is found when they are read, so that the time to restart does not grow with the logs.
+/// The bytes that are checked in full after a crash, divided equally among the logs. A log within its share is checked
+/// from its start. In a larger log, damage to flushed batches is found only when they are read, so that the time to
+/// restart does not grow with the logs.
 const FULL_CHECK_BYTES: Threshold<u64> = Threshold::new(16 << 20, &[0]);
 
 enum Case<'a> {
@@ -32,7 +36,7 @@ enum Case<'a> {
     NoJournal,
     /// No journal, but a witness file and no clean shutdown. Acknowledged records may have been only in the journal.
     JournalMissing,
-    /// The newest file cannot be read, so the same holds.
+    /// The newest journal file cannot be read. Acknowledged records may have been only there.
     JournalUnreadable { path: &'a Path, reason: &'a str },
     /// The store crashed, and the witness file exists. The journal knows every write, even if a store's open has been
     /// interrupted since.
@@ -54,7 +58,7 @@ enum Case<'a> {
 struct Logs<'a> {
     found: Vec<Comparison<'a>>,
     missing: Vec<&'a LogEntry>,
-    /// Whether any was replaced by a partition of a new topic, about which the journal says nothing.
+    /// Whether any listed log was replaced by a partition of a new topic, about which the journal says nothing.
     has_recreated: bool,
     /// See [`Contents::markers_may_bypass`].
     markers_may_bypass: bool,
@@ -68,15 +72,18 @@ pub(crate) type AcknowledgedEnds = BTreeMap<TopicPartition, LogEnd>;
 pub(super) struct Findings {
     /// The first reason to refuse the directory. The rest is filled in anyway, because the loss may be accepted.
     pub(super) refusal: Option<Error>,
+    /// The bytes to copy from the journal to the logs.
     pub(super) patches: Vec<Patch>,
     pub(super) ends: AcknowledgedEnds,
     /// Whether the journal knows all that is in the logs, and so shows that they agree with each other.
     pub(super) is_vouched: bool,
-    /// The sizes to record in the witness file, including those that it has.
+    /// The size of each log's sealed segments once recovery has completed an interrupted compaction swap. These sizes
+    /// go into the witness file, and include those that it has already.
     pub(super) swapped: SwappedSizes,
 }
 
-/// Decides on a directory. `scan` says where crash recovery is going to start. Up to `threads` check the logs.
+/// Decides whether a directory must be refused, and what its logs lack. `scan` says where crash recovery is going to
+/// start. Up to `threads` threads check the logs.
 pub(super) fn examine(
     dir: &LogDir,
     journal: &StoredJournal,
@@ -85,7 +92,7 @@ pub(super) fn examine(
     threads: usize,
 ) -> Result<Findings, Error> {
     let mut findings = Findings { swapped: witness.swapped.clone(), ..Findings::default() };
-    // In every case: the frames after the damage may have been acknowledged.
+    // A damaged journal is always a reason to refuse, because its frames after the damage may have been acknowledged.
     if let StoredJournal::Readable(Contents { damage: Some(reason), path, .. }) = journal {
         findings.refuse(path, reason);
     }
@@ -137,8 +144,9 @@ impl<'a> Case<'a> {
 }
 
 impl Findings {
-    /// Each log must be exactly what the journal says, once it has the journal's bytes. Together they are then a prefix
-    /// of the store's appends that includes every acknowledged one.
+    /// Checks a crashed store that no other program has opened. Once it has the journal's bytes, each log must be
+    /// exactly what the journal says. Together the logs are then a prefix of the store's appends that includes every
+    /// acknowledged one.
     fn crashed(
         &mut self,
         dir: &LogDir,
@@ -147,14 +155,15 @@ impl Findings {
         scan: Scan,
         threads: usize,
     ) -> Result<(), Error> {
-        // A store records a deletion in the journal before it touches the partition. If the journal has failed, the
-        // deletion stays in the file of topic changes instead.
+        // A partition that the journal lists must exist, because a store records a deletion in the journal before it
+        // touches the partition. The exception is a deletion after the journal had failed, which is in the file of
+        // topic changes instead.
         let changes = change_file::read_unless_damaged(&**dir.storage(), dir.root())?;
         for LogEntry { partition, end, .. } in &logs.missing {
             let deletes =
                 |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
-            // An interrupted open may have undone the partition's creation. If it has not, the settings file requires the
-            // partition.
+            // An interrupted open may have undone the creation of an empty partition. If the partition was lost
+            // instead, the check against the settings file notices that.
             let may_be_undone = witness.is_opening && end.offset == Offset(0);
             if !changes.iter().any(deletes) && !may_be_undone {
                 self.refuse_missing(dir, partition);
@@ -185,26 +194,29 @@ impl Findings {
         Ok(())
     }
 
-    /// The journal's bytes still fit, so each log must be intact up to them and gets them. Its older segments may have
-    /// been compacted or deleted since, so their size says nothing.
+    /// Checks a crashed store that another program has opened without appending. The journal's bytes still fit at the
+    /// end of each log, so the log must be intact up to there, and gets those bytes. Its older segments may have been
+    /// compacted or deleted since, so their size is not checked.
     fn crashed_then_opened(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
         self.refuse_missing_state(dir, logs);
         self.is_vouched = logs.are_all_found();
         for log in &logs.found {
             match log.check_batches(scan)? {
                 Some(reason) => self.refuse(&log.listing.directory, reason),
-                // An interrupted open may have failed to sync them.
+                // An interrupted open may have written the journal's bytes, and failed to sync them.
                 None => self.complete(log, ExistingBytes::Rewrite)?,
             }
         }
         Ok(())
     }
 
-    /// The journal's bytes would overwrite the other program's records, or join a history that went on without them. So
-    /// none is added, and each log must have its acknowledged records by itself, as it does after a process crash.
+    /// Checks a crashed store to which another program has appended. The journal's bytes would overwrite that program's
+    /// records, or join a history that went on without them. So no bytes are added, and each log must have its
+    /// acknowledged records by itself, as it does after a process crash.
     ///
-    /// The last frame is not required, because a process crash leaves only a part of it in the logs. If it was a power
-    /// loss instead, that frame's commits may have been acknowledged, and are now lost or in only some partitions.
+    /// The journal's last frame (its last write) is not required, because a process crash may leave only a part of it
+    /// in the logs. After a power loss, however, that frame's commits may have been acknowledged. They are then lost,
+    /// or in only some partitions, and this check cannot tell.
     fn crashed_then_written(&mut self, dir: &LogDir, logs: &Logs<'_>) -> Result<(), Error> {
         self.refuse_missing_state(dir, logs);
         for log in &logs.found {
@@ -215,8 +227,9 @@ impl Findings {
         Ok(())
     }
 
-    /// Each log must still reach its end. A program can have changed single partitions without opening the one with the
-    /// witness file, so a log may be longer, compacted, trimmed by retention, or deleted.
+    /// Checks a cleanly closed store. Each log must still reach the end that the journal has. Another program can have
+    /// changed single partitions without opening the one with the witness file, so a log may be longer, compacted,
+    /// trimmed by retention, or deleted.
     fn closed(&mut self, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
         let is_any_ahead = logs.any(|log| Ok(log.has_later_segment() || log.has_more()?))?;
         self.is_vouched = logs.are_all_found() && !is_any_ahead;
@@ -225,7 +238,8 @@ impl Findings {
             if is_any_ahead && let Some(reason) = log.check_no_later_run()? {
                 self.refuse(&log.listing.directory, reason);
             }
-            // The log did reach its end, and may have been compacted or trimmed since.
+            // A segment at or after the recorded end shows that the log did reach that end. The earlier segments may
+            // have been compacted or trimmed since, so they are not checked.
             if log.is_rolled_at_end() || log.starts_after_end() && log.is_trimmed() {
                 continue;
             }
@@ -244,7 +258,8 @@ impl Findings {
         Ok(())
     }
 
-    /// Checks the size of a log's sealed segments, and notes it if recovery is going to change their files.
+    /// Checks the size of a log's sealed segments, and returns the reason to refuse the log, if any. If recovery is
+    /// going to complete a compaction swap, it also notes the resulting size for the witness file.
     fn check_sealed_bytes(&mut self, log: &Comparison<'_>) -> Result<Option<String>, Error> {
         let partition = &log.listing.topic_partition;
         let reason = log.check_sealed_bytes(self.swapped.get(partition).copied())?;
@@ -261,7 +276,8 @@ impl Findings {
         Ok(())
     }
 
-    /// Another program may have deleted a topic, but none deletes `__transaction_state`.
+    /// Refuses a directory that lacks a partition of `__transaction_state`. Other partitions may be missing, because
+    /// another program may have deleted their topic.
     fn refuse_missing_state(&mut self, dir: &LogDir, logs: &Logs<'_>) {
         for entry in logs.missing.iter().filter(|entry| entry.partition.topic == TRANSACTION_STATE_TOPIC) {
             self.refuse_missing(dir, &entry.partition);

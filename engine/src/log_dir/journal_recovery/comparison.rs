@@ -1,4 +1,9 @@
 //! Compares one log with what the journal says that it contains. It only reads.
+//!
+//! For each log, the journal has the log's end, the total size of its sealed segments, and its *tail*: the last bytes
+//! before that end. The journal is written in *frames*. A large append *bypasses* it and goes straight to the segment,
+//! so a log whose entry is *open-ended* may have batches after the recorded end. A *swap* is the replacement of
+//! segments by their compacted versions.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,9 +24,10 @@ use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// A longer walk gains from the kernel's read-ahead.
+/// A walk over at most this many bytes prefetches exactly its pages. A longer walk gains from the kernel's read-ahead.
 const SHORT_WALK_BYTES: usize = 1 << 20;
-/// More entries than the batches after a closed log's newest snapshot can have.
+/// How much of an offset index's end is read. It has more entries than the batches after a closed log's newest
+/// snapshot can have.
 const INDEX_TAIL_BYTES: usize = 512 * OffsetIndexEntry::BYTES;
 
 /// Which of a log's batches are checked.
@@ -37,9 +43,9 @@ pub(super) enum Scan {
 /// What to do with those of the journal's bytes that a segment has already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExistingBytes {
-    /// They are durable or in dirty pages, unless the partition has the marker of a failed sync.
+    /// Leave them. They are durable or in dirty pages, unless the partition has the marker of a failed sync.
     Trust,
-    /// A failed sync may have left them in pages that look written, and which later syncs skip.
+    /// Write them again. A failed sync may have left them in pages that look written, and which later syncs skip.
     Rewrite,
 }
 
@@ -50,9 +56,10 @@ pub(super) struct Patch {
     pub(super) directory: PathBuf,
     pub(super) path: PathBuf,
     pub(super) position: u64,
-    /// Bytes from `position` on that the file has, but which a failed sync may have left in the page cache only.
+    /// The bytes at `position` that the file has, but which a failed sync may have left in the page cache only.
     pub(super) suspect: Vec<u8>,
-    /// The bytes after those, which the file lacks. If both are empty, it has them all, perhaps in dirty pages.
+    /// The bytes after `suspect`, which the file lacks. If both fields are empty, the file has all the journal's bytes,
+    /// perhaps in dirty pages.
     pub(super) missing: Vec<u8>,
     /// Whether the partition has the marker of a failed sync.
     pub(super) has_failed_sync: bool,
@@ -65,7 +72,8 @@ impl Patch {
     }
 }
 
-/// A KRaft broker discards a log that has no topic id, so a new id always means a new log.
+/// Whether the partition has another topic id than the journal has recorded. A KRaft broker discards a log that has no
+/// topic id, so a new id always means a new log.
 pub(super) fn is_recreated(dir: &LogDir, partition: &PartitionDir, expected: &Expected) -> bool {
     let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
     metadata.is_some_and(|metadata| metadata.topic_id.0 != expected.entry.topic_id)
@@ -112,10 +120,12 @@ impl<'a> Comparison<'a> {
         self.end().position.saturating_sub(self.expected.tail.len() as u64)
     }
 
+    /// The segment that is active according to the journal, if it exists.
     fn active(&self) -> Option<&SegmentInfo> {
         self.listing.segments.get(self.active).filter(|segment| segment.base_offset == self.end().segment)
     }
 
+    /// The segments after the journal's active segment.
     fn later(&self) -> &[SegmentInfo] {
         &self.listing.segments[self.active + usize::from(self.active().is_some())..]
     }
@@ -130,14 +140,16 @@ impl<'a> Comparison<'a> {
         self.later().iter().any(|later| later.base_offset == self.end().offset)
     }
 
-    /// Whether another program has compacted the sealed segments into one. A log whose active segment is empty shows no roll then.
+    /// Whether another program has compacted the sealed segments into one. This test is for a log whose active segment
+    /// was empty: compacting such a log needs no roll, so no new segment shows it.
     pub(super) fn is_compacted_into_one(&self) -> Result<bool, Error> {
         let Expected { entry, facts, .. } = self.expected;
         let [sealed] = &self.listing.segments[..self.active] else { return Ok(false) };
         if entry.end.position > 0 || sealed.base_offset != entry.first {
             return Ok(false);
         }
-        // A first pass can add bytes, for the delete horizons. Otherwise a larger segment is an older one.
+        // The first pass over a segment can add bytes, for the delete horizons. But if the log was already compacted, a
+        // larger segment must be an older copy.
         let was_clean = facts.cleaner_offset >= Some(entry.end.segment);
         if was_clean && sealed.len > entry.sealed_bytes {
             return Ok(false);
@@ -226,8 +238,11 @@ impl<'a> Comparison<'a> {
         }))
     }
 
-    /// An indexed position of a closed segment before the batches from which an open rebuilds the producer state, or 0. That
-    /// replay checks no CRC, and a flipped producer id would leave a transaction open for good.
+    /// The position from which the last segment of a cleanly closed log is checked: an indexed position before the
+    /// newest producer snapshot, or 0.
+    ///
+    /// Opening the log replays the batches after that snapshot without checking their CRCs. They are checked here,
+    /// because a flipped producer id would leave a transaction open for good.
     fn replay_position(&self, segment: &SegmentInfo) -> u64 {
         let mut tail = [0; INDEX_TAIL_BYTES];
         let file = self.storage.open(&segment.path.with_extension("index"));
@@ -256,8 +271,9 @@ impl<'a> Comparison<'a> {
     /// Checks that the log is not ahead of the journal, as it would be with an older journal or a newer segment.
     pub(super) fn check_nothing_follows(&self, markers_may_bypass: bool) -> Result<Option<String>, Error> {
         let entry = &self.expected.entry;
-        // Batches that bypassed the journal may follow an open end. A marker there shows that the journal has lost its
-        // frame, as one that is not synced can, and the other partitions may then lack that commit.
+        // Batches that bypassed the journal may follow an open end, but markers do not bypass it. A marker there shows
+        // that the journal has lost the marker's frame, which can happen if it was not synced. The other partitions may
+        // then lack that commit.
         let is_ahead = match entry.is_open_ended {
             true => !markers_may_bypass && self.has_later_batch(&|batch| batch.is_control())?,
             false => self.has_more()?,
@@ -266,8 +282,9 @@ impl<'a> Comparison<'a> {
             .then(|| format!("it has records from offset {} on, which the journal lacks", entry.end.offset)))
     }
 
-    /// Checks that a closed log has no batch that only a later run of the store can have appended. That run would have left a newer
-    /// journal, so some files of the directory are from before it, and its transactions may be in only some of their partitions.
+    /// Checks that a closed log has no batch that only a later run of the store can have appended. That run would have
+    /// left a newer journal. So the directory mixes files from before and after the run, and the run's transactions may
+    /// be in only some of their partitions.
     pub(super) fn check_no_later_run(&self) -> Result<Option<String>, Error> {
         let is_state = self.listing.topic_partition.topic == TRANSACTION_STATE_TOPIC;
         let is_stores = |batch: &BatchFrame<'_>| {
@@ -302,7 +319,7 @@ impl<'a> Comparison<'a> {
     /// The total size of the segments before the active one, once recovery has completed or undone any swap.
     pub(super) fn sealed_bytes(&self) -> u64 {
         let sealed = &self.listing.segments[..self.active];
-        // Retention tells the journal first, so older segments may be left.
+        // Retention tells the journal before it deletes a segment, so segments below the journal's first may be left.
         sealed.iter().filter(|one| one.base_offset >= self.expected.entry.first).map(|one| one.len).sum()
     }
 
@@ -339,7 +356,7 @@ impl<'a> Comparison<'a> {
             return Ok(Vec::new());
         };
 
-        // No old segment is renamed before the journal has the new size.
+        // If the journal still has the size from before the swap, no old segment is renamed yet, so all are live.
         let before = live.values().sum::<u64>();
         // Once the journal has the new size, replaced segments may be left: the live segments among the swaps, and any
         // number of the segments that follow.
@@ -353,8 +370,8 @@ impl<'a> Comparison<'a> {
         Ok(sizes)
     }
 
-    /// Whether retention has deleted the first segment that the journal knows. It raises the first leader epoch's start
-    /// offset beforehand, which a lost segment does not.
+    /// Whether retention has deleted the first segment that the journal knows. Retention first raises the start offset
+    /// of the first leader epoch. If the segment was lost instead, that epoch still starts before the first segment.
     pub(super) fn is_trimmed(&self) -> bool {
         let Some(first) = self.listing.segments.first().map(|first| first.base_offset) else { return false };
         // A malformed file is rebuilt or refused elsewhere.
@@ -417,8 +434,8 @@ impl<'a> Comparison<'a> {
         Ok(is_rolled || is_replaced || !self.expected.entry.is_open_ended && self.has_more()?)
     }
 
-    /// Checks that the log has all frames but the last, without the journal's bytes. A store writes a frame to its
-    /// segments before it acknowledges it, and a process crash can interrupt that for the last frame only.
+    /// Checks that the log has, by itself, the records of all the journal's frames but the last. A store copies each
+    /// frame to the segments before it acknowledges the frame, so a process crash can interrupt only the last copy.
     pub(super) fn check_confirmed(&self) -> Result<Option<String>, Error> {
         let confirmed = self.expected.confirmed;
         let is_complete = match (self.later().first(), self.active()) {
@@ -438,7 +455,8 @@ impl<'a> Comparison<'a> {
         }))
     }
 
-    /// Returns `None` if the journal has no bytes for the log.
+    /// The journal's bytes that must be written to the active segment. Returns `None` if the journal has no bytes for
+    /// the log.
     pub(super) fn patch(&self, existing: ExistingBytes) -> Result<Option<Patch>, Error> {
         let tail = &self.expected.tail;
         let start = self.tail_position();

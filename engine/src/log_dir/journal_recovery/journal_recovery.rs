@@ -1,4 +1,8 @@
-//! The plan for a directory: the reason to refuse it, or the bytes to add to its logs.
+//! Plans and applies the recovery of a directory from a store's journal. The plan is a reason to refuse the directory,
+//! or the bytes to add to its logs and the small files to repair.
+//!
+//! The *witness file* shows that no other program has opened the directory since the store. While it exists, the
+//! journal knows every write, and its *facts* (copies of the small files' values) are current.
 //!
 //! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery therefore
 //! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
@@ -97,13 +101,14 @@ impl LogDir {
 }
 
 impl JournalRecovery {
-    /// With `resumes`, crash recovery is going to start at the recovery checkpoints.
+    /// Compares a directory with its journal, and changes nothing. `resumes` says that crash recovery is going to start
+    /// at the recovery checkpoints.
     pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
         Self::plan_as(Caller::Reader, dir, resumes, &[], 1)
     }
 
     /// Like [`plan`](Self::plan), for a store. It expects nothing of the `ignored` partitions, which are being
-    /// deleted, and may use so many threads.
+    /// deleted. It uses up to `threads` threads.
     pub(crate) fn plan_without(
         dir: &LogDir,
         resumes: bool,
@@ -166,7 +171,7 @@ impl JournalRecovery {
         self.repairs.preview(dir)
     }
 
-    /// Fails, once, for a malformed checkpoint that cannot be rebuilt.
+    /// Fails if a malformed checkpoint cannot be rebuilt. Only the first call returns that error.
     pub(crate) fn check_repairable(&mut self) -> Result<(), Error> {
         self.repairs.refusal.take().map_or(Ok(()), Err)
     }
@@ -176,8 +181,8 @@ impl JournalRecovery {
         std::mem::take(&mut self.repairs).apply(&*self.storage, &self.root)
     }
 
-    /// Fails with [`Error::Config`] if the settings file has a policy that the store has not written. Accepting a loss does not
-    /// override that, because such a policy would delete intact records.
+    /// Fails with [`Error::Config`] if the settings file has a retention or cleanup policy that the store has not
+    /// written. This applies even if the caller accepts lost records, because such a policy would delete intact ones.
     pub(crate) fn check_policies(&self) -> Result<(), Error> {
         let current = self.contents.as_ref().filter(|contents| is_current(contents, &self.witness));
         current.map_or(Ok(()), |contents| policies::check(&*self.storage, &self.root, contents))
@@ -212,7 +217,7 @@ impl JournalRecovery {
         self.findings.ends.clone()
     }
 
-    /// Returns the first reason to refuse the directory, once.
+    /// Takes the first reason to refuse the directory. A second call returns `None`.
     pub(crate) fn take_refusal(&mut self) -> Option<Error> {
         self.findings.refusal.take()
     }
@@ -233,7 +238,7 @@ impl JournalRecovery {
         self.findings.is_vouched
     }
 
-    /// What any writer but a store does first: completes the logs of a crashed store and removes its journal.
+    /// Completes the logs of a crashed store and removes its journal. Any writer other than a store does this first.
     pub(crate) fn take_over(dir: &LogDir, accepts_loss: bool) -> Result<(), Error> {
         Self::take_over_as(Caller::Manager, dir, &[], accepts_loss)
     }
@@ -295,7 +300,8 @@ impl JournalRecovery {
         plan.files.remove()
     }
 
-    /// Fails if recovery has truncated a log below its acknowledged end after all, which takes a second fault.
+    /// Fails if crash recovery has truncated a log below its acknowledged end. The plan has already checked the logs,
+    /// so this can happen only after a further fault. `end_of` returns a partition's log end offset.
     pub(crate) fn check_recovered(
         &self,
         end_of: impl Fn(&TopicPartition) -> Option<Offset>,
@@ -374,8 +380,8 @@ impl JournalRecovery {
             .map_err(|error| note_if_failed_sync(&*self.storage, directory, Error::sync(path)(error)))
     }
 
-    /// Makes crash recovery scan every log from its start, truncate it at the first bad batch, and rebuild
-    /// the files that would go on showing the loss.
+    /// Accepts a loss. It makes crash recovery scan every log from its start and truncate it at the first bad batch. It
+    /// also removes the checkpoints and leader epochs, which would otherwise keep reporting the loss.
     pub(crate) fn distrust_logs(&mut self, dir: &LogDir) -> Result<(), Error> {
         self.repair_files()?;
         self.keeps_witness = false;
@@ -388,6 +394,7 @@ impl JournalRecovery {
             .try_for_each(|path| remove_durably(&*self.storage, &path))
     }
 
+    /// Whether the logs already have all the journal's bytes.
     pub(crate) fn is_applied(&self) -> bool {
         self.missing().next().is_none()
     }
@@ -403,6 +410,8 @@ impl JournalRecovery {
         self.was_clean && is_closed && !has_work && self.witness.is_in_place()
     }
 
+    /// Renames the witness file to mark an open in progress, or removes it if the journal no longer describes the logs.
+    /// A cleanly closed directory keeps the file as it is.
     fn update_witness(&self) -> Result<(), Error> {
         if self.keeps_witness && self.is_as_closed() {
             Ok(())

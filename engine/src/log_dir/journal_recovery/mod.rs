@@ -1,4 +1,5 @@
-//! Compares a directory with its journal, and completes the logs from it.
+//! Compares a directory with a store's journal, and completes the logs from it. After a crash, the journal may have
+//! acknowledged records that the segments lack.
 //!
 //! | file | job |
 //! |---|---|
@@ -9,8 +10,8 @@
 //! | `repairs`, `assigned_id` | replace the small files that are damaged, but no topic id that Kafka has assigned |
 //! | `witness` | tells an interrupted open from the work of another program |
 //!
-//! The first two only read, so a refusal changes nothing. They check the batches that crash recovery is about to scan,
-//! because recovery would truncate a log at the first bad one.
+//! `case` and `comparison` only read, so a refusal changes nothing. They check the batches that crash recovery is about
+//! to scan, because recovery would truncate a log at the first bad one.
 
 mod assigned_id;
 mod case;

@@ -1,10 +1,13 @@
 //! Checks the settings that delete records against the journal.
 //!
-//! The settings file has no checksum, and one digit of `retention.ms` or one lost line could delete most of a topic. So the
-//! journal has a checksum of those settings. Every writer checks it, because any other than a store voids the journal's facts.
+//! A topic's *policy* is its cleanup and retention settings. The settings file has no checksum, and one wrong digit of
+//! `retention.ms` or one lost line could delete most of a topic. So the journal has a checksum of each policy. Every
+//! program that opens the directory for writing checks it, not only a store: after another program has opened the
+//! directory, the journal's checksums count as outdated.
 //!
-//! Of the two expiration times of the whole store, the journal has a copy. A checksum would not do: the remedy for a topic is to
-//! remove its section, but without its lines an expiration time returns to a default that may be shorter.
+//! For the two expiration times of the whole store, the journal has a copy instead of a checksum. A damaged policy can
+//! be made harmless by removing the topic's section. Removing an expiration time would bring back its default, which
+//! may be shorter, so the value must be restored.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -27,7 +30,7 @@ pub(crate) fn expirations(properties: &BTreeMap<String, String>) -> Expirations 
     EXPIRATIONS.map(|name| properties.get(name)?.trim().parse().ok())
 }
 
-/// The times for a message, so that a user can repair a line that does not parse.
+/// Formats the expiration times for a message, so that a user can repair a line that does not parse.
 pub(super) fn describe_expirations(times: Expirations) -> String {
     let lines = EXPIRATIONS.into_iter().zip(times).map(|(name, time)| match time {
         Some(time) => format!("{name}={time}"),
@@ -36,8 +39,8 @@ pub(super) fn describe_expirations(times: Expirations) -> String {
     Vec::from_iter(lines).join(" and ")
 }
 
-/// The text of the settings file with the `recorded` expiration times, unless it has them. A file that is malformed as a whole is
-/// left for the store to refuse.
+/// Returns the text of the settings file with the `recorded` expiration times. Returns `None` if the file has them
+/// already, or is malformed as a whole. Such a file is left for the store to refuse.
 pub(super) fn with_expirations(text: &str, recorded: Expirations) -> Option<String> {
     let (store, topics) = text.split_at(store_section_len(text));
     let is_whole = text.lines().next() == Some(SETTINGS_HEADER) && text.ends_with('\n');
@@ -71,7 +74,8 @@ pub(super) fn stored_topic_id(text: &str, partition: &TopicPartition) -> Option<
     topic_id(&stored_topic(text, partition)?)
 }
 
-/// The checksum of a topic's policy. The id is included, because a policy with another id is dropped.
+/// The checksum of a topic's policy. It covers the topic id too, because a store drops a policy whose id is not the
+/// topic's.
 pub(crate) fn policy_checksum(id: Option<Uuid>, properties: &BTreeMap<String, String>) -> u32 {
     let mut bytes = id.map_or([0; 16], |id| id.0).to_vec();
     for name in PROPERTIES {

@@ -1,4 +1,5 @@
-//! Finds the damaged ones among the small files that have no checksum, and replaces them.
+//! Finds and replaces damaged small files, which have no checksums of their own. A store's journal has *facts* about
+//! them: copies or digests of their values.
 //!
 //! | file | with the journal's [facts](Facts) | without them, if it is malformed |
 //! |---|---|---|
@@ -14,8 +15,9 @@
 //! A partition that was created just before a crash is only in the settings file. Its entries in the four checkpoints are dropped if
 //! its segments do not reach them.
 //!
-//! The facts count only while the witness file exists. Even then a program may have changed single partitions of a closed
-//! store, so the files of a partition are replaced only if it has the segments that the journal knows.
+//! The facts count only while the witness file exists, which any other program removes when it opens that file's
+//! partition. Even then a program may have changed other partitions of a closed store. So the files of a partition are
+//! replaced only if it has the segments that the journal knows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -109,6 +111,8 @@ impl Repairs {
             is_closed: journal.is_some_and(|journal| journal.is_closed),
         };
 
+        // `known` collects the partitions whose checkpoint entries can be checked: those that the journal describes,
+        // and those that were created just before a crash.
         let mut repairs = Self::default();
         let found = map_on_threads(&partitions, threads, |listed| search.partition(*listed));
         let mut known = Vec::new();
@@ -138,7 +142,7 @@ impl Repairs {
         Ok(repairs)
     }
 
-    /// Nothing is repaired in a broker's directory, so any malformed checkpoint is a refusal.
+    /// The result for a broker's directory, in which nothing is repaired. Any malformed checkpoint is a refusal.
     pub(super) fn none(dir: &LogDir) -> Result<Self, Error> {
         for name in CHECKPOINTS {
             let path = dir.root().join(name);
@@ -150,7 +154,8 @@ impl Repairs {
         Ok(Self::default())
     }
 
-    /// The directory with the repairs made in memory, or `None` if it needs none. A refusal must leave the files unchanged.
+    /// The directory with the repairs made in memory, or `None` if it needs none. The later checks use this preview,
+    /// so that the files are still unchanged if they refuse the directory.
     pub(super) fn preview(&self, dir: &LogDir) -> Result<Option<LogDir>, Error> {
         if self.list.is_empty() {
             return Ok(None);
@@ -204,13 +209,14 @@ struct Search<'a> {
     storage: &'a dyn Storage,
     /// The text of the settings file, if there is a journal that knows every write.
     settings: Option<String>,
-    /// Whether the journal has facts. That of a release up to 0.5.0 has only topic ids and the ends of the logs.
+    /// Whether the journal has facts. A journal of a release up to 0.5.0 has only topic ids and the ends of the logs.
     has_facts: bool,
     is_closed: bool,
 }
 
 impl Search<'_> {
-    /// Returns the repairs of a partition's files, and the journal's record unless that is of an earlier topic.
+    /// Returns the repairs of a partition's files, and the journal's record of the partition. The record is `None` if
+    /// it describes an earlier topic with the same name.
     fn partition<'e>(
         &self,
         (partition, mut expected): Listed<'e>,
@@ -257,7 +263,8 @@ impl Search<'_> {
             .is_some_and(|text| stored_topic(text, &partition.topic_partition).is_some())
     }
 
-    /// Neither id is checked until the journal has it, so that of the settings replaces only a file that has none.
+    /// Restores the topic id of a partition that the journal does not list yet, from the settings file. Either file
+    /// could be the damaged one, so only a missing or malformed `partition.metadata` is replaced.
     fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Result<Option<Repair>, Error> {
         let Some(settings) = self.settings_after_crash() else { return Ok(None) };
         let Some(topic_id) = stored_topic_id(settings, &partition.topic_partition) else { return Ok(None) };
@@ -357,8 +364,9 @@ impl Search<'_> {
         Ok(epochs)
     }
 
-    /// A log start offset above the journal's, on which the checkpoint and the leader epochs agree. The journal has then lost its
-    /// last frame, which looks like a torn write.
+    /// Returns the checkpointed log start offset if it is above the journal's, and the leader epochs agree with it. Two
+    /// files then outweigh the journal, which must have lost its last frame. That loss looks like a torn write, so the
+    /// journal does not report it.
     fn later_log_start(
         &self,
         partition: &PartitionDir,
@@ -373,6 +381,7 @@ impl Search<'_> {
         Ok(start.filter(|_| first == start))
     }
 
+    /// Checks `redrive-partitions-added` against the journal.
     fn addition(&self, partition: &PartitionDir, facts: &Facts) -> Result<Option<Repair>, Error> {
         if facts.addition.is_empty() {
             return Ok(None);
@@ -413,14 +422,16 @@ impl Search<'_> {
             let path = path_of(kind, state);
             file_exists(self.storage, &path).map_err(Error::io("read", path))
         };
-        // During a compaction swap, the digest is that of the new index.
+        // Skip a segment that compaction is replacing or that is gone. During a replacement, the digest is that of the
+        // new index.
         if has(SegmentFileKind::TransactionIndex, SegmentFileState::Swap)?
             || !has(SegmentFileKind::Log, SegmentFileState::Live)?
         {
             return Ok(None);
         }
 
-        // Another program's rebuild of a compacted segment's index has fewer entries, and is right too.
+        // The mismatch need not be damage. If another program has rebuilt the index of a compacted segment, it has
+        // fewer entries, and is right too.
         let fault = FileFault::Outdated("it does not match its checksum in the store's journal".to_owned());
         Ok(Some(Repair { path, fault, action: Action::RemoveIndexes }))
     }
@@ -435,7 +446,8 @@ impl Search<'_> {
         Some(Repair { path: settings_file::path(self.dir.root()), fault, action: Action::Write(restored) })
     }
 
-    /// Checks one of the four checkpoints of the log directory. A log that the journal does not list was just created.
+    /// Checks one of the four checkpoints of the log directory. Those `logs` that have no record in the journal were
+    /// just created.
     fn checkpoint(&self, name: &str, logs: &[Listed<'_>]) -> Result<Option<Repair>, Error> {
         let path = self.dir.root().join(name);
         let parsed = read_offsets(self.storage, &path)?;
@@ -505,8 +517,9 @@ impl Search<'_> {
         }
     }
 
-    /// A log that is newer than the journal's last frame has no acknowledged record, so an entry that its segments do not reach
-    /// shows no loss. An older file has one if a deleted topic had the same name.
+    /// The entry that a checkpoint must have for a log that is newer than the journal's last frame. An entry that the
+    /// segments do not reach is dropped. It shows no loss, because such a log has no acknowledged record. It can be
+    /// left from a deleted topic with the same name.
     fn right_entry_of_new_log(
         &self,
         found: Option<Offset>,
@@ -538,7 +551,8 @@ impl Search<'_> {
             ));
         }
         let reason = format!("it has {} for {log}, but the store's journal has {}", text(found), text(right));
-        // The journal is written first, so the file may lag. A close brings the log start offsets up to date.
+        // The journal is written first, so a crash can leave the file with a lower value, but not a higher one. After a
+        // clean shutdown the log start offsets must match, because a close brings them up to date.
         if found > right || name == LOG_STARTS && self.dir.is_clean_shutdown() {
             FileFault::Wrong(reason)
         } else {

@@ -1,12 +1,16 @@
 //! The [witness file](WITNESS) during a store's open.
 //!
-//! Recovery changes the logs without telling the journal, and its syncs can fail, so the next open must know whether one
-//! was interrupted. Removing the witness would show that, but would look like the work of another program, which may
-//! have compacted any log. So a store renames it to [`OPENING_WITNESS`], and back once its new journal has started.
-//! After a clean shutdown the logs need nothing from the journal, so the file keeps its name.
+//! The witness file is named like a deleted segment, so any other program that opens its partition removes it. While it
+//! exists, the store's journal knows every write.
 //!
-//! Recovery changes the size of a log's sealed segments when it completes a compaction swap. The renamed file lists the
-//! resulting sizes in the format of an offset checkpoint, and is empty if there are none.
+//! Recovery changes the logs without telling the journal, and its syncs can fail. So the next open must know whether a
+//! recovery was interrupted. Removing the witness would show that, but would look like the work of another program,
+//! which may have compacted any log. Instead, a store renames the file to [`OPENING_WITNESS`], and back once its new
+//! journal has started. After a clean shutdown the logs need nothing from the journal, so the file keeps its name.
+//!
+//! Recovery changes the size of a log's sealed segments when it completes an interrupted *swap*, in which compaction
+//! replaces segments. The renamed file lists the resulting sizes in the format of an offset checkpoint, and is empty if
+//! there are none.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -23,7 +27,7 @@ use crate::segment::OPENING_WITNESS;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// The bytes in the sealed segments of each log whose compaction swap recovery completes.
+/// For each log with an interrupted swap, the bytes in its sealed segments once recovery has completed the swap.
 pub(super) type SwappedSizes = BTreeMap<TopicPartition, u64>;
 
 /// The witness files of a directory. There is at most one, unless files were copied into it.
@@ -79,7 +83,7 @@ impl Witness {
         if *kept != opening {
             storage.rename(kept, &opening).map_err(Error::io("rename", kept))?;
         }
-        // Also without a rename, because an earlier attempt may have failed here.
+        // Sync even without a rename, because an earlier attempt may have renamed the file and failed to sync.
         storage.sync_directory(directory).map_err(Error::sync(directory))?;
         if *swapped == self.swapped {
             return Ok(());
@@ -105,7 +109,7 @@ impl Witness {
 /// Durably gives a partition of `__transaction_state` the ordinary witness file, once the new journal has started.
 pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
     let ordinary = partition.join(WITNESS);
-    // Recovery leaves this name only after a clean shutdown, which has made it durable.
+    // The file keeps this name through recovery only after a clean shutdown, so the name is already durable.
     if file_exists(storage, &ordinary).map_err(Error::io("read", &ordinary))? {
         return Ok(());
     }
@@ -121,7 +125,7 @@ pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result
     storage.sync_directory(partition).map_err(Error::sync(partition))
 }
 
-/// A damaged file has no sizes, so the logs must then match the journal.
+/// Reads the sizes in a renamed witness file. A damaged file gives none, so the logs must then match the journal.
 fn read_sizes(storage: &dyn Storage, path: &Path) -> Result<SwappedSizes, Error> {
     let bytes = read_small(storage, path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", path))?;
     let mut sizes = SwappedSizes::new();
@@ -131,7 +135,8 @@ fn read_sizes(storage: &dyn Storage, path: &Path) -> Result<SwappedSizes, Error>
     Ok(sizes)
 }
 
-/// Syncs even if the file is absent, because an earlier attempt may have failed to.
+/// Removes a file and syncs its directory. It syncs even if the file is absent, because an earlier attempt may have
+/// removed the file and failed to sync.
 pub(super) fn remove_durably(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
     remove_if_there(storage, path).map_err(Error::io("remove", path))?;
     let Some(parent) = path.parent() else { return Ok(()) };

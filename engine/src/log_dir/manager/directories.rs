@@ -18,7 +18,7 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
         Err(error) => return Err(Error::io("create", path)(error)),
     };
-    // An empty directory may be from a call whose sync failed.
+    // An existing but empty directory may be from an earlier call whose sync failed, so it is synced too.
     if !is_new && !list_names(storage, path).map_err(Error::io("list", path))?.is_empty() {
         return Ok(());
     }
@@ -29,11 +29,11 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
     }
 }
 
-/// Fails if the name of a new partition is that of a directory with another program's files, which the partition's deletion would
-/// remove. A directory that cannot be listed is left for the creation to report.
+/// Fails if `path`, the directory for a new partition, already has another program's files. Deleting the partition
+/// would later remove them. A directory that cannot be listed is left for the creation to report.
 pub(crate) fn refuse_foreign_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
     let entries = list_names(storage, path).unwrap_or_default();
-    // NFS leaves such a name for each file of a deleted partition that is still open.
+    // NFS leaves a `.nfs*` name for each file of a deleted partition that is still open.
     let is_own =
         |entry: &Entry| is_partition_file(&entry.name) || entry.name.as_encoded_bytes().starts_with(b".nfs");
     if has_log_files(&entries) || entries.iter().all(is_own) {
@@ -46,10 +46,11 @@ pub(crate) fn refuse_foreign_directory(storage: &dyn Storage, path: &Path) -> Re
     Err(Error::Config { reason })
 }
 
-/// Makes the name of a directory durable that another program may have created.
+/// Syncs the parent of `directory`, because another program may have created `directory` without a sync.
 pub(crate) fn sync_parent(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let Some(parent) = directory.parent() else { return Ok(()) };
-    // Then an administrator has created the directory, for example as a mount point.
+    // If this process cannot sync the parent, an administrator has created the directory, for example as a mount
+    // point. That is no error.
     let is_out_of_reach = |kind| {
         matches!(kind, ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem)
     };
@@ -81,7 +82,8 @@ pub(super) fn is_immovable(error: &Error) -> bool {
 
 /// Removes a partition under its own name. A mount point is only emptied.
 pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
-    // The segments must be gone before the witness of the deletion, or recovery would keep what is left of them.
+    // Remove the segments durably first. The directory also has a witness file, which shows that it is being deleted.
+    // If a crash left some segments without that file, recovery would keep them.
     let mut entries = storage.list(path).map_err(Error::io("list", path))?;
     entries.cold_sort_by(|one, other| one.name.cmp(&other.name));
     for entry in entries {

@@ -1,6 +1,7 @@
 //! Crash recovery of the `-future`, `-stray` and `-delete` logs, which are never served.
 //!
-//! The clean-shutdown marker covers these logs too: a broker would load a torn future log unchecked, and promote it.
+//! The clean-shutdown marker covers these *inactive* logs too, so they must be recovered before it is written. With the
+//! marker, a broker would load a torn future log unchecked, and promote it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +37,8 @@ impl InactiveLog {
             return None;
         }
         let partition = &name.topic_partition;
-        // Only a future log has checkpoint entries. The others merely have to load, which depends on their last segment.
+        // Only a future log has checkpoint entries. The other logs merely have to load, so the highest recovery point
+        // limits their recovery to the last segment.
         if name.state == DirectoryState::Future {
             state.recovery_point = recovery_points.get(partition).copied().unwrap_or_default().max(Offset(0));
             state.log_start_offset = log_starts.get(partition).copied().filter(|start| start.0 >= 0);

@@ -1,4 +1,8 @@
-//! A writable log directory (one directory of Kafka's LogManager).
+//! A writable log directory (one directory of Kafka's LogManager): opens, creates, reopens and closes its logs, and
+//! writes its checkpoint files.
+//!
+//! A store's logs also have a *journal*, which keeps a copy of their log start and cleaner offsets. To `vouch` for such
+//! a value is to queue it there. For a log without a journal, that does nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -106,14 +110,15 @@ pub struct LogManager {
     kept: Mutex<[Entries; 3]>,
     /// Deleted partitions that the checkpoint files may still name.
     pub(super) stale: Mutex<BTreeSet<TopicPartition>>,
-    /// Checkpointed log start offsets at or below the first local segment, which tiered partitions need. Each is paired
-    /// with the local log start offset at open, and is preserved until that changes.
+    /// The log start offsets of tiered partitions, which are at or below the first local segment. Each value is the
+    /// checkpointed offset, and the local log start offset at open. The first is preserved until the second changes.
     pub(crate) remote_starts: Mutex<BTreeMap<TopicPartition, (Offset, Offset)>>,
     /// Serialises reopening and deleting.
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
+    /// The four checkpoint files, and the directory's lock.
     pub(super) points: Arc<OffsetCheckpoints>,
-    /// The `-delete` logs whose crash recovery waits for the close, by which time most are removed.
+    /// The `-delete` logs that need crash recovery. It waits until the close, because most are removed by then.
     unrecovered: Vec<InactiveLog>,
     /// The threads that open and close logs.
     threads: usize,
@@ -394,11 +399,12 @@ impl LogManager {
             return Err(Error::NotRead { path, reason });
         }
 
+        // The checkpoint files may still have entries of an earlier partition with this name.
         if self.kept.lock().iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0 {
             self.stale.lock().insert(partition.clone());
         }
         if self.stale.lock().contains(partition) {
-            // Drops the entries of an earlier partition with this name.
+            // Rewrite the files without those entries, so that the new partition does not inherit them.
             self.write_checkpoints(&logs, 1)?;
         }
         self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
@@ -500,7 +506,8 @@ impl LogManager {
         self.write_checkpoints(&logs, 1)
     }
 
-    /// Drops the checkpoint entries of partitions that are not open and were deleted, which would pass for lost ones.
+    /// Drops the checkpoint entries of deleted partitions that are not open. An entry without a directory would look
+    /// like a lost partition.
     pub(crate) fn forget_deleted(&self, is_deleted: impl Fn(&TopicPartition) -> bool) -> Result<(), Error> {
         let mut forgotten = Vec::new();
         for entries in self.kept.lock().iter_mut() {
@@ -525,12 +532,15 @@ impl LogManager {
         }
 
         let mut recovery_file = self.points.recovery_points.lock();
+        // The entries of three files: recovery points, log start offsets and high watermarks, in this order.
         let mut files = self.kept.lock().clone();
+        // Any log that has queued a new log start offset in the journal.
         let mut raised = None;
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
             let log_start = log.log_start_offset().min(log.recovery_point());
-            // The journal may keep an entry that the file drops, because the first segment has then passed it.
+            // Without an entry, the journal may keep an older value. That is harmless, because the first segment starts
+            // at or after it.
             if let Some(start) = self.log_start_entry(log, log_start) {
                 if log.vouch(Fact::LogStart(Some(start))) {
                     raised = Some(log);
@@ -540,7 +550,7 @@ impl LogManager {
             files[2].insert(partition.clone(), log.high_watermark());
         }
 
-        // The logs share their journal, so one sync serves all.
+        // The journal must have the new offsets before the file does. The logs share it, so one sync serves all.
         raised.map_or(Ok(()), |log| log.sync_facts())?;
         self.points.write_offsets(&mut recovery_file, files, threads)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));
@@ -556,7 +566,8 @@ impl LogManager {
         (local_start == log.log_start_offset()).then_some(start)
     }
 
-    /// Queues the facts of every log in its journal, before that starts or closes.
+    /// Queues each log's offsets, leader epochs and index digests in the journal. Call it before the journal starts or
+    /// closes.
     pub(crate) fn vouch(&self) -> Result<(), Error> {
         for log in self.logs() {
             log.vouch(Fact::LogStart(self.log_start_entry(&log, log.log_start_offset())));
@@ -580,7 +591,8 @@ impl LogManager {
         truncations: u64,
         offset: Offset,
     ) -> Result<bool, Error> {
-        // A later truncation waits for this lock, then lowers the offset.
+        // Take the file's lock while no truncation can run. A later truncation waits for it, and then lowers the
+        // offset.
         let file = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
         let Some(mut file) = file else { return Ok(false) };
         log.vouch(Fact::CleanerOffset(Some(offset)));
@@ -602,8 +614,10 @@ impl LogManager {
         self.finish_close(closed, broker_epoch)
     }
 
-    /// Like [`close`](Self::close), with a step that runs while the logs close and must succeed too. It may sync the log
-    /// directory, because the logs do not: the kernel could report a failure to only one of two callers.
+    /// Like [`close`](Self::close), but also runs `step` while the logs close. The step must succeed too.
+    ///
+    /// The step may sync the log directory, because the closing logs do not. Two concurrent syncs would be unsafe: the
+    /// kernel could report a failure to only one of them.
     pub(crate) fn close_beside(
         self,
         broker_epoch: i64,
@@ -712,8 +726,8 @@ fn without_offsets_after_end(
     CheckpointFile { entries, is_outdated }
 }
 
-/// Recovers the inactive logs among `notices` in parallel, and puts the results there. A store removes its deleted logs soon,
-/// so those are returned instead.
+/// Recovers the inactive (`-future`, `-stray` and `-delete`) logs among `notices` in parallel, and puts each result in
+/// its notice. A store will soon remove its `-delete` logs, so for a store those are returned unrecovered.
 fn recover_inactive(
     storage: &Arc<dyn Storage>,
     notices: &mut [Notice],

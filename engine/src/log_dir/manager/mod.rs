@@ -1,4 +1,8 @@
 //! Writing to a log directory while holding its lock.
+//!
+//! Start with `log_manager`. It uses `offset_checkpoints` for the checkpoint files, `retention` and `directories` to
+//! delete data, and `inactive` to recover the logs that are not served. `stopped_log` is separate: it appends markers
+//! to one log of a stopped broker.
 
 mod directories;
 mod inactive;

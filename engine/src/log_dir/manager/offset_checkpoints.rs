@@ -30,7 +30,8 @@ pub(crate) struct OffsetCheckpoints {
     pub(super) recovery_points: Mutex<CheckpointFile>,
     /// The first dirty offset of each partition, open or not.
     pub(super) cleaner_offsets: Mutex<CheckpointFile>,
-    /// Whether a write has failed since [`write_offsets`](Self::write_offsets). A file that looks right may then not be durable.
+    /// Whether a write has failed since the last [`write_offsets`](Self::write_offsets). A file may then have the right
+    /// content without being durable, so the next call rewrites all three files.
     has_failed_write: AtomicBool,
     _lock: FileLock,
 }
@@ -101,7 +102,7 @@ impl OffsetCheckpoints {
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))
     }
 
-    /// Keeps new partitions from inheriting the offsets of deleted ones.
+    /// Removes the cleaner offsets of deleted partitions, so that new partitions with those names do not inherit them.
     pub(crate) fn forget_cleaner_offsets(&self, partitions: &[TopicPartition]) -> Result<(), Error> {
         let mut file = self.cleaner_offsets.lock();
         for partition in partitions {
@@ -150,7 +151,7 @@ impl LogOwner for OffsetCheckpoints {
         let _writing = self.recovery_points.lock();
         let mut entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
         lower(&mut entries, partition, offset);
-        // Also if it is low enough, because the attempt that lowered it may have failed to sync.
+        // Write even if the entry was low enough already, because the attempt that lowered it may have failed to sync.
         if entries.contains_key(partition) { self.write(LOG_STARTS, &entries) } else { Ok(()) }
     }
 
@@ -163,7 +164,7 @@ impl LogOwner for OffsetCheckpoints {
     }
 }
 
-/// Returns whether the entry changed.
+/// Lowers a partition's entry to at most `offset`, and returns whether it changed.
 pub(super) fn lower(entries: &mut Entries, partition: &TopicPartition, offset: Offset) -> bool {
     entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
 }

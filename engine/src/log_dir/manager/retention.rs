@@ -68,7 +68,7 @@ impl LogManager {
         self.points.forget_cleaner_offsets(partitions)
     }
 
-    /// Durably frees a partition's name, and returns whether it existed.
+    /// Deletes one partition by durably renaming its directory, and returns whether it existed.
     fn delete_log(&self, partition: &TopicPartition, frees_now: bool, now_ms: i64) -> Result<bool, Error> {
         self.check_process()?;
         // A running compaction is awaited before the locks are taken, so that other partitions stay available.
@@ -83,7 +83,8 @@ impl LogManager {
         let name = OsString::from(deleted_name(partition));
         let renamed = self.path.join(&name);
         let delay_ms = if frees_now { 0 } else { log.config().file_delete_delay_ms };
-        // `deleted` is locked before the rename, because `remove_deleted` removes an unknown `-delete` directory immediately.
+        // Lock `deleted` until the new name is in it. `remove_deleted` would otherwise find an unknown `-delete`
+        // directory, and remove it without the delay.
         let mut deleted = self.deleted.lock();
         // The lock on `logs` keeps the name from being reused. If the rename fails, the log stays open.
         match log.rename_directory_unguarded(&renamed) {

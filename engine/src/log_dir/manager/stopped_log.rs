@@ -1,6 +1,7 @@
 //! Appends transaction markers to a stopped broker's log.
 //!
-//! No existing batch is changed. The markers go into a new segment, which appears atomically:
+//! No existing batch is changed. The log is opened on an overlay, which keeps its writes in memory. The markers go into
+//! a new segment there, whose files are then copied to disk so that the segment appears atomically:
 //!
 //! 1. Its files are written as `.cleaned`, which startup deletes, and synced.
 //! 2. `.timeindex`, `.txnindex` and `.log` are renamed. Startup deletes indexes that have no `.log`, and rebuilds all
@@ -215,8 +216,8 @@ impl NewSegment<'_> {
         self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
     }
 
-    /// Rolls back after a failure. Files that replaced an empty segment stay: without an `.index`, startup repairs
-    /// them.
+    /// Rolls back after a failure. `is_new` is false if the segment was to replace an empty one. Its files that are
+    /// already renamed then stay: they have no `.index`, so startup repairs the segment.
     fn undo(&self, is_new: bool) {
         let states: &[_] = match is_new {
             true => &[SegmentFileState::Live, SegmentFileState::Cleaned],

@@ -91,6 +91,7 @@ impl<'a> Cluster<'a> {
             read().or_else(|_| read()).or_else(|_| read())
         });
         let mut states = states.collect::<Result<Vec<_>, _>>()?;
+        // Newest first: by highest epoch, then longest log, then an intact end before a torn one, then lowest node id.
         states.cold_sort_by_key(|state| {
             (Reverse((state.epoch(), state.known_end)), state.end.is_torn(), node_id(state.dir))
         });
@@ -122,6 +123,7 @@ fn node_id(dir: &LogDir) -> Option<i32> {
 fn check_identities(replicas: &[(&LogDir, &PartitionDir)]) -> Result<(), Error> {
     let mut topic_id = None;
     for (number, (dir, partition)) in replicas.iter().enumerate() {
+        // Two directories may belong to the same broker unless both have a node id, and the ids differ.
         let may_be_same = |other| node_id(dir).zip(node_id(other)).is_none_or(|(a, b)| a == b);
         if let Some((_, first)) = replicas[..number].iter().find(|(other, _)| may_be_same(other)) {
             return Err(Error::DuplicatePartition {
@@ -182,7 +184,8 @@ impl<'a> ReplicaState<'a> {
         Ok(Self { dir, partition, epochs: dir.leader_epochs(partition), end, known_end, batch_epoch, damage })
     }
 
-    /// A new leader checkpoints its epoch before it appends anything.
+    /// The replica's latest leader epoch, from its last batch or its epoch file. The file can be ahead, because a new
+    /// leader checkpoints its epoch before it appends anything.
     fn epoch(&self) -> Option<i32> {
         self.batch_epoch.max(self.epochs.last().map(|last| last.epoch))
     }
@@ -204,6 +207,7 @@ impl<'a> ReplicaState<'a> {
         if agreed < self.end.offset && !(leader.dir.is_held() && agreed == leader.known_end) {
             return Some(agreed);
         }
+        // The epochs agree. Two logs with the same end have still diverged if their last batches differ.
         let (own, theirs) = self.end.last_batch.zip(leader.end.last_batch)?;
         (self.end.offset == leader.end.offset && own != theirs).then_some(own.base_offset)
     }

@@ -60,6 +60,8 @@ impl Completions {
         if !has_marker || producer.producer_epoch() < transaction.producer_epoch {
             return Ok(Completion::Missing);
         }
+        // The producer's last marker belongs to this transaction if epochs identify transactions, or if it is recent
+        // enough.
         let is_its_own = transaction.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION
             || producer.last_timestamp() >= transaction.start_timestamp_ms;
         if is_its_own {
@@ -70,8 +72,9 @@ impl Completions {
         Ok(marker.map_or(Completion::Missing, |marker| Completion::Written(Some(marker))))
     }
 
-    /// Searches the log for a marker of at least this epoch and time. The producer state cannot rule one out: a snapshot
-    /// of Kafka 2.3 or older has the time of the last data batch, which the client set.
+    /// Searches the log for a marker of at least this epoch and time. An older timestamp in the producer state does not
+    /// rule such a marker out: a snapshot of Kafka 2.3 or older has the time of the last data batch, which the client
+    /// set.
     pub(crate) fn marker_since(
         &self,
         producer_id: ProducerId,
@@ -97,7 +100,8 @@ impl Completions {
         ended.map_or(Ok(None), |producer| self.find(&producer))
     }
 
-    /// The marker is the producer's last batch, so it has the producer's last timestamp.
+    /// Finds the marker of a producer that has no open transaction. The marker is the producer's last batch, so it has
+    /// the producer's last timestamp.
     fn find(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
         let timestamp = producer.last_timestamp();
         self.search(timestamp, |frame| {

@@ -25,6 +25,7 @@ pub(super) fn find_foreign(
     }
     let settings = settings_file::read(storage, root)?;
     let counts = settings_file::partition_counts(&settings);
+    // A partition that the settings file lists is the store's, so only the others need a look.
     candidates.retain(|name| counts.get(&*name.topic).is_none_or(|count| name.partition >= *count));
 
     let mut foreign = Vec::new();

@@ -103,10 +103,12 @@ impl LogDir {
         Ok(LogCopy { log, recovery, checkpointed_high_watermark: self.high_watermark(partition)? })
     }
 
-    /// An open log has a descriptor for each segment, unless its storage closes idle ones.
+    /// Returns the storage for a log with this many segments. An open log holds a descriptor for each segment, so if
+    /// there are too many, the storage is wrapped in a cache that closes idle files.
     fn within_file_limit(&self, changes: &Overlay, segments: usize) -> Arc<dyn Storage> {
         let storage = Arc::new(changes.clone());
-        // Only an open file outlives its deletion by a running broker, so as many as possible stay open there.
+        // A running broker may delete a segment, which then stays readable only if it is open. So under a running
+        // broker the log gets the whole limit.
         let divisor = if self.is_held() { 1 } else { OPEN_FILES_DIVISOR };
         let limit = NonZero::new(FileCache::default_limit().get() / divisor).unwrap_or(NonZero::<usize>::MIN);
         if segments > limit.get() { Arc::new(FileCache::new(storage, limit)) } else { storage }

@@ -179,7 +179,8 @@ impl LogDir {
         let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
         let entries = list_names(&*storage, &resolved).map_err(Error::io("list", path))?;
         if layout::is_partition(&entries) {
-            // A symlinked partition belongs to the log directory that contains the link.
+            // Prefer the path as given if its parent has a log directory's files, because a symlinked partition belongs
+            // to the log directory that contains the link. The resolved path is the fallback.
             let in_root = path.parent().zip(path.file_name()).and_then(|(parent, name)| {
                 let root =
                     storage.resolve(if parent == Path::new("") { Path::new(".") } else { parent }).ok()?;
@@ -242,21 +243,24 @@ impl LogDir {
         Ok(dir)
     }
 
-    /// Like [`take_entries`](Self::take_entries), but a directory that is only a store's has the partitions that the store sees.
+    /// Like [`take_entries`](Self::take_entries), but follows a store's rules if the directory has a store's settings
+    /// and no broker's `meta.properties`. Subdirectories that are only named like partitions are then skipped.
     fn take_entries_as_last_writer(&mut self, entries: Vec<Entry>) -> bool {
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
         let is_stores = has(StoreFile::Settings.facts().name) && !has(META_PROPERTIES);
         let is_root = self.take_entries(entries);
         if is_stores {
-            // After an error, every such directory stays a partition, and one that is unreadable is reported when it is read.
+            // After an error, none is skipped. An unreadable one is reported later, when it is read as a partition.
             let _ = self.skip_foreign_directories();
         }
         is_root
     }
 
-    /// Turns the partitions that are only named like one into notices. After an error, nothing has changed.
+    /// Moves the subdirectories that are only named like partitions to the notices. After an error, nothing has
+    /// changed.
     fn skip_foreign_directories(&mut self) -> Result<(), Error> {
-        // A recovery point shows a partition without a listing, and also one that has lost all its files.
+        // A directory with a recovery point is a partition, even if it has lost all its files, so it need not be
+        // listed.
         let names = self.partitions.iter().map(|one| &one.topic_partition);
         let candidates = names.filter(|name| self.recovery_points.get(name).is_none()).cloned().collect();
         for name in find_foreign(&*self.storage, &self.root, candidates)? {
@@ -362,13 +366,15 @@ impl LogDir {
         Self::with_root_files(Arc::clone(&self.storage), self.root.clone())
     }
 
-    /// The same log directory in a storage that has other small files.
+    /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with
+    /// repairs.
     pub(crate) fn seen_through(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
         let seen = Self::open_root_for_writing(storage, &self.root)?;
         Ok(Self { is_held: self.is_held, partitions: self.partitions.clone(), ..seen })
     }
 
-    /// Reads a file that only serves as evidence. Reporting damage in it is left to `verify`.
+    /// Reads a small file whose content is optional. Returns `None` if it is missing, unreadable or malformed.
+    /// Reporting such damage is left to `verify`.
     pub(crate) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
         parse(&read_small(&*self.storage, path, SMALL_FILE_BYTES_MAX).ok()?).ok()
     }
@@ -439,7 +445,7 @@ impl LogDir {
         ))
     }
 
-    /// Whether the log directory has a file or directory. A lookup that fails does not show that it is absent.
+    /// Whether the log directory has an entry with this name. A failed lookup is an error, not an absent entry.
     pub(crate) fn has_file(&self, name: &str) -> Result<bool, Error> {
         Ok(find_file(&*self.storage, &self.root.join(name))?.is_some())
     }
@@ -597,7 +603,8 @@ fn find_file(storage: &dyn Storage, path: &Path) -> Result<Option<PathBuf>, Erro
 
 fn is_held(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
     let lock = root.join(LOCK);
-    // A store still holds a directory whose lock file was removed, so only an error matters here.
+    // A store still holds a directory whose lock file was removed, so the lock is checked even without that file.
+    // This lookup only reports an inaccessible path.
     find_file(storage, &lock)?;
     storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))
 }

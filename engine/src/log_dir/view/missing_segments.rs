@@ -33,7 +33,7 @@ use crate::types::Offset;
 const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];
 /// A compacted segment with fewer records may be contiguous by chance.
 const CONTIGUOUS_RECORDS_MIN: u64 = 8;
-/// A high watermark checkpoint that is this much newer than a log has seen the log's last truncation.
+/// A high watermark checkpoint must be this much newer than a log's last write to reflect the log's last truncation.
 const CHECKPOINT_NEWER_MS_MIN: i64 = 5000;
 /// An index counts as evidence only if this many entries at its end are in order.
 const CHECKED_ENTRIES: u64 = 8;
@@ -62,6 +62,7 @@ impl LogDir {
     pub fn all_missing_records(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
         let mut found = self.find_missing(partition);
         for pause in RECHECK_PAUSES_MS {
+            // Recheck a suspected loss or an error once, and after further pauses only under a running broker.
             if found.as_ref().is_ok_and(Vec::is_empty) || pause > 0 && !self.is_held() {
                 break;
             }
@@ -101,7 +102,8 @@ impl LogDir {
         }
     }
 
-    /// As [`missing_records`](Self::missing_records) for a closed log whose end has another explanation than a loss.
+    /// As [`missing_records`](Self::missing_records), but leaves the end of the log unchecked. It is for a closed log
+    /// whose early end the caller can explain.
     pub(crate) fn missing_before_end(
         &self,
         partition: &PartitionDir,
@@ -190,7 +192,8 @@ impl<'a> Evidence<'a> {
         found.extend(self.short_closed_segment(ends, has_gaps)?);
         found.extend(end.and_then(|end| self.short_last_segment(log, end)));
 
-        // A scan sees no gap before an empty last segment.
+        // The first segment that may follow a gap. If a scan has found no gap between batches, that can only be an
+        // empty last segment, which has no batch for the scan to see.
         let first = match log.segments.last() {
             _ if has_gaps => 1,
             Some(last) if last.len == 0 => log.segments.len() - 1,
@@ -203,6 +206,7 @@ impl<'a> Evidence<'a> {
         Ok(found)
     }
 
+    /// Finds a file that refers to an offset after `end`, the log end offset.
     fn lost_end(&self, log: &LogListing, end: Offset) -> Option<MissingRecords> {
         let flushed = log.recovery.recovery_point.as_broker();
         if flushed > end {
@@ -221,8 +225,8 @@ impl<'a> Evidence<'a> {
         (offset > end).then(|| self.missing(log, end..offset, evidence))
     }
 
-    /// Whether the checkpointed high watermark describes the log as it is now. That of a running follower stays too high for
-    /// several seconds after a truncation.
+    /// Whether the checkpointed high watermark describes the log as it is now. A running follower's checkpoint stays
+    /// too high for several seconds after a truncation.
     fn is_high_watermark_current(&self, log: &LogListing, end: Offset) -> bool {
         if !self.dir.is_held() {
             return true;
@@ -251,9 +255,11 @@ impl<'a> Evidence<'a> {
         log.log_start_checkpoint.max(self.epochs.first().map(|first| first.start_offset))
     }
 
+    /// Finds an index with entries whose `.log` file is missing, and whose base offset no other segment covers.
     fn orphan_index(&self, ends: &SegmentEnds<'_>) -> Result<Option<MissingRecords>, Error> {
         let log = ends.log;
-        // A `.log` in any state explains an index: a segment's files are renamed one at a time.
+        // A `.log` file counts even if it is named `.deleted` or `.swap`, because a segment's files are renamed one at
+        // a time, and the index may still have its old name.
         let logs = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
         let logs: BTreeSet<Offset> = logs.map(|name| name.offset).cold_collect();
         let start = self.deleted_below(log);
@@ -262,6 +268,7 @@ impl<'a> Evidence<'a> {
         for index in indexes.filter(|name| !logs.contains(&name.offset)) {
             let next = log.segments.partition_point(|segment| segment.base_offset <= index.offset);
             let next_base = log.segments.get(next).map(|segment| segment.base_offset);
+            // Skip an index of records that were deleted on purpose, and an unused index.
             if next_base.is_some() && next_base <= start || !self.has_entries(&self.path(index)) {
                 continue;
             }
@@ -310,9 +317,11 @@ impl<'a> Evidence<'a> {
         Some(self.missing(log, end..offset.next(), index))
     }
 
-    /// Returns the offset of an index's last entry and the index, if that is one of the `absent` offsets after a segment.
+    /// Looks for an index of the segment whose last entry is one of the `absent` offsets, which follow the segment's
+    /// last batch. Returns that offset and the index's path.
     fn indexed_beyond(&self, segment: &SegmentInfo, absent: Range<Offset>) -> Option<(Offset, PathBuf)> {
-        // A swap renames the files of a segment one at a time, so the indexes may belong to its other version.
+        // Compaction replaces the files of a segment one at a time. While it has a `.swap` file, its indexes may belong
+        // to the other version of the segment.
         let is_swapped = |name: &SegmentFileName| {
             name.offset == segment.base_offset && name.state == SegmentFileState::Swap
         };
@@ -372,6 +381,7 @@ impl<'a> Evidence<'a> {
         entries.last().copied().filter(|entry| is_rising && *entry != [0; BYTES])
     }
 
+    /// Finds a leader epoch that starts before the first segment, unless tiering or a running deletion explains it.
     fn lost_start(&self, log: &LogListing) -> Option<MissingRecords> {
         let first = log.segments.first()?.base_offset;
         let start = self.epochs.first()?.start_offset.max(log.log_start_checkpoint.unwrap_or_default());
@@ -385,7 +395,8 @@ impl<'a> Evidence<'a> {
             .then(|| self.missing(log, start..first, self.path(LEADER_EPOCHS)))
     }
 
-    /// Checks the boundary before each segment, starting at segment number `first`.
+    /// Finds a lost segment in the middle of the log, by checking for an offset gap before each segment, starting at
+    /// segment number `first`. Only the dirty range counts, because compaction explains any gap below it.
     fn lost_middle(&self, ends: &SegmentEnds<'_>, first: usize) -> Result<Option<MissingRecords>, Error> {
         let log = ends.log;
         // The cleaner checkpoint is stale during a compaction pass.
@@ -429,7 +440,8 @@ impl<'a> Evidence<'a> {
                 return Ok(Some(self.missing(log, gap, self.path(snapshot))));
             }
 
-            // Otherwise the gap is a loss only if the segments from here on show no sign of compaction.
+            // Without that snapshot, the gap is a loss only if `previous` and all later segments show no sign of
+            // compaction.
             let evidence = match inner.iter().find(|name| name.offset == end) {
                 _ if has_checkpoint => self.dir.root().join(CLEANER_OFFSETS),
                 Some(snapshot) => self.path(snapshot),
@@ -448,7 +460,8 @@ impl<'a> Evidence<'a> {
         Ok(None)
     }
 
-    /// An unused index is empty or preallocated with zeros, and no entry is negative.
+    /// Whether an index has a first entry. An unused index is empty or preallocated with zeros, and no entry is
+    /// negative.
     fn has_entries(&self, index: &Path) -> bool {
         let mut entry = [0; 8];
         let read = self.dir.storage().open(index).and_then(|file| read_full_at(&*file, 0, &mut entry));

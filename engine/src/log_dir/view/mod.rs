@@ -1,4 +1,8 @@
 //! Reading a log directory without changing it.
+//!
+//! Start with `log_dir`, which lists partitions with the help of `segments`, `pinned_log` and `foreign_directories`.
+//! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
+//! `cluster` chooses among replicas.
 
 mod cluster;
 mod completion;

@@ -13,7 +13,8 @@ use crate::types::Offset;
 
 /// Kafka's minimum `segment.bytes`. Zeros at the end of a stopped broker's shorter file come from a crash.
 const PREALLOCATED_BYTES_MIN: u64 = 1 << 20;
-/// Attempts, about 0.1 s in total, that wait for a running broker to finish an append or a swap.
+/// The number of attempts, about 0.1 s in total, that wait for a running broker to finish an append, or a *swap*: the
+/// replacement of segments by their compacted versions.
 const PATIENT_ATTEMPTS: u32 = 8;
 
 /// A partition's segments at one moment, with access to exactly those files.
@@ -40,7 +41,8 @@ impl LogDir {
         self.pin_with(partition, self.is_held(), Lengths::All)
     }
 
-    /// `is_live` says whether an append or a swap can be in flight.
+    /// Like `pin`, with a choice of the file lengths to read. `is_live` says whether an append or a swap can be in
+    /// flight.
     pub(crate) fn pin_with(
         &self,
         partition: &PartitionDir,
@@ -61,7 +63,8 @@ impl LogDir {
                 && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN)
             {
                 match written_end(&files, active, is_live) {
-                    // Zeros below the recovery point are lost data.
+                    // Drop the zeros only if the batches reach the recovery point. Zeros below that point are lost
+                    // data, which readers must report.
                     Some((len, end))
                         if recovery.recovery_point != RecoveryPoint::Unreadable
                             && end >= recovery.recovery_point.as_broker() =>
@@ -83,9 +86,11 @@ impl LogDir {
     }
 }
 
-/// The position and offset after the last batch, if only zeros follow it. Readers report whatever else is wrong.
+/// The position and offset after the last batch, if only zeros follow it. Returns `None` for any other problem, which
+/// readers of the segment report.
 fn written_end(storage: &dyn Storage, segment: &SegmentInfo, is_live: bool) -> Option<(u64, Offset)> {
-    // Found first, so that later appends do not matter. The last batch may itself end in zeros.
+    // Find the last non-zero byte first, so that later appends do not matter. The last batch may end after that byte,
+    // because it may itself end in zeros.
     let data_end = nonzero_end(&*storage.open(&segment.path).ok()?, segment.len).ok()?;
     if !is_live && segment.len - data_end < LOG_OVERHEAD as u64 {
         return None;

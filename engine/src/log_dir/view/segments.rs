@@ -31,7 +31,8 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// A larger index is probably preallocated.
 const SPARSE_INDEX_BYTES_MIN: u64 = 4 << 20;
 
-/// Returns the segments, sorted by base offset. Reads only `.log.swap` files.
+/// Returns the segments that a broker would have after startup, sorted by base offset. A `.log.swap` file from an
+/// interrupted compaction replaces the segments that it covers. Only those files are read, to find their ends.
 pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec<SegmentInfo>, Error> {
     let names: Vec<_> = files.iter().map(|file| file.name).collect();
     let (kept, _) = resolve_swaps(&names, |swap| {
@@ -49,7 +50,8 @@ pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
     Ok(segments)
 }
 
-/// Scans from the last index entry, or from the start if the index is missing or does not match.
+/// Finds the end of a segment. It scans from the last index entry, or from the start if the index is missing or does
+/// not match.
 pub(crate) fn end_of(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentEnd, Error> {
     SegmentEnd::find(open_at_tail(storage, segment)?, segment.base_offset)
 }
@@ -89,7 +91,8 @@ fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, E
 fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Offset, u64)> {
     let index = storage.open(&segment.path.with_extension("index")).ok()?;
     let len = index.size().ok()?;
-    // Each probe of the padding would add a page of zeros to the page cache.
+    // Search only the part of a sparse file that has data. Each read in its hole would add a page of zeros to the page
+    // cache.
     let data_end = if len > SPARSE_INDEX_BYTES_MIN { index.data_end().unwrap_or(len) } else { len };
     let entries = usize::try_from(len.min(data_end)).ok()? / OffsetIndexEntry::BYTES;
     let mut found = None;
