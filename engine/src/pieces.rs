@@ -16,7 +16,7 @@ use crate::pool::is_pool_thread;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Threads {
     One,
-    /// The threads of the current rayon pool, which must belong to the load.
+    /// The threads of the current rayon pool, which must be one that the engine has started to load a log.
     Pool,
 }
 

@@ -1,8 +1,8 @@
 //! Parallel work, on threads that end before the call returns.
 //!
-//! The caller may be a thread of its own rayon pool. Such a thread runs that pool's other tasks whenever it waits inside
-//! rayon, and one of those may need a lock that the engine holds for the caller. So no function here lets the calling
-//! thread enter rayon, and the engine never uses the global pool.
+//! The caller may itself be a thread in the application's rayon pool. Whenever such a thread waits inside rayon, it
+//! runs that pool's other tasks. One of those tasks may need a lock that the engine holds for the caller, which would
+//! deadlock. So no function here lets the calling thread enter rayon, and the engine never uses the global pool.
 
 use std::num::NonZero;
 use std::panic::resume_unwind;
@@ -76,7 +76,7 @@ pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(u
     let take_turns = numbers_below(count, task);
     thread::scope(|scope| {
         for number in 1..threads.min(count) {
-            // The other threads do the work of a thread that cannot start.
+            // If a thread cannot start, the others do its share.
             let _ = worker(number).spawn_scoped(scope, &take_turns);
         }
         take_turns();

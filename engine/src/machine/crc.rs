@@ -150,7 +150,7 @@ const fn fold_by(bits: u32) -> [u64; 2] {
     [(times(last, x_to(64)) as u64) << 32, (last as u64) << 32]
 }
 
-/// The longest input for which each block has its own factors.
+/// The longest message whose blocks are all folded directly onto the last lane, each with its own factors.
 const SHORT_MAX: usize = 511;
 
 /// `START[n]` is `ones · x^(8n - 32) mod P`. The start value adds `START[n]` to a *block* that ends after n bytes, or
@@ -330,6 +330,7 @@ pub(super) mod x86 {
 
     #[inline]
     #[target_feature(enable = "avx512f")]
+    /// Adds three polynomials: 0x96 is the truth table of a three-way XOR.
     fn add(a: __m512i, b: __m512i, c: __m512i) -> __m512i {
         _mm512_ternarylogic_epi64::<0x96>(a, b, c)
     }
@@ -346,6 +347,7 @@ pub(super) mod x86 {
         )
     }
 
+    /// Moves each lane of `block` by the same factors, and adds `next`.
     #[inline]
     #[target_feature(enable = "avx512f,vpclmulqdq")]
     fn fold(block: __m512i, factors: __m512i, next: __m512i) -> __m512i {
@@ -409,6 +411,7 @@ pub(super) mod scalar {
         std::arch::aarch64::__crc32cd(sum, word)
     }
 
+    /// Moves a sum past `STREAM` bytes, so that the sum of the next stream can be added to it.
     #[inline(always)]
     fn skip_stream(sum: u64) -> u64 {
         (0..4).fold(0, |moved, byte| moved ^ SKIP[byte][(sum >> (8 * byte)) as usize % 256]).into()
@@ -469,7 +472,8 @@ pub(super) mod scalar {
         sum
     }
 
-    /// Advances the messages in turn, because each instruction waits three cycles for the previous one of its message.
+    /// The CRC of each message. It advances the messages in turn, so that their instructions overlap: within one
+    /// message, each instruction waits three cycles for the previous one.
     ///
     /// # Safety
     /// The CPU has CRC instructions.
@@ -532,6 +536,7 @@ pub(super) mod scalar {
         // SAFETY: guaranteed by the caller.
         unsafe {
             let (mut sum, mut rest) = start(bytes);
+            // Sum three consecutive streams at once, and then join their sums.
             while let Some((blocks, after)) = rest.split_first_chunk::<{ 3 * STREAM / 16 }>() {
                 let mut x = 0;
                 let mut y = 0;

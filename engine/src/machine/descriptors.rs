@@ -12,6 +12,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 pub(crate) fn reserve_descriptors(count: usize) {
     // Closing a descriptor releases the process's POSIX locks on its file, so use a file that no program locks.
     let Ok(lowest) = File::open("/dev/null") else { return };
+    // Duplicating to a high number makes the kernel grow the table up to that number.
     let highest = lowest.as_raw_fd().saturating_add(count.try_into().unwrap_or(i32::MAX));
     if let Ok(duplicate) = fcntl(&lowest, FcntlArg::F_DUPFD_CLOEXEC(highest)) {
         let _ = nix::unistd::close(duplicate);

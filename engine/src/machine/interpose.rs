@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use nix::libc::{self, clockid_t, cpu_set_t, pid_t, pthread_attr_t, pthread_t, timespec};
 
-/// One thread's view of a simulated kernel. Calls that these methods make themselves go to the real kernel.
+/// One thread's view of a simulated kernel. If one of these methods calls the C library, that call is not redirected.
 pub(crate) trait Kernel: Send + Sync {
     /// Blocks until [`wake`](Self::wake) is called for `address`. Returns false if `timeout` came first.
     fn wait(&self, address: usize, timeout: Option<Timeout>) -> bool;
@@ -58,7 +58,8 @@ pub(crate) enum Timeout {
 }
 
 thread_local! {
-    /// It has no destructor, because the C library's functions are also called while thread-locals are destroyed.
+    /// This thread's simulated kernel. It has no destructor, because the C library's functions are also called while
+    /// thread-locals are destroyed.
     static KERNEL: Cell<Option<ManuallyDrop<Arc<dyn Kernel>>>> = const { Cell::new(None) };
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn with_read_lease<T: Send>(path: &Path, work: impl FnOnce() -> T + S
     // SAFETY: the descriptor is open, and these commands take and return only integers.
     let control =
         |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
-    // Unlike the default, SIGIO, this signal is ignored.
+    // The default signal for a lease break, SIGIO, would end the process. SIGURG is ignored.
     assert_eq!(control(F_SETSIG, libc::SIGURG), 0);
     assert_eq!(control(libc::F_SETLEASE, libc::F_RDLCK), 0, "the file system has no leases");
     thread::scope(|scope| {

@@ -29,8 +29,8 @@ impl Line {
 /// A fixed number of lines, initially zero.
 #[derive(Debug, Default)]
 pub(crate) struct Lines {
-    /// `None` if the lines are in `heap`. Raw, since a pointer derived from a shared reference to bytes
-    /// must not be written through.
+    /// `None` if the lines are in `heap`. It is a raw mapping, because the atomics are written through shared
+    /// references, which a pointer derived from `&[u8]` would not allow.
     mapping: Option<MmapRaw>,
     heap: Box<[Line]>,
     count: usize,

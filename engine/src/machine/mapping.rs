@@ -107,9 +107,9 @@ struct SharedInode {
     known_len: AtomicU64,
     /// Also held while bytes below `known_len` are changed.
     leases: Mutex<Vec<Weak<RangeLease>>>,
-    /// The start of preallocated space that a writer is still filling.
+    /// The start of preallocated space that a writer is still filling. It is that writer's count of written bytes.
     unwritten: Mutex<Weak<AtomicU64>>,
-    /// The mappings of all handles, including outgrown ones. Nothing is locked under it.
+    /// The mappings of all handles, including outgrown ones. No other lock is taken while this one is held.
     mappings: Mutex<Vec<Weak<Mapping>>>,
     process: Process,
 }
@@ -206,7 +206,7 @@ impl MappedFile {
         let _ = self.expected_len.set(len);
     }
 
-    /// Whether this handle has ever lent out bytes.
+    /// Whether this handle has ever lent out bytes, which maps the file.
     pub(crate) fn is_borrowed(&self) -> bool {
         self.map.load().is_some() || self.lookup_map.load().is_some()
     }
@@ -317,7 +317,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // Otherwise `munmap` would drop the pages, under a lock that every other `mmap` and `munmap` of the process
+        // Drop the pages first. `munmap` would do it under a lock that every other `mmap` and `munmap` of the process
         // waits for.
         if self.len() >= DROP_PAGES_FROM {
             self.drop_pages();
@@ -381,7 +381,7 @@ impl SharedInode {
         })
     }
 
-    /// Fails if a lease overlaps `range`. Otherwise no lease can grow until the guard is dropped.
+    /// Locks the list of leases, and fails if a lease overlaps `range`. No lease can grow until the guard is dropped.
     fn lock_unleased(&self, range: Range<u64>) -> io::Result<MutexGuard<'_, Vec<Weak<RangeLease>>>> {
         let mut leases = self.leases.lock();
         leases.retain(|lease| lease.upgrade().is_some_and(|lease| !lease.try_release()));

@@ -1,5 +1,5 @@
-//! Finds how much memory is free in this process's container (cgroup), so that a load can refuse to exceed it instead
-//! of being killed.
+//! Finds how much memory is free in this process's container (cgroup). A *load* replays a log into maps in memory, and
+//! uses this figure to fail with an error instead of being killed.
 
 use std::fs;
 use std::path::Path;
@@ -38,7 +38,8 @@ const VERSION_2: Controller = Controller {
 /// limit is set or readable.
 pub fn memory_limit() -> Option<u64> {
     match memory_headroom() {
-        // The program has chosen its own bound, which already leaves the reserve to other processes.
+        // The program has set a bound on its own memory. That bound already leaves a reserve to other processes, so the
+        // budget is three quarters of what is left within it.
         Some(headroom) => Some(headroom - headroom / 4),
         None => free_container_memory().map(without_reserve),
     }

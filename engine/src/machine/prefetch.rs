@@ -43,8 +43,8 @@ pub(crate) fn prefetch_far(bytes: &[u8], ahead: usize, lines: usize) {
     }
 }
 
-/// Touches a mapped file ahead of byte `at` to take its page faults early, because the CPU drops a prefetch of an
-/// unmapped page. Call it at least every 64 KiB, which is the least that one fault maps.
+/// Touches a mapped file ahead of byte `at` to take its page faults early. A prefetch cannot do that, because the CPU
+/// drops it for an unmapped page. Call it at least every 64 KiB, which is the least that one fault maps.
 #[inline(always)]
 pub(crate) fn fault_ahead(bytes: &[u8], at: usize) {
     const FAULT_BYTES: usize = 64 << 10;

@@ -43,7 +43,7 @@ impl Cache {
 /// `len`, or the kernel hides its residency. The cache is not changed, except that under a seccomp filter the kernel may
 /// start to read the pages that it lacks.
 ///
-/// Cost: two mappings, no reads, and a system call per page, or only one for all pages.
+/// Cost: two mappings, no reads, and a system call per sample. If every page is sampled, one call covers them all.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     if len == 0 {
         return Cache::Warm;
@@ -134,6 +134,7 @@ fn sampled(pages: u64, samples: u64) -> Vec<u64> {
     let chance = RandomState::new();
     (0..count)
         .map(|sample| {
+            // Each sample has an equal range of the pages. Except at the two ends, it takes a random page of its range.
             let at = |sample: u64| (u128::from(pages) * u128::from(sample) / u128::from(count)) as u64;
             let start = at(sample);
             let end = at(sample + 1);

@@ -1,4 +1,5 @@
-//! Locks, atomics and other shared cells at which the simulation can switch threads.
+//! Locks, atomics and other shared cells at which the simulation can switch threads. The simulation is a test that runs
+//! the engine's threads one at a time, in an order that a seed decides.
 //!
 //! Each type wraps the standard or `parking_lot` type of the same name, and dereferences to it. With debug assertions,
 //! each dereference first calls the simulation's hook, if one is set. Without them, the wrapper compiles to the plain

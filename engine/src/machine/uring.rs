@@ -172,8 +172,9 @@ pub(crate) struct DirectReader {
     sources: VecDeque<QueuedFile>,
     /// The file number of the first element of `sources`.
     first_source: usize,
-    /// The numbers of blocks that were returned to the caller, and that were requested from the kernel.
+    /// The number of blocks that were returned to the caller.
     given: usize,
+    /// The number of blocks that were requested from the kernel.
     asked: usize,
     /// Buffers whose read must be submitted or resubmitted.
     to_read: VecDeque<usize>,
@@ -213,8 +214,9 @@ struct ReadSlot {
     position: u64,
     /// Leading bytes that were read only for alignment.
     skip: usize,
-    /// Bytes needed, including the skipped ones, and bytes read.
+    /// The bytes needed, including the skipped ones.
     needed: usize,
+    /// The bytes read so far.
     present: usize,
     last: bool,
     retries: u32,
@@ -357,6 +359,8 @@ impl DirectReader {
             self.first_source += 1;
         }
         let kept = lent.bytes.end - keep..lent.bytes.end;
+        // The kept bytes come from a buffer (`Some`) or from the spill buffer (`None`). They go into the next buffer's
+        // headroom if they fit (`true`), and otherwise to the start of the spill buffer.
         match (lent.buffer, keep <= HEADROOM) {
             (Some(buffer), true) => self.buffers.carry(buffer, kept, index),
             (None, true) => self.buffers.put_before(index, &self.spill[kept]),

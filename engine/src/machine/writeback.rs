@@ -8,7 +8,7 @@ use nix::libc;
 
 /// Starts to write back the dirty pages of a file, and does not wait. Failures are left to the sync that follows.
 pub(crate) fn start(file: &File) {
-    // Other systems get one clear compile error from the crate root. This must not add another.
+    // On other systems the crate root reports one clear compile error. The `cfg` keeps this call from adding a second.
     #[cfg(target_os = "linux")]
     // SAFETY: the descriptor is open while the file is borrowed, and no memory is passed.
     unsafe {

@@ -61,6 +61,7 @@ impl ClassicGroup {
             members: Vec::new(),
         };
 
+        // The `false` in `length` and `sized` means that the field is an array or bytes, not a string.
         for _ in 0..reader.length(false, "members")?.ok_or(FormatError::Null("members"))? {
             let member_id = reader.text("memberId")?;
             let instance_id = if version >= 3 { reader.nullable_text("groupInstanceId")? } else { None };
@@ -78,6 +79,7 @@ impl ClassicGroup {
                 subscription: reader.sized(false, "subscription")?.to_vec(),
                 assignment: reader.sized(false, "assignment")?.to_vec(),
             });
+            // Skip all tagged fields, here and at the end of the group.
             reader.tagged_fields(|_, _| Ok(false))?;
         }
 

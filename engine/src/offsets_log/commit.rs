@@ -1,5 +1,5 @@
-//! Decodes and encodes the value of an offset commit, the most frequent record of `__consumer_offsets`. The module's
-//! front page has the layout.
+//! Decodes and encodes the value of an offset commit, the most frequent record of `__consumer_offsets`. `mod.rs` has
+//! the layout.
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 use crate::transaction_log::decode_utf8;
@@ -54,6 +54,7 @@ impl OffsetCommit {
         // The version, the offset and the leader epoch. The metadata and the commit time follow.
         let Some((head, rest)) = value.split_first_chunk::<{ 2 + 8 + 4 }>() else { return false };
         match (head, rest) {
+            // Version 3 has a two-byte length, the metadata, and eight bytes of commit time.
             ([0, 3, ..], [0, len, rest @ ..]) => rest.len() == usize::from(*len) + 8,
             // Version 4 stores the length plus one, which is the size of the length byte and the metadata together. The
             // tagged fields follow the commit time: none, or one with tag 0 and 16 bytes.

@@ -54,8 +54,8 @@ pub enum LoadFailure {
 #[derive(Debug, Default)]
 pub struct LoadCheck {
     groups: HashMap<Box<[u8]>, LoadedGroup>,
-    /// The group of the last commit, which is known to be in `groups`. It saves a lookup, and any record about a group
-    /// clears it.
+    /// The group of the last commit, which is known to be in `groups`. It saves a lookup for the next commit. Any
+    /// record with a group's metadata resets it to `None`, because that record may delete the group.
     committer: Option<Vec<u8>>,
     has_preview_records: bool,
 }
@@ -128,6 +128,7 @@ impl LoadCheck {
     /// change nothing. After `false`, the caller must [`apply`](Self::apply) the record.
     #[inline(always)]
     pub(crate) fn is_further_commit(&self, key: &[u8], value: &[u8]) -> bool {
+        // Only record type 1 qualifies, not the legacy type 0.
         let ([0, 1, ..], Ok(Key::Offset(names))) = (key, Key::parse(key)) else { return false };
         OffsetCommit::is_common(value) && self.committer.as_deref() == Some(names.group)
     }
@@ -139,7 +140,7 @@ impl LoadCheck {
     }
 
     fn commit(&mut self, key: &[u8], id: &[u8], value: &[u8]) -> Result<(), LoadFailure> {
-        // Record type 0 has a schema of its own, with only the first version (LegacyOffsetCommitValue).
+        // Record type 0 has a schema of its own (LegacyOffsetCommitValue), so its value must have version 0.
         if key.starts_with(&[0, 0]) {
             Reader::of_value(value, 0, 4).map_err(LoadFailure::Value)?;
         }
@@ -155,7 +156,7 @@ impl LoadCheck {
         Ok(())
     }
 
-    /// A classic group's record replaces or deletes a group of any type.
+    /// Applies a classic group's record, which replaces or deletes a group of any type.
     #[inline(never)]
     fn classic(&mut self, id: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let Some(value) = value else {
@@ -173,6 +174,7 @@ impl LoadCheck {
         Ok(())
     }
 
+    /// Applies a record of a consumer, share or streams group.
     #[inline(never)]
     fn modern(
         &mut self,
@@ -215,6 +217,7 @@ impl LoadCheck {
         Ok(())
     }
 
+    /// Checks that a record decodes, and notes whether its value has the layout of a preview release.
     fn decode(&mut self, record_type: i16, key: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
         key_table.visit(0, &key[2..], &mut ()).map_err(LoadFailure::Key)?;

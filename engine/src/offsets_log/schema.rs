@@ -1,8 +1,10 @@
 //! Messages that are described by a table of fields, and a decoder that reports their contents to a visitor.
 //!
-//! A table says what Kafka's message format says (KIP-482): which fields a version has, in which order, and which of
-//! them are tagged. Reading is as lenient as Kafka's: bytes after the last field are ignored, and if a tag is repeated, its
-//! last occurrence counts.
+//! A table describes a message as Kafka's message format does (KIP-482): which fields a version has, in which order,
+//! and which of them are tagged. Reading is as lenient as Kafka's: bytes after the last field are ignored, and if a tag
+//! is repeated, its last occurrence counts.
+//!
+//! Comments about how a field is *shown* refer to the JSON that a visitor prints.
 
 use super::wire::{FormatError, Reader};
 
@@ -129,7 +131,8 @@ pub enum Token<'a> {
 
 /// Receives the contents of a message.
 pub trait Visitor {
-    /// Whether the visitor ignores the contents. Embedded messages, which cannot be invalid, are then not read.
+    /// Whether the visitor ignores the contents. Embedded messages are then not read, because they cannot make the
+    /// outer message invalid.
     const ONLY_VALIDATES: bool = false;
 
     /// Receives the next part.
@@ -198,6 +201,7 @@ impl Message {
 struct Decoder<'a> {
     reader: Reader<'a>,
     version: i16,
+    /// Whether a protocol type of `consumer` has been read, so that embedded messages can be decoded.
     is_consumer: bool,
     /// Whether structures inside the message can be read; see [`Message::visit_embedded`].
     has_structures: bool,
@@ -217,7 +221,8 @@ impl Decoder<'_> {
             }
         }
 
-        // Tagged fields are validated in stored order, and visited in the table's.
+        // Tagged fields take two passes. The first validates them in stored order, and saves a decoder at the start of
+        // each in `found`. The second visits them in the order of the table.
         let outer = self.clone();
         let mut found = Vec::new();
         self.reader.tagged_fields(|tag, reader| {

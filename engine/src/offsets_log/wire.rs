@@ -55,7 +55,8 @@ impl<'a> Reader<'a> {
         Self { rest, is_flexible }
     }
 
-    /// Reads the version at the start of a value, and returns it with a reader of the fields.
+    /// Reads the version at the start of a value, and returns it with a reader of the fields. `last` is the highest
+    /// valid version.
     #[inline(always)]
     pub(super) fn of_value(
         value: &'a [u8],
@@ -108,7 +109,8 @@ impl<'a> Reader<'a> {
         Err(FormatError::Varint(field))
     }
 
-    /// Reads a length or count, and checks it against the remaining bytes. `None` means null.
+    /// Reads a length or count, and checks it against the remaining bytes. `None` means null. Outside flexible
+    /// versions, a string's length has two bytes, and any other has four.
     #[inline(always)]
     pub(crate) fn length(
         &mut self,
@@ -144,8 +146,9 @@ impl<'a> Reader<'a> {
         self.nullable_text(field)?.ok_or(FormatError::Null(field))
     }
 
-    /// Reads the tagged fields of a flexible version. `known` reads a field and returns true, or returns false to skip
-    /// it. As in Kafka, the stated size of a known field is ignored.
+    /// Reads the tagged fields of a flexible version. `known` is called with each tag. It either reads the field and
+    /// returns true, or returns false to have the field skipped. As in Kafka, the stated size of a known field is
+    /// ignored.
     #[inline(always)]
     pub(crate) fn tagged_fields(
         &mut self,

@@ -127,6 +127,7 @@ impl CpuKind {
 
     /// The name of the path's CRC kernel.
     pub(crate) fn crc_name(self) -> &'static str {
+        // Only the AVX-512 path has a vector kernel. The others use CRC instructions if the CPU has them.
         let scalar = if self.path() == CpuPath::Avx512 { None } else { Crc::scalar() };
         scalar.unwrap_or_else(Crc::detect).name()
     }

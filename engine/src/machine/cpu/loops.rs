@@ -1,7 +1,10 @@
 //! The names of the loops that are compiled for each CPU path.
 //!
-//! A profiler names a sample after the function that holds the loop, and a symbol omits that function's type arguments.
-//! With one generic function, all loops would have the same name. So each loop gets functions of its own, such as
+//! A CPU path is an instruction set, such as AVX2. Each hot loop runs inside a function that enables those
+//! instructions.
+//!
+//! A profiler names a sample after that function, and a symbol omits the function's type arguments. With one generic
+//! function, all loops would have the same name. So each loop gets functions of its own, such as
 //! `<loops::CheckCrcs as Loop>::avx2`.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 

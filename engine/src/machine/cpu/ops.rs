@@ -37,7 +37,8 @@ pub(crate) trait Cpu: Copy {
     /// Whether `bytes` has the bits of `expected` where `mask` is set.
     fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool;
 
-    /// Adds the first `len` bytes of a block, zero-padded, to an NH hash, and returns whether they are ASCII.
+    /// Adds the first `len` bytes of a block, zero-padded, to an NH hash (the universal hash of UMAC). Returns the new
+    /// sum, and whether those bytes are ASCII.
     ///
     /// Each of the eight little-endian words is added to its key, and the products of the four pairs are added to
     /// `sum`. Vector paths use carry-less arithmetic (CLNH), the portable path integers. With random keys, the results
@@ -104,6 +105,7 @@ pub(crate) trait Cpu: Copy {
 #[inline(always)]
 pub(crate) fn prefix_mask(len: usize) -> &'static [u8; BLOCK] {
     static EDGE: [[u8; BLOCK]; 2] = [[0xff; BLOCK], [0; BLOCK]];
+    // The mask is a 64-byte window that starts `len` bytes before the first zero.
     EDGE.as_flattened()[BLOCK - len.min(BLOCK)..].first_chunk().unwrap_or(&EDGE[0])
 }
 

@@ -65,6 +65,7 @@ impl RingBuffers {
     pub(super) fn bytes(&self, index: usize, range: Range<usize>) -> &[u8] {
         assert!(!self.is_with_kernel[index], "the kernel owns the block");
         assert!(range.start <= range.end);
+        // Called only for its bounds check.
         self.at(index, range.end);
         // SAFETY: `at` has checked that the range is within one buffer. The bytes are initialised, since a new mapping
         // is zeroed. Nothing writes to them while the reference lives: the kernel does not own them now, and both
@@ -93,6 +94,7 @@ impl RingBuffers {
     /// Gives `length` bytes of a block, from byte `from` of it, to the kernel, until [`Self::take_back`].
     pub(super) fn lend(&mut self, index: usize, from: usize, length: usize) -> (*mut u8, u32) {
         assert!(!self.is_with_kernel[index], "the kernel owns the block");
+        // Called only for its bounds check.
         self.at(index, HEADROOM + from + length);
         self.is_with_kernel[index] = true;
         (self.at(index, HEADROOM + from), u32::try_from(length).expect("at most the bytes of a block"))
