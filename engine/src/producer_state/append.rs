@@ -47,7 +47,8 @@ pub struct AppendAnalysis {
 }
 
 impl AppendAnalysis {
-    /// Validates all later batches as a follower would. The caller guarantees that they only continue the validated ones.
+    /// Skips the leader's checks for all later batches, as for replicated ones. The caller guarantees that they only
+    /// continue the batches that are already validated.
     pub(crate) fn trust_later_batches(&mut self) {
         self.origin = ProducerAppendOrigin::Replication;
     }
@@ -110,6 +111,7 @@ impl ProducerStateManager {
         }
 
         let content = BatchContent::of(frame)?;
+        // The producer's state before this batch: as this append has left it so far, or else as it is installed.
         let installed = self.producers.get(producer_id);
         let installed = installed.as_deref();
         let known = analysis
@@ -241,7 +243,7 @@ impl ProducerStateManager {
         self.transactions.complete(transaction)
     }
 
-    /// Like [`complete_transaction`](Self::complete_transaction) for each.
+    /// Like [`complete_transaction`](Self::complete_transaction) for each of the transactions.
     #[inline]
     pub(crate) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
         self.transactions.complete_all(transactions);

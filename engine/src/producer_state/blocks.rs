@@ -1,4 +1,5 @@
-//! Stores the idle producers in a recovery checkpoint, as a [tree of blocks](crate::checkpoint).
+//! Stores the idle producers, which have no open transaction, in a recovery checkpoint, as a
+//! [tree of blocks](crate::checkpoint).
 //!
 //! A leaf is a sequence of [pages](super::page). Each block has a summary of the pages below it, so an open log reads
 //! only the blocks of the producers that it needs. An update of the checkpoint reuses the leaves whose pages have not
@@ -33,7 +34,7 @@ pub(crate) trait PageSource: Debug + Send + Sync + RefUnwindSafe {
     /// Recomputes the producers of an unreadable block without the checkpoint. `cause` is the error of the read.
     fn rebuild(&self, block: &Bounds, cause: io::Error) -> Result<ProducerPages, Error>;
 
-    /// Keeps the next open from using the checkpoint, after a rebuild has failed with a lasting error.
+    /// Keeps the next open from using the checkpoint, after a rebuild has failed with an error that is not transient.
     fn discard(&self, error: &Error);
 }
 

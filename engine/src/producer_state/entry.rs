@@ -22,7 +22,7 @@ pub struct CachedBatch {
     pub timestamp: i64,
 }
 
-/// A producer's state: 56 bytes, plus 96 from the second batch on.
+/// A producer's state. It takes 56 bytes, and 96 more once a second batch is cached.
 #[derive(Clone, Debug)]
 pub(super) struct StateEntry {
     pub(super) last_timestamp: i64,

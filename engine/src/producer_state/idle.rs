@@ -30,7 +30,8 @@ pub(crate) struct IdleProducers {
     unread: BTreeMap<ProducerId, Arc<TreeBlock<ProducerPages>>>,
     /// The source of the unread blocks, while there are any.
     source: Option<Arc<dyn PageSource>>,
-    /// The producers in unread blocks have expired up to this timestamp, and are dropped when their block is read.
+    /// Producers in unread blocks have expired if their timestamp is at or below this one. They are dropped when their
+    /// block is read.
     expired_up_to: Option<i64>,
     /// The number of blocks that were read for single producers.
     seeks: u64,
@@ -116,7 +117,8 @@ impl IdleProducers {
         self.drop_unread(|bounds| bounds.max_timestamp <= up_to);
     }
 
-    /// Drops the source once no block is unread. After a rebuild, it holds a second copy of all producers.
+    /// Drops the source once no block is unread. That matters after the rebuild of a damaged block, which leaves a
+    /// second copy of all producers in the source.
     fn release_source(&mut self) {
         if !self.has_unread() {
             self.source = None;
@@ -269,7 +271,8 @@ impl IdleProducers {
         }
     }
 
-    /// Returns the first id of the page that a new row joins, if any, and the first id of the page or block after that page.
+    /// Finds the place for a new row. Returns the first id of the page that the row joins, or `None` if it needs a new
+    /// page. Also returns the first id of the next page or unread block, below which further rows go to the same place.
     fn place_of(&self, producer_id: ProducerId) -> (Option<ProducerId>, Option<ProducerId>) {
         let page_after = |id| self.pages.range((Excluded(id), Unbounded)).next().map(|(first, _)| *first);
         let block_before = self.unread.range(..producer_id).next_back().map(|(first, _)| *first);

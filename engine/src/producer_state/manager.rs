@@ -56,7 +56,8 @@ impl ProducerStateManager {
         self.verifies_transactions = is_on;
     }
 
-    /// Looks up a producer's state. An idle producer and up to 127 others then stay decoded, at 64 bytes or more each.
+    /// Looks up a producer's state. For an idle producer, this decodes its whole page of up to 128 producers. They then
+    /// stay decoded, at 64 bytes or more each.
     pub fn entry(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
         self.producers.view(producer_id)
     }
@@ -195,7 +196,7 @@ impl ProducerStateManager {
         Some(oldest_ms.saturating_add(self.producer_id_expiration_ms))
     }
 
-    /// Sets the number of producers up to which none becomes idle.
+    /// Sets the number of producers above which some start to become idle.
     pub(crate) fn set_active_min(&mut self, count: usize) {
         self.producers.active_min = count;
     }
@@ -350,8 +351,8 @@ impl ProducerStateManager {
         open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
     }
 
-    /// Adds the epochs and last batches of a snapshot to a state that was replayed from a compacted log up to the snapshot's
-    /// offset. Compaction may have removed the batches that had them.
+    /// Adds the epochs and last batches of a snapshot to this state, which was replayed from a compacted log up to the
+    /// snapshot's offset. The replay may have missed them, because compaction may have removed their batches.
     ///
     /// The replayed transactions are kept, because the snapshot's are less accurate: it omits those with an unreplicated
     /// marker, and may list an open one that the cleaner has since removed.

@@ -11,7 +11,8 @@ use crate::batch::TransactionMarker;
 use crate::machine::prefetch::prefetch;
 use crate::types::{Offset, ProducerId};
 
-/// Replaces the slot number of a producer that has no slot in the [table](super::table), because it is idle or new.
+/// Stands in for the slot number of a producer that has no slot in the [table](super::table), because it is idle or
+/// new.
 const UNKNOWN: u32 = u32::MAX;
 /// The maximum number of markers whose producers are looked up together, so that their cache misses overlap.
 const LOOKUPS: usize = 64;
@@ -78,8 +79,9 @@ fn check(
 }
 
 impl ProducerStateManager {
-    /// Validates markers and adds them to the group, stopping at the first that cannot be added. The markers get the offsets
-    /// from `first` on. `parts` returns a request's marker and its producer's transaction version: 0, 1 or 2.
+    /// Validates markers and adds them to the group, stopping at the first that cannot be added. The markers get
+    /// consecutive offsets, starting at `first`. `parts` returns a request's marker and its producer's transaction
+    /// version: 0, 1 or 2.
     pub(crate) fn check_markers<R>(
         &self,
         group: &mut MarkerGroup,
@@ -96,7 +98,8 @@ impl ProducerStateManager {
         let mut rest = requests;
         let mut lookups = 2;
         while let Some(chunk) = rest.split_off(..lookups.min(rest.len())).filter(|chunk| !chunk.is_empty()) {
-            // Chunks start small, because the lookups after a rejected marker are wasted and repeated by the next call.
+            // Producers are looked up a chunk at a time. Chunks start small, because a rejected marker wastes the rest
+            // of its chunk's lookups, which the next call repeats.
             lookups = LOOKUPS.min(4 * lookups);
             let start = numbers.len();
             numbers.extend(chunk.iter().map(|request| {
@@ -148,6 +151,7 @@ impl ProducerStateManager {
             if let Some(first_offset) = self.record_marker(producer_id, number, &content) {
                 let last_offset = offset;
                 let is_aborted = content.is_aborted;
+                // A placeholder, which `end_all` replaces below.
                 let last_stable_offset = offset;
                 completed.push(CompletedTransaction {
                     producer_id,

@@ -161,8 +161,8 @@ impl Clone for Page {
     }
 }
 
-/// Identifies the content of a page, so that a checkpoint can tell whether the page has changed since it was stored. It
-/// keeps the rows alive, so that no other page can get their address.
+/// Identifies the content of a page, so that a checkpoint can tell whether the page has changed since it was stored.
+/// The rows are compared by address. This holds a reference to them, so that no other page can get that address.
 #[derive(Debug)]
 pub(super) struct PageVersion {
     rows: Arc<[u8]>,

@@ -1,7 +1,7 @@
 //! Parses and encodes the producer snapshot file (Kafka's ProducerSnapshot).
 //!
 //! The file `S.snapshot` has the state of every producer of a partition after all records below offset S, so a restart
-//! replays only the batches from S on.
+//! replays only the batches at or after S.
 
 use crate::batch::decrement_sequence;
 use crate::threshold::Threshold;

@@ -14,7 +14,7 @@ use super::page::{Page, ROWS_MAX};
 use super::{ProducerEntry, ProducerStateEntry};
 use crate::types::ProducerId;
 
-/// The default number of producers up to which none becomes idle.
+/// The default number of producers above which some start to become idle.
 pub(super) const ACTIVE_PRODUCERS_MIN: usize = 1024;
 /// The limit on the extra slots for idle producers that become active again, as a multiple of `active_min`.
 const RETURNING_FACTOR: usize = 100;
@@ -34,7 +34,7 @@ pub(super) struct ProducerTable {
     /// The numbers of the free slots.
     free: Vec<u32>,
     pub(super) idle: IdleProducers,
-    /// The number of producers up to which none becomes idle.
+    /// The number of producers above which some start to become idle.
     pub(super) active_min: usize,
     /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes active, and
     /// shrinks by one for a new producer. So a large working set stays active, while ids that are used once become idle.
@@ -157,6 +157,8 @@ impl ProducerTable {
     pub(super) fn load(&mut self, mut entries: Vec<&ProducerEntry>) {
         self.clear();
         if !entries.is_sorted_by(|one, next| one.producer_id < next.producer_id) {
+            // The sort is stable and `dedup_by_key` keeps the first of equal ids, so reversing makes the last entry
+            // win.
             entries.reverse();
             entries.sort_by_cached_key(|entry| entry.producer_id);
             entries.dedup_by_key(|entry| entry.producer_id);
@@ -203,6 +205,7 @@ impl ProducerTable {
             let number = if self.cursor < self.slots.len() { self.cursor as u32 } else { 0 };
             self.cursor = number as usize + 1;
             let (producer_id, entry) = &mut self.slots[number as usize];
+            // A free slot still has the id of its last producer, so check that the map points to this slot.
             if entry.current_txn_first_offset().is_none() && self.numbers.get(producer_id) == Some(&number) {
                 self.numbers.remove(producer_id);
                 self.free.push(number);

@@ -85,8 +85,9 @@ pub(super) struct TransactionTracker {
     open: OpenQueue,
     /// First offsets of transactions that have a marker and await [`complete`](Self::complete).
     ended: VecDeque<Offset>,
-    /// Marker offset and first offset of unreplicated transactions, in marker order. A transaction nested
-    /// inside another cannot affect the last stable offset and is dropped, so first offsets ascend too.
+    /// Marker offset and first offset of unreplicated transactions, in marker order. A transaction that begins after
+    /// another and ends before it cannot affect the last stable offset. Such a *nested* transaction is dropped, so the
+    /// first offsets ascend too.
     pub(super) unreplicated: VecDeque<(Offset, Offset)>,
 }
 
@@ -122,10 +123,12 @@ impl TransactionTracker {
 
     /// Like [`end`](Self::end) for each of the transactions, and fills in their last stable offsets.
     ///
-    /// To save work, this adds them to `ended` only if that is not empty. So the next call must be
-    /// [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
+    /// To save work, this does not add them to `ended` if that is empty, since they are usually completed at once. So
+    /// the next call must be [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
     pub(super) fn end_all(&mut self, transactions: &mut [CompletedTransaction]) {
         let OpenQueue { queue, gaps } = &mut self.open;
+        // The fast path needs a queue without gaps. With gaps, this range is empty, and the second loop does all the
+        // work.
         let mut open = queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first);
         let mut count = 0;
 
@@ -149,7 +152,8 @@ impl TransactionTracker {
         }
     }
 
-    /// Adds the transactions of the last [`end_all`](Self::end_all) to `ended`, because they cannot be completed.
+    /// Makes sure that the transactions of the last [`end_all`](Self::end_all) are in `ended`, because they cannot be
+    /// completed. If `ended` is not empty, `end_all` has added them already.
     pub(super) fn leave_undecided(&mut self, transactions: &[CompletedTransaction]) {
         if self.ended.is_empty() {
             self.ended.extend(transactions.iter().map(|ended| ended.first_offset));
@@ -187,6 +191,7 @@ impl TransactionTracker {
     #[inline]
     pub(super) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
         match transactions {
+            // `end_all` has added them to `ended` only in this case, so they must be removed from it.
             _ if !self.ended.is_empty() => {
                 transactions.iter().for_each(|transaction| _ = self.complete(transaction))
             }

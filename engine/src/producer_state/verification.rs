@@ -73,8 +73,8 @@ impl Verifications {
         entry.guard
     }
 
-    /// Clears the entry after a transactional batch is appended. With transaction version 2, a marker with
-    /// the entry's epoch ends the previous transaction, so the entry is kept for the next one.
+    /// Clears the entry after a transactional batch is appended. The exception is a marker with the entry's epoch under
+    /// transaction version 2. That marker ends the previous transaction, while the entry belongs to the next one.
     #[inline]
     pub(super) fn on_transactional_batch(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
         if !self.entries.is_empty() {

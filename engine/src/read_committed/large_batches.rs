@@ -2,8 +2,9 @@
 //!
 //! A reader that starts inside a batch must check its CRC, decompress it and walk to its record. Repeating that for
 //! every page of records would take quadratic time. The first such reader only registers the batch, because it may be a
-//! single lookup. The second one caches the decompressed records with an index of their blocks. A reader that reaches
-//! the end of the batch removes it from the cache.
+//! single lookup. The second one caches the decompressed records, divided into *blocks* of about 2 KiB, so that later
+//! readers check and read only the blocks that they need. A reader that reaches the end of the batch removes it from
+//! the cache.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -114,8 +115,8 @@ impl LargeBatches {
         self.0.lock().iter().find(|entry| entry.is_of(frame))?.checked.clone()
     }
 
-    /// Records that a reader starts inside a batch whose CRC it has verified. From the second such reader on, this caches
-    /// and returns the checked batch.
+    /// Records that a reader starts inside a batch whose CRC it has verified. The first such call only registers the
+    /// batch, and returns `None`. A later call caches and returns the checked batch.
     pub(super) fn insert(&self, frame: &BatchFrame<'_>, records: &[u8]) -> Option<Arc<CheckedBatch>> {
         let is_repeated = self.0.lock().iter().any(|entry| entry.is_of(frame));
         let checked = if is_repeated { CheckedBatch::new(frame, records).map(Arc::new) } else { None };

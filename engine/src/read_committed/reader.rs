@@ -6,6 +6,10 @@
 //! compiled once for each supported instruction set, and shares its CRC and record decoders with the replay. The fast
 //! path reports no errors itself: it leaves any batch or record that it does not accept to the functions of the simple
 //! loop.
+//!
+//! A reader of a log's segment gets the aborted transactions for one range of offsets at a time. It *pauses* at the end
+//! of each range, until its caller resumes it with the next. A reader that starts inside a large batch may use a cached
+//! form of that batch, which is divided into *blocks* that can be checked on their own.
 
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -138,7 +142,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         }
     }
 
-    /// The lowest offset that the next batch can return, or `None` after the last visible batch. Call it between batches.
+    /// The offset from which a paused reader would continue, or `None` after the last visible batch. Call it between
+    /// batches.
     pub(crate) fn paused_at(&self) -> Option<Offset> {
         debug_assert!(self.batch.is_none());
         let after_gap = self.segment.as_ref()?.order.next;
@@ -260,8 +265,10 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     ) -> usize {
         let Some(segment) = self.segment.as_mut().filter(|_| !self.options.control_records) else { return 0 };
         let bytes = self.bytes.as_ref();
-        // The last offset that a batch may have. It is below the pause, so the loop stops before the batch that reaches it.
+        // The highest last offset that this loop accepts. A batch that reaches the pause or the visible end fails the
+        // order check below, and is left to `next_batch`.
         let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
+        // The reader may be starting inside the next batch, which is then only partly wanted.
         if self.next_offset > segment.order.next {
             return 0;
         }
@@ -274,6 +281,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         {
             let end = at + frame.size();
             let is_data = !frame.is_control();
+            // Stop before a batch that has more records than are still wanted, or whose offsets are out of range.
             if is_data && frame.records_count() as usize > count_max - count
                 || order.check(frame.base_offset(), frame.last_offset(), &bytes[end..]).is_err()
             {
@@ -287,6 +295,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 break;
             }
 
+            // Pass on the records of a data batch that is not aborted. Skip aborted data, and the markers of committed
+            // transactions.
             match (is_data, self.aborted.contains(&frame)) {
                 (true, false) => {
                     let records = &frame.bytes()[HEADER_LEN..];
@@ -343,6 +353,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let mut is_valid = true;
         while is_valid && !indexes.is_empty() && count < count_max {
             let byte = next_byte;
+            // Consumes one record, and passes it on if its offset is wanted. Returns false if bytes follow the last
+            // record.
             let mut take = inlined(
                 #[inline(always)]
                 |span: RecordSpan| {
@@ -412,6 +424,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             return Ok(false);
         };
 
+        // If the block has changed since it was cached, check the whole batch again, which reports the error.
         if !block.is_intact(records_of(&frame, Some(checked), &self.decompressor)) {
             let position = current.bytes.start;
             frame.verify().map_err(|mismatch| ConsumeError { position, offset, what: mismatch.into() })?;

@@ -1,4 +1,5 @@
-//! The second step of a load: running the scheduler on the plan's threads.
+//! The second step of a *load*, which replays the partitions of a coordinator's log into maps. The first step has made
+//! a plan, with one job per partition. This step runs the scheduler on the plan's threads.
 //!
 //! The workers send each partition's *outcome*, which is its map or the reason for refusing it, to the calling thread.
 //! That thread collects the outcomes and reports the progress, so the observer never runs on a worker.
@@ -46,7 +47,7 @@ pub(super) struct Executed<O> {
     pub(super) peak_map_bytes: u64,
 }
 
-/// Loads or refuses every partition of a plan. The span `preparing` ends when the threads have work.
+/// Loads or refuses every partition of a plan. The tracing span `preparing` ends when the threads have work.
 ///
 /// # Errors
 /// [`Error::Cancelled`].
@@ -118,7 +119,7 @@ fn execute_on<K: LogKind>(
         tracing::info!(partitions, bytes = bytes_total, threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
     }
 
-    // Starting a pool takes longer than scanning a short tail.
+    // Starting a pool takes longer than scanning a short tail. `is_covered` means that nothing is left to scan.
     let is_short = plan.threads == 1 && (is_open_log || plan.is_covered) && callbacks.revisit.is_none();
     let mut collector = Collector {
         plan,
@@ -167,9 +168,10 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         // The channel closes when the last worker is done.
         let (sender, receiver) = channel::unbounded();
         let load = move || {
-            // Each thread must run exactly one scheduler loop. A thread that helps to grow a table runs the pool's
-            // pending tasks, and must not find a loop among them. So the loops are broadcast, which rules out stealing,
-            // and the barrier holds them back until every thread has started its own.
+            // Each thread must run exactly one scheduler loop. A thread that helps to grow a hash table runs the pool's
+            // pending tasks, and would be stuck in a second loop if it found one among them. So the loops are
+            // broadcast, which rules out stealing, and the barrier holds them back until every thread has started its
+            // own.
             let all_running = Barrier::new(threads);
             rayon::broadcast(|_| {
                 all_running.wait();
@@ -205,11 +207,12 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         Ok(())
     }
 
-    /// Runs the scheduler on this thread, and reports afterwards.
+    /// Runs the scheduler without a rayon pool, usually on this thread alone, and reports afterwards.
     fn run_without_pool(&mut self) -> Result<(), Error> {
         let scheduler = self.scheduler;
         let (sender, receiver) = channel::unbounded();
-        // With nothing to scan, a partition is about as much work as listing it, so use as many threads as that did.
+        // With nothing to scan, loading a partition is about as much work as listing it. So use as many threads as the
+        // listing did.
         let loops =
             if self.plan.is_covered { self.plan.settings.listing_threads(self.plan.jobs.len()) } else { 1 };
         for_each_on_threads(loops, loops, &|_| scheduler.load(&sender));

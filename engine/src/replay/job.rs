@@ -25,7 +25,9 @@ pub(super) enum LogOrigin<'a> {
         log_dir: &'a LogDir,
         /// Whether this process has the log open.
         is_own: bool,
+        /// Whether to stop at the offset up to which the partition is flushed and replicated.
         durable_only: bool,
+        /// An offset at which to stop.
         until: Option<Offset>,
     },
     /// The segments of a log that this process has open.
@@ -171,6 +173,7 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
         segment_ends: &[Option<Offset>],
         lenient: bool,
     ) -> Result<(), Error> {
+        // Skip the check for a log that this process has open, and for a load that stops at a given offset.
         let LogOrigin::Directory { log_dir, is_own: false, until: None, .. } = self.origin else {
             return Ok(());
         };
@@ -191,6 +194,7 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
 
         let offset = missing.offsets.start;
         let reason = missing.to_string();
+        // The list is bounded, so make space for this entry.
         stats.skipped.places.truncate(Skipped::PLACES_MAX - 1);
         stats.skipped.places.push(SkippedRange { path: missing.directory, offset, position: 0, reason });
         Ok(())
@@ -203,7 +207,8 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
     }
 }
 
-/// Drops the batches that reach `end` from a listing. Corruption is left for the scan to report.
+/// Shortens a listing so that it has no batch with an offset at or after `end`. No file is changed. Corruption is left
+/// for the scan to report.
 fn truncate(storage: &dyn Storage, log: &mut LogListing, end: Offset) -> Result<(), Error> {
     let end = end.max(log.log_start_offset());
     log.segments.retain(|segment| segment.base_offset <= end);

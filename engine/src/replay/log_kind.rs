@@ -1,4 +1,5 @@
-//! The interface between the generic load and the two logs that it can load.
+//! The interface between the generic *load*, which replays a log into a map of its keys, and the two logs that it can
+//! load.
 //!
 //! Planning, scheduling and scanning are the same for `__transaction_state` and `__consumer_offsets`. A [`LogKind`]
 //! supplies what differs: how the map is filled, what a load can skip, and the result that the caller gets.
@@ -27,7 +28,8 @@ pub(super) trait LogKind: Sync {
     /// The topic that is loaded by default.
     const TOPIC: &str;
 
-    /// Lets a job skip the part of its log that is already covered. By default, the whole log is scanned.
+    /// Lets a job skip the part of its log whose state a checkpoint or an earlier load has. By default, the whole log
+    /// is scanned.
     fn resume(_settings: &LoadSettings, _job: &mut PartitionJob<'_, Self::Covered>, _cancel: &Cancel) {}
 
     /// Makes a scan's result ready for queries.

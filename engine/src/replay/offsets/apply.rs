@@ -1,4 +1,5 @@
-//! Applies a chunk's updates to a table of offsets, so that their cache misses overlap.
+//! Applies the updates from one chunk of `__consumer_offsets` to a table of offsets, in a way that overlaps their cache
+//! misses.
 //!
 //! An *update* is one record. A *row* holds up to 16 neighbouring partitions of a group's topic, and a *cell* holds one
 //! partition's value. This file has the effect of this loop:
@@ -10,9 +11,12 @@
 //! ```
 //!
 //! An update reads a hash bucket, then a row, then a cell, and each read depends on the one before. So the loop is a
-//! pipeline: each step takes four different updates through one stage each, and the first three stages prefetch what
-//! the next one reads. They only guess the row. The last stage compares the whole key with it, so a wrong or outdated
-//! guess costs only time.
+//! pipeline, in which each step takes four different updates through one stage each:
+//!
+//! 1. Prefetch the bucket.
+//! 2. Guess the row from the hash bits in the bucket, and prefetch it.
+//! 3. Prefetch the cell.
+//! 4. Compare the whole key with the row, and apply the update. So a wrong or outdated guess costs only time.
 //!
 //! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
 
@@ -25,7 +29,7 @@ use super::update::{RecordBuffers, Update};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 
-/// The steps between two stages of an update, which should take as long as a cache miss.
+/// The number of steps between two stages of an update. Together they should take as long as a cache miss.
 const DISTANCE: usize = 12;
 /// By how many steps each stage follows the prefetch of the bucket.
 const GUESS_LAG: usize = DISTANCE;
@@ -50,7 +54,8 @@ impl Work for Apply<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
         let Self { table, mut updates, buffers } = self;
-        // Both loops run the fast path until it meets an update that it cannot apply, and then apply that one in full.
+        // The first loop is for a table that fits the cache, and the second for a larger one. Both run the fast path
+        // until it meets an update that it cannot apply, and then apply that update by the slow path.
         while table.bytes() <= CACHED_BYTES {
             updates = cpu.call(
                 loops::ApplyCachedOffsets,
@@ -88,7 +93,7 @@ impl Work for Apply<'_> {
     }
 }
 
-/// Applies updates until one needs the slow path, and returns the rest from that one on.
+/// Applies updates until one needs the slow path, and returns the remaining updates, starting with that one.
 #[inline(always)]
 fn apply_cached<'u>(
     cpu: impl Cpu,
@@ -128,7 +133,8 @@ struct Pipeline<'a> {
     buffers: RecordBuffers<'a>,
     /// The next step, which is also the number of the update that enters the first stage.
     step: usize,
-    /// The position of each update's row in units, by its number modulo the length.
+    /// The guessed position of each update's row, in multiples of `UNIT` bytes. The index is the update's number modulo
+    /// `GUESSES`.
     guesses: [u32; GUESSES],
 }
 

@@ -1,8 +1,9 @@
 //! Fills the map of a partition of `__consumer_offsets`, with chunks from any number of threads.
 //!
-//! Each record of a chunk is an *update*. The updates of transactions that are still undecided are held back, and the
-//! others are applied. If threads share the partition, its keys are divided by hash among several tables, each with its
-//! own lock. A thread sorts a chunk's updates by table, and then locks each table once.
+//! A *chunk* is the part of the log that one thread scans at a time. Each of its records is an *update*. The updates of
+//! transactions that are still undecided are held back, and the others are applied. If threads share the partition, its
+//! keys are divided by hash among several tables, each with its own lock. A thread sorts a chunk's updates by table,
+//! and then locks each table once.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -156,7 +157,8 @@ impl MapBuilder for OffsetsBuilder {
             updates, group_updates, copied, events, group_records, ended, by_table, ..
         } = found;
         let buffers = [scanned.window, &copied[..]];
-        // Apply what the chunk decides by itself. The span takes the commits whose marker is not in the chunk.
+        // Apply the updates whose outcome this chunk decides by itself. The transactional updates whose marker is not
+        // in the chunk move to `span`, which summarizes the chunk's undecided transactions.
         let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
@@ -167,7 +169,8 @@ impl MapBuilder for OffsetsBuilder {
         self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
         self.group_records.fetch_add(*group_records, Ordering::Relaxed);
 
-        // Join the span with its neighbours, and apply the transactions that this decides.
+        // Join the span with those of the neighbouring chunks, and apply the transactions whose markers are found
+        // there.
         let mut transactions = self.transactions.lock();
         ended.clear();
         let added = span.and_then(|span| transactions.add(span, ended));

@@ -1,5 +1,6 @@
-//! What one thread has read from `__consumer_offsets` and not yet applied: an *update* for each record, and an *event*
-//! for each transactional batch or marker, from which the outcome of those updates is decided.
+//! The records that one thread has read from `__consumer_offsets` and not yet applied. Each record becomes an *update*.
+//! Each transactional batch or marker also becomes an *event*. The events decide which transactional updates are
+//! committed.
 
 use super::shape::Shapes;
 use super::transactions::{DataBatch, Ended, ProducerEvent};
@@ -25,15 +26,15 @@ pub(crate) struct OffsetCandidates {
     pub(super) by_table: Vec<Vec<Update>>,
 }
 
-/// Whether a batch's offsets wait for a marker. Like Kafka 4.x, this goes by the producer id and ignores the
-/// transactional flag.
+/// Whether the offset commits in a batch wait for a marker. Like Kafka 4.x, this checks only for a producer id, and
+/// ignores the transactional flag.
 #[inline(always)]
 pub(crate) fn awaits_marker(frame: &BatchFrame<'_>) -> bool {
     frame.producer_id().is_some()
 }
 
 impl OffsetCandidates {
-    /// Records that the updates from index `first` on belong to this batch, if they must wait for its marker.
+    /// If a batch must wait for a marker, records which updates belong to it: those at or after index `first`.
     #[inline(always)]
     pub(super) fn end_batch(&mut self, frame: &BatchFrame<'_>, first: usize) {
         if awaits_marker(frame) {

@@ -4,8 +4,8 @@
 //! which is the same for all partitions of the topic. A *compact* cell has only the head. Its tail is in the *row* that
 //! it shares with neighbouring partitions. Any other value, and any key with a tombstone, has a *full* cell.
 //!
-//! A *rank* is a log offset plus one, and a *unit* is 32 bytes. Byte 8 is the length of a compact value, or 0 in a full
-//! cell.
+//! A *rank* is a log offset plus one, so that 0 means none. A *unit* is 32 bytes, and the `units` field is a full
+//! cell's size. Byte 8 is the length of a compact value, or 0 in a full cell.
 //!
 //! ```text
 //!          0          8      9      12       16         24     28          32

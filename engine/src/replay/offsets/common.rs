@@ -1,9 +1,12 @@
 //! The fast path for applying the usual update to a table of offsets: a commit whose row exists, and whose value is new
 //! or keeps its length.
 //!
-//! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*. For such
-//! commits this has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it calls no function,
-//! and it reads through *views* of fixed size, in which lengths of one byte need no bounds checks.
+//! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*, which holds
+//! its value. Rows and cells are stored in the table's *arena*, and hash buckets point to the rows.
+//!
+//! For the usual commits, this has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it
+//! calls no function, and it reads through *views*: slices of a fixed size. A view is so large that an index made of
+//! one-byte lengths needs no bounds check.
 
 use super::cell::{self, Cell};
 use super::fields::{OffsetRank, UNIT};
@@ -14,8 +17,8 @@ use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::lines::{Line, WORDS};
 use crate::machine::prefetch::prefetch_at;
 
-/// The size of a view of a record, row or cell. Closer than this to the end of its buffer, an update takes the slow
-/// path.
+/// The size of a view of a record, row or cell. If one of these starts closer than this to the end of its buffer, the
+/// update takes the slow path.
 pub(super) const VIEW: usize = 768;
 
 /// A table, while the fast path works on it.
@@ -92,7 +95,8 @@ impl Common<'_> {
         let is_newer = rank > cell.value_rank();
 
         // There are three usual cases: a compact cell, no cell yet (position 0), and a full cell with a value of the
-        // same length.
+        // same length. A compact cell stores only the value's head, and shares the rest with its row. Updates arrive in
+        // any order, so one that is older than the cell's value writes nothing.
         if cell.is_compact() {
             let head = row.head_of(value).filter(|_| cell.live_len() == Some(value_len))?;
             if is_newer {
