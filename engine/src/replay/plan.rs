@@ -31,7 +31,7 @@ pub(super) struct Plan<'a, K: LogKind> {
     pub(super) cache: Cache,
     pub(super) io: IoUsed,
     pub(super) threads: usize,
-    /// Whether another process held the lock of a directory.
+    /// Whether another process held the lock of a directory when the load began.
     pub(super) is_locked: bool,
     /// Whether checkpoints or an earlier load leave nothing to scan.
     pub(super) is_covered: bool,
@@ -63,7 +63,8 @@ impl<'a, K: LogKind> Plan<'a, K> {
 
         let bytes_to_scan: u64 = jobs.iter().map(PartitionJob::bytes).sum();
         let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
-        // More threads than chunks would have nothing to do. Each partition can end with a partial chunk.
+        // A thread scans one chunk of the log at a time, so more threads than chunks would have nothing to do. Each
+        // partition can end with a partial chunk.
         let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
         let chunks = whole_chunks.saturating_add(jobs.len());
         let threads = if is_covered { 1 } else { settings.threads.get().min(chunks) };
@@ -96,7 +97,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
     }
 }
 
-/// The job for a log that this process has open.
+/// The job for a log that this process has open. `K::resume` lets it skip what a checkpoint or an earlier load covers.
 fn list_open_log<'a, K: LogKind>(
     settings: &LoadSettings,
     log: &'a OpenLog,
@@ -137,6 +138,7 @@ fn list_partitions<'a, K: LogKind>(
         let begun = Instant::now();
         let ((log_dir, partition), notices) = match cluster.authoritative(name) {
             Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
+            // The job still needs a directory, so name the first replica. The job carries the error.
             Err(error) => (cluster.replicas(name)[0], Err(error)),
         };
         let origin = LogOrigin::Directory {
@@ -160,6 +162,7 @@ fn sort(jobs: &mut [PartitionJob<'_, impl Covered>], settings: &LoadSettings) {
             (Order::LargestFirst, _) => u64::MAX - job.bytes(),
             (Order::SmallestFirst, _) => job.bytes(),
             (Order::AsGiven, Some(given)) => {
+                // The partition's position in the given list.
                 given.iter().take_while(|other| **other != number).count() as u64
             }
             (Order::AsGiven, None) => 0,
@@ -190,7 +193,8 @@ fn sample_cache(storage: &dyn Storage, jobs: &mut [PartitionJob<'_, impl Covered
 
     match found {
         Some(cache) => cache,
-        // The tail of a resumed partition is not sampled.
+        // No segment was sampled. A partition that resumes from a checkpoint still has records after it to read, and
+        // those are not sampled, so the state of the cache is unknown.
         None if jobs.iter().any(|job| job.covered.end().is_resumed()) => Cache::Mixed,
         None => Cache::Warm,
     }

@@ -147,15 +147,15 @@ impl Replay {
     }
 
     /// Loads an open log as it is now, instead of listing directories; with `until`, only the batches below that
-    /// offset. Pins its segments, and defers all counts.
+    /// offset. Pins its segments, and turns off the optional counts of the live bytes and of the ids by state.
     pub(crate) fn of_log(mut self, log: &Log, until: Option<Offset>) -> Self {
         self.settings.open_log = Some(Arc::new(OpenLog::new(log, until)));
         self.settings.paths = Vec::new();
         self.own().counts_live_bytes(false).counts_states(false)
     }
 
-    /// Lets the load of an [open log](Self::of_log) start from its id offsets, the file with the offset of each id's
-    /// newest record, if that saves scanning at least `saved_bytes`. The result is then
+    /// Lets the load of an [open log](Self::of_log) start from its *id offsets*, a file with the offset of each id's
+    /// newest record. It does so only if that saves scanning at least `saved_bytes`. The result is then
     /// [provisional](ReplayedPartition::is_provisional).
     pub(crate) fn id_offsets_if_saving(mut self, saved_bytes: Option<u64>) -> Self {
         self.settings.id_offsets_saving_min = saved_bytes;
@@ -198,7 +198,7 @@ impl Replay {
 
     /// Loads only the batches below an offset, for each of these partition numbers. That gives an earlier state, as far
     /// as compaction has kept its records. Such a partition is not checked for lost segments: see
-    /// [`LogDir::check_complete`]. Default: none.
+    /// [`LogDir::check_complete`]. Default: every partition is loaded to its end.
     pub fn until(mut self, ends: impl IntoIterator<Item = (i32, Offset)>) -> Self {
         self.settings.until = ends.into_iter().collect();
         self
@@ -243,12 +243,13 @@ impl Replay {
         self
     }
 
-    /// Sets whether [`ReplayedPartition::live_bytes`] is computed as part of the load, on all its threads, or never. By
-    /// default it is computed on first use, which is slower if it is needed.
+    /// Sets when [`ReplayedPartition::live_bytes`] is computed. With `true` it is part of the load and uses all its
+    /// threads. With `false` it is never computed. By default it is computed on first use, which takes longer than
+    /// doing so during the load.
     ///
     /// With `true`, the load keeps the size of each batch in about two bytes, outside the
     /// [memory budget](Self::memory_budget). It adds up the sizes of the live batches before it publishes a map. In
-    /// these cases it instead reads the live records again, after all maps are published:
+    /// the following cases it instead reads the live records again, after all maps are published:
     ///
     /// - the sizes could exceed an eighth of the budget;
     /// - there are more than eight batches for each id;
@@ -286,8 +287,8 @@ impl Replay {
     /// live record adds about 56 bytes, and 8 per id. An uncompressed batch of tombstones adds only 8.
     ///
     /// A partition needs more while it loads without mmap, or if it has more than 256 segments. Its table is then twice
-    /// as large. With [`Identity::Exact`], each id is also copied, and takes up to 18 more bytes if the budget is
-    /// ample.
+    /// as large. With [`Identity::Exact`], each id is also copied. If the budget is ample, such an id takes up to 18
+    /// more bytes besides its copy.
     ///
     /// A mapped partition whose records are mostly updates also uses the larger table and the copies, because they are
     /// faster. It does so only up to 128 MiB and 2²⁰ ids, and within an eighth of each thread's share of the free

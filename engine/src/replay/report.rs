@@ -1,6 +1,6 @@
 //! The third step of a load: combining the plan and the partitions' outcomes into the result that the caller gets.
 //!
-//! That is a [`Loaded`] for `__transaction_state`, and a [`LoadedOffsets`] for `__consumer_offsets`.
+//! The result is a [`Loaded`] for `__transaction_state`, and a [`LoadedOffsets`] for `__consumer_offsets`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +56,7 @@ impl<O> Report<O> {
 /// Whether the logs may have changed during the load: another process held a directory's lock at its start, or holds it
 /// now.
 fn is_moving(plan: &Plan<'_, impl LogKind>) -> Result<bool, Error> {
+    // Check the locks again only if they were free at the start, and the logs are not this process's own.
     if plan.is_locked || plan.settings.is_own {
         return Ok(plan.is_locked);
     }

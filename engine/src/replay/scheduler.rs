@@ -1,8 +1,9 @@
 //! Distributes the partitions of a load over its threads.
 //!
-//! Each thread first claims whole partitions, one at a time, so that threads rarely share an index. When none is left,
-//! it helps to scan the partitions that are still loading. The thread that completes a partition's last chunk builds
-//! and publishes its map.
+//! A partition is scanned in *chunks*, ranges of its log that any thread can take. Each thread first claims whole
+//! partitions, one at a time, so that threads rarely share an index. When no partition is left to claim, the thread
+//! helps to scan those that are still loading. The thread that completes a partition's last chunk builds and publishes
+//! its map.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -79,6 +80,7 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
                     next_job = self.claim().inspect(|next| self.queue_first_segment(*next, direct));
                 }
             };
+            // `work_before` and `work` return true if this thread has completed the partition's last chunk.
             if let Some(started) = self.start_once(job, outcomes)
                 && started.scan.work_before(&mut worker, queue_next)
             {
@@ -142,8 +144,9 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         let _span = tracing::trace_span!("finish", partition = job.topic_partition.partition).entered();
         let mut result = scan.finish(|finished| self.build_map(job, log, finished, *begun));
 
-        // Start again if the log changed under the scan, or if a resumed scan found corruption. That corruption may
-        // only mean that the checkpoint is stale, and the skipped part of the log may have an earlier one to report.
+        // Start again if the log changed under the scan. Also do so if a scan that resumed from a checkpoint found
+        // corruption. The checkpoint may only be stale, or the part of the log that it covers may have an earlier
+        // corruption to report.
         let is_doubtful =
             |error: &Error| job.covered.end().is_resumed() && matches!(error, Error::Corrupt(_));
         let reason_to_reload = match &result {
@@ -174,7 +177,7 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         let covered = job.covered.rejected(reason);
         let mut job = PartitionJob::list(job.origin, &partition, Ok(Vec::new()), Instant::now());
         job.covered = covered;
-        // The first attempt has already counted as progress.
+        // Use separate totals, because the first attempt has already counted towards the load's progress.
         let totals = Totals::default();
         let context = LoadContext { totals: &totals, threads: 1, ..job.context(self.context) };
         let range = job.take_range(&context)?;
@@ -210,7 +213,7 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         (!published.is_reloaded).then(|| started.scan.mappings())
     }
 
-    /// Unmaps the log on all threads, because the small folios that a broker's appends leave are slow to unmap.
+    /// Unmaps the log on all threads. A broker's appends leave it in small page cache folios, which are slow to unmap.
     pub(super) fn release(self) {
         let started = self.scans.iter().filter_map(|scan| scan.get()?.as_ref());
         let regions = Vec::from_iter(started.flat_map(|started| started.scan.mappings().regions()).cloned());

@@ -64,7 +64,8 @@ pub(super) struct LoadSettings {
     pub(super) counts_states: bool,
     pub(super) progress_interval: Duration,
     pub(super) checkpoints: Checkpoints,
-    /// A load of an open log starts from its id offsets only if that saves this many bytes. `None` ignores that file.
+    /// The *id offsets* are a file with the offset of each id's newest record. A load of an open log starts from that
+    /// file only if this saves scanning at least this many bytes. `None` ignores the file.
     pub(super) id_offsets_saving_min: Option<u64>,
     pub(super) durable_only: bool,
     /// End offsets by partition number.
@@ -110,8 +111,8 @@ impl LoadSettings {
         self.paths.iter().map(|path| LogDir::open(self.storage.clone(), path)).collect()
     }
 
-    /// The threads that list this many partitions. Listing dominates the load of many small partitions, but fewer than
-    /// eight do not pay for a thread.
+    /// The number of threads for listing this many partitions. Listing dominates the load of many small partitions, but
+    /// a thread pays only if it gets at least eight.
     pub(super) fn listing_threads(&self, partitions: usize) -> usize {
         self.threads.get().min(partitions / 8).max(1)
     }

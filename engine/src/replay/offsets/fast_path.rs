@@ -1,5 +1,8 @@
-//! The fast path for what fills `__consumer_offsets`: uncompressed batches of offset commits and their tombstones, and
-//! transaction markers.
+//! The fast path for the usual batches of `__consumer_offsets`: uncompressed batches of offset commits and their
+//! tombstones, and transaction markers.
+//!
+//! It reads a *chunk*, the range of a segment that one thread scans at a time. Each record becomes an *update*, a
+//! change to one key that is applied to the map of offsets later.
 //!
 //! # The simple loop
 //!
@@ -21,7 +24,7 @@
 //!
 //! # Why it cannot read past its chunk
 //!
-//! The window here has only bytes of the segment, and the loops are safe Rust.
+//! The loops are safe Rust, and the window that they are given has only bytes of the segment.
 //!
 //! - No batch is taken that starts at or after the end of the chunk, or that `BatchFrame::new` does not find whole in
 //!   the window.
@@ -29,8 +32,8 @@
 //!   one check replaces those of the fields. Near the end of the window there is no view, and the slow path takes the
 //!   batch.
 //! - A view extends past its record, but a shape's mask is 0 there, and a key is hashed only up to its length.
-//! - A record is not checked against the end of its batch, so the loop may run into the next batch. But each record
-//!   moves it forward, and the batch is accepted only if the last record ends exactly at its end.
+//! - A record is not checked against the end of its batch, so the loop may run into the next batch. But the position
+//!   only moves forward, and the batch is accepted only if the last record ends exactly at the end of the batch.
 
 use std::ops::Range;
 
@@ -51,13 +54,13 @@ use crate::types::Offset;
 /// The bounds of the distance at which the log is prefetched.
 const AHEAD_MIN: usize = 8 << 10;
 const AHEAD_MAX: usize = 256 << 10;
-/// The number of cache lines that are prefetched for each record, which is the size of a typical record.
+/// The number of cache lines that are prefetched for each record. A typical record is about that long.
 const AHEAD_LINES: usize = 2;
 /// A lower bound for the size of a record that is cheap to divide by.
 const RECORD_BYTES_BOUND: usize = 16;
 
 const _: () = assert!(RECORD_BYTES_BOUND <= RECORD_BYTES_MIN);
-// A key's position has one byte, and a block is loaded from there.
+// A key's position in its record fits one byte. A block that is loaded from any such position must be in the view.
 const _: () = assert!(u8::MAX as usize + BLOCK <= size_of::<RecordView>());
 
 /// Reads and counts the batches that start within `positions`.
@@ -158,7 +161,8 @@ fn commits(
     let base = frame.base_offset().0;
     let count = frame.records_count() as usize;
 
-    // Deltas stay zigzag-encoded: 2n for n, and odd if negative.
+    // Offset deltas stay zigzag-encoded: 2n for n, and odd if negative. So adding 2 gives the next delta. `all_deltas`
+    // is the OR of all of them, so its lowest bit shows whether any was negative.
     let mut next_delta = 0;
     let mut all_deltas = 0;
     let mut tombstones = 0;
@@ -179,7 +183,7 @@ fn commits(
         let stem_len = shape.update.key_len as usize - 1;
         let last_byte_at = usize::from((key_at + stem_len) as u8);
 
-        // Read a run of records with this shape. The records of one topic usually have the same.
+        // Read consecutive records while they have this shape, as the records of one topic usually do.
         while let Some(slot) = slots.get_mut(done) {
             prefetch_far(record, ahead, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
@@ -192,7 +196,7 @@ fn commits(
             slot.last_byte = record[last_byte_at];
             (slot.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, keys);
             slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
-            // No segment has 2³¹ bytes.
+            // A segment is smaller than 2³¹ bytes, so the position fits.
             slot.key_at = (at + key_at) as u32;
             at += shape.size;
             done += 1;

@@ -1,4 +1,6 @@
-//! Reads and writes the numbers inside a table of offsets, whose rows and cells are plain bytes in one arena.
+//! Reads and writes the numbers inside the hash table of committed offsets.
+//!
+//! The table stores its keys in *rows* and its values in *cells*. Both are plain bytes in one large buffer.
 
 use crate::types::Offset;
 

@@ -1,7 +1,8 @@
 //! Lets a group coordinator read a replayed map of offsets by group, without copying it.
 //!
-//! The map finds a key by its hash, and stores *rows* of up to 16 partitions of one group's topic. To list a group's
-//! offsets, this file adds a small index from the hash of each group id to its rows.
+//! The map consists of one or more hash tables. They store *rows* of up to 16 partitions of one group's topic, with a
+//! *column* for each partition. A row can be found only by the hash of its whole key. So to list a group's offsets,
+//! this file adds a small index from the hash of each group id to its rows.
 
 use std::collections::HashSet;
 use std::num::NonZero;
@@ -22,7 +23,7 @@ use crate::pool::map_on_threads;
 use crate::transaction_log::decode_utf8;
 use crate::types::TopicPartition;
 
-/// By how many rows the prefetch precedes the read of a key.
+/// While the index is built, the key of the row this many places ahead is prefetched.
 const PREFETCH_ROWS: usize = 16;
 
 /// An [`OffsetMap`] with an index of 8 bytes for each row.
@@ -32,8 +33,8 @@ pub(crate) struct GroupedMap {
     indexes: Vec<Vec<IndexEntry>>,
 }
 
-/// A [slot](super::slot) whose tag is the hash of the row's group. Its halves are swapped, so that entries sort by that
-/// tag.
+/// A [slot](super::slot) of the hash table with its halves swapped, so that entries sort by tag. The upper half is the
+/// tag, here 32 bits of the hash of the row's group id. The lower half is the position of the row.
 type IndexEntry = u64;
 
 impl GroupedMap {
@@ -80,6 +81,8 @@ impl CommittedGroups for GroupedMap {
         ids
     }
 
+    /// A group's record is in column 0 of a row of its own. The stored value starts with the record type, which shows
+    /// whether the group is classic.
     fn metadata(&self, group: &[u8]) -> Option<Vec<u8>> {
         let mut key = Vec::new();
         encode_group_key(group, &mut key).ok()?;
@@ -103,6 +106,7 @@ impl CommittedGroups for GroupedMap {
             let start = index.partition_point(|entry| entry >> 32 < tag);
             for entry in index[start..].iter().take_while(|entry| **entry >> 32 == tag) {
                 let row = table.row(slot::position(entry.rotate_left(32)));
+                // Another group can have the same tag, so compare the ids. Keep only rows of offsets.
                 rows.extend(first_key(row).filter(|first| first.group == group).map(|first| (first, row)));
             }
         }

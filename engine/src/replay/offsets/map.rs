@@ -33,6 +33,7 @@ pub struct CommittedOffset {
 }
 
 impl CommittedOffset {
+    /// Decodes a stored value. Returns `None` if it is not a valid offset commit.
     fn new(key: OffsetKey<'_>, (log_offset, value): (Offset, &[u8])) -> Option<Self> {
         let commit = OffsetCommit::parse(value).ok()?;
         Some(Self {
@@ -169,8 +170,8 @@ impl OffsetMap {
         self.tables[table_of(hash, self.tables.len())].get(hash, key)
     }
 
-    /// Every group id in the log, in the order of its UTF-8 bytes. The call takes about 300 bytes for each group, and
-    /// 40 for up to 16 partitions of each of its topics; the iterator decodes one group at a time.
+    /// Every group id in the log, in the order of its UTF-8 bytes. The call allocates about 300 bytes for each group,
+    /// and 40 bytes for every 16 partitions (or fewer) of each of its topics. The iterator decodes one group at a time.
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
         let mut groups: BTreeMap<Cow<'_, str>, GroupParts<'_>> = BTreeMap::new();
         for row in self.tables.iter().flat_map(OffsetTable::rows) {
@@ -211,7 +212,8 @@ impl OffsetMap {
         for open in &self.open {
             let buffers = open.held.buffers();
             for update in &open.held.updates {
-                // A tombstone also removes the key from every open transaction.
+                // A tombstone also removes the key from every open transaction. So visit the value only if the key has
+                // no tombstone (`None` compares lowest), or only an earlier one.
                 let deleted = self.cell(update.hash, update.key(&buffers)).and_then(Cell::deleted);
                 if deleted < Some(update.offset)
                     && let Ok(Key::Offset(key)) = Key::parse(update.key(&buffers))
@@ -242,14 +244,16 @@ impl GroupParts<'_> {
             (&x.topic, x.partition, a.producer_id).cmp(&(&y.topic, y.partition, b.producer_id))
         });
 
-        // The group's cell has the record type that decided the group's type, followed by a classic group's metadata.
+        // The value in the group's cell is the record type that decided the group's type, followed by the metadata if
+        // the group is classic. `deleted` is the log offset of the group's last tombstone.
         let deleted = group.and_then(Cell::deleted);
         let mut scratch = ValueBuffer::default();
         let record = group.and_then(|cell| cell.live(&mut scratch));
         let record = record.and_then(|(_, value)| value.split_first_chunk());
         let stated =
             record.and_then(|(record_type, _)| GroupType::of_record(i16::from_be_bytes(*record_type)));
-        // Any offset value creates a simple group, even an aborted one.
+        // A group without a record of its own is simple if an offset value follows its last tombstone. Even an aborted
+        // value counts.
         let is_simple = stated.is_none() && rows.iter().any(|row| row.written() > deleted);
         let classic = record.filter(|_| stated == Some(GroupType::Classic));
         let classic = classic.and_then(|(_, value)| ClassicGroup::parse(value).ok());
@@ -260,6 +264,7 @@ impl GroupParts<'_> {
             is_simple,
             members: match &classic {
                 Some(classic) => classic.members.len(),
+                // Count the members that were written after the group's last tombstone.
                 None => members.into_iter().filter(|offset| Some(*offset) > deleted).count(),
             },
             classic,

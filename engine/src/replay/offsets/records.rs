@@ -9,7 +9,8 @@
 //! | the key of a classic group, used for a group of any type | the record type, and the metadata if the group is classic | the tombstone of the group |
 //! | the key of a member, in the other types of group | empty | its tombstone |
 //!
-//! The last two have [`OWN_ROW`] appended.
+//! The table puts keys that differ only in their last four bits into one *row*. That suits offset commits, whose keys
+//! end with the partition. The other two kinds have [`OWN_ROW`] appended, so that each key gets a row of its own.
 
 use std::ops::Range;
 
@@ -33,15 +34,16 @@ use crate::types::Offset;
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
-/// The scan takes short steps only while they end fewer held updates than this, about a twentieth of a short step's
-/// records.
+/// The scan takes short steps (see `step_bytes`) only while few updates have to wait for a marker in another step. This
+/// is the limit on the waiting updates that one step resolves. It is about a twentieth of a short step's records.
 const HELD_UPDATES_MAX: usize = 128;
 
 /// The last byte of a key that has no partition. The whole key then names a [row](super::row), with its value in the
 /// first column.
 pub(super) const OWN_ROW: u8 = 0;
 
-/// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata.
+/// Whether a record about a group decides its type or deletes it, and so replaces any classic metadata. Any value
+/// decides the type. A tombstone deletes the group only if its record type is the main one for that type of group.
 pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {
     value.is_some() || GroupType::of_record(record_type).map(GroupType::main_record) == Some(record_type)
 }
@@ -78,6 +80,7 @@ impl OffsetCandidates {
     }
 }
 
+/// The error for a record whose `part`, the key or the value, cannot be decoded.
 fn undecodable(offset: Offset, part: &'static str, fault: FormatError) -> ScanError {
     match fault {
         FormatError::Version(version) => ScanError::Unsupported(format!(
@@ -87,7 +90,8 @@ fn undecodable(offset: Offset, part: &'static str, fault: FormatError) -> ScanEr
     }
 }
 
-/// Checks a record whose key is `stored`, parsed as `key`. An error names the part that a load cannot read.
+/// Checks that a load can read a record. `stored` is the bytes of its key, and `key` is their parsed form. An error
+/// names the part that is invalid.
 pub(crate) fn check_record(
     key: Key<'_>,
     stored: &[u8],
@@ -136,6 +140,7 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
                     out.push(OWN_ROW);
                     Ok(())
                 };
+                // The stored value is the record type, which starts the key, and then a classic group's metadata.
                 let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
                 let update = found.copy(scan.hasher, offset, key, value.map(|_| [&stored[..2], classic]))?;
                 found.group_updates.push(update);
@@ -162,8 +167,9 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
 }
 
 impl Candidates for OffsetCandidates {
-    /// A short step keeps its records in the L2 cache until they are applied. But the end of each step copies the
-    /// commits of all open transactions, so with many of them a whole chunk is faster.
+    /// The bytes to scan before the updates are applied. A short step keeps its records in the L2 cache until then. But
+    /// the end of each step copies the commits of all open transactions. So with many of them it is faster to scan the
+    /// thread's whole chunk of the log in one step.
     fn step_bytes(&self) -> usize {
         if self.ended.copies.updates.len() < HELD_UPDATES_MAX { 256 << 10 } else { usize::MAX }
     }

@@ -3,7 +3,9 @@
 //! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*,
 //! and those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes
 //! one slot of the hash table. Each column points to a *cell* with the start of that partition's value. The end of the
-//! value, with the topic id, is the row's *tail*.
+//! value, with the topic id, is the row's *tail*. The row's *width* is the number of columns that it has space for.
+//!
+//! A row is laid out like this. The constants below describe its fields.
 //!
 //! ```text
 //! 0        8             16       20      21         22     40
@@ -146,7 +148,8 @@ impl<'a> OffsetRow<'a> {
         &self.bytes[TAIL..KEY].as_chunks().0[0]
     }
 
-    /// The head of a value, if the value fits a compact cell of this row.
+    /// The start of a value, if a compact cell of this row can store the value. A compact cell holds only that start.
+    /// So the value must either have no tail, or have the same tail as the row.
     #[inline(always)]
     pub(super) fn head_of(self, value: &[u8]) -> Option<&Head> {
         match cell::split(value)? {
@@ -163,7 +166,7 @@ impl<'a> OffsetRow<'a> {
         Cell::new(&self.table[at..], self.tail())
     }
 
-    /// The cell of a column.
+    /// The cell of a column. Beyond the width it is the empty cell at position 0 of the table.
     pub(super) fn cell(self, column: usize) -> Cell<'a> {
         let pointer_at = pointer_at(self.key().len(), column);
         self.cell_at(if column < self.width() { read_pointer(self.bytes, pointer_at) } else { 0 })
@@ -194,6 +197,7 @@ fn is_same_tail(one: &ValueTail, other: &ValueTail) -> bool {
     one[..8] == other[..8] && one[8..16] == other[8..16] && one[TAIL_BYTES - 8..] == other[TAIL_BYTES - 8..]
 }
 
+/// Whether block `number` of two keys is the same in the bits that `masks` selects.
 #[inline(always)]
 fn is_same_block(cpu: impl Cpu, one: &[u8], other: &[u8], masks: &[u8], number: usize) -> bool {
     cpu.is_like(&one.as_chunks().0[number], &other.as_chunks().0[number], &masks.as_chunks().0[number])
@@ -229,11 +233,13 @@ pub(super) fn mark_moved(row: &mut [u8]) {
     row[WIDTH] = 0;
 }
 
+/// Adds one to the row's count of values in the log.
 #[inline(always)]
 pub(super) fn count_value(row: &mut [u8]) {
     write_u64(row, VALUES, read_u64(row, VALUES) + 1);
 }
 
+/// Records the rank of an aborted or still open value, unless the row has a later one.
 #[inline(always)]
 pub(super) fn note_uncommitted(row: &mut [u8], rank: OffsetRank) {
     rank.max(OffsetRank::read(row, UNCOMMITTED)).write(row, UNCOMMITTED);

@@ -82,8 +82,8 @@ impl RecordShape {
                     && cpu.is_like(&record[3], &expected[3], &mask[3]))
     }
 
-    /// Parses a record into its shape. Returns `None` unless it is valid, has no headers, and has a key and value as
-    /// brokers write them.
+    /// Parses a record into its shape. Returns `None` unless the record is valid, has no headers, and has a key and
+    /// value as brokers write them.
     fn of(record: &RecordView) -> Option<Self> {
         let mut rest = &record[..];
         let length = usize::try_from(read_varint(&mut rest)?).ok()?;
@@ -98,6 +98,7 @@ impl RecordShape {
         let timestamp_at = position(rest);
         read_varlong(&mut rest)?;
         let delta_at = position(rest);
+        // The offset delta may have at most two bytes.
         read_varint(&mut rest).filter(|_| position(rest) - delta_at <= 2)?;
         mask[timestamp_at..position(rest)].fill(0x80);
 
@@ -139,6 +140,7 @@ fn relax_key(key: &[u8], mask: &mut [u8]) -> Option<()> {
         at += 2 + name.len();
     }
     mask[at..].fill(0);
+    // Accept only record type 1, with nothing after the partition.
     (key[1] == 1 && key.len() == at + size_of_val(&names.partition)).then_some(())
 }
 
@@ -180,8 +182,8 @@ impl Shapes {
     /// The shape of a record, if it has one.
     #[inline(always)]
     pub(super) fn find(&mut self, cpu: impl Cpu, record: &RecordView) -> Option<&RecordShape> {
-        // These bytes only choose a slot. In a record of an unusual layout they are other fields, which at worst costs
-        // a cache miss.
+        // These bytes only choose a slot. In a record of an unusual layout they are other fields. At worst the slot
+        // then has another shape, and the record is parsed.
         let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
         let lead = lead | u64::from(u16::from_be_bytes(group_length));

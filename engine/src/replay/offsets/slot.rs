@@ -1,11 +1,12 @@
 //! A slot of the hash table of offsets, packed into 64 bits.
 //!
-//! The upper half is the position of a row in the table's arena, in units. The lower half is the *tag*: 32 bits of the
-//! row's hash. An empty slot is 0.
+//! A slot points to a *row*, which stores a key in the table's one large buffer. The upper half of the slot is the
+//! row's position in that buffer, divided by `UNIT`. The lower half is the *tag*: 32 bits of the row's hash. An empty
+//! slot is 0.
 
 use super::fields::UNIT;
 
-/// The hash bits of a slot, which also determine its bucket. Never 0.
+/// The tag for a hash. It also determines the bucket. Its lowest bit is set, so that a used slot is never 0.
 #[inline(always)]
 pub(super) fn tag(hash: u64) -> u32 {
     (hash >> 32) as u32 | 1

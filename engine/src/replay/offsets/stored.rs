@@ -38,7 +38,7 @@ pub(crate) struct StoredPending {
 /// usually share.
 #[derive(Clone, Copy)]
 pub(crate) struct SplitValue<'a> {
-    /// Padded with zeros after `head_len` bytes. Only a value of an old version can be that short.
+    /// Padded with zeros after `head_len` bytes. Only a value of an old version is short enough to need padding.
     pub(crate) head: Head,
     pub(crate) head_len: u8,
     pub(crate) rest: &'a [u8],
@@ -93,7 +93,8 @@ pub(crate) enum Wanted<'a> {
 
 /// The committed offsets and classic groups of a partition at one offset of its log. Group ids are valid UTF-8.
 ///
-/// Parts of them may still be only in a checkpoint, so a successful [`read`](Self::read) must precede any query.
+/// Parts of the groups may not have been read from their checkpoint yet. So a successful [`read`](Self::read) of a
+/// part must precede any query of it.
 pub(crate) trait CommittedGroups: Send + Sync {
     /// Brings a part into memory. Returns false if the checkpoint is damaged there.
     #[must_use]

@@ -2,10 +2,14 @@
 //!
 //! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). A row stands
 //! for up to 16 keys that differ only in the partition, and has the position of each key's [cell](super::cell), which
-//! holds its value.
+//! holds its value. A *compact* cell has only the start of the value, and shares the end, the *tail*, with the other
+//! cells of its row. A *full* cell has the whole value, and can also record a tombstone.
 //!
-//! Rows and cells are appended to one arena, whose fresh pages are the largest cost of loading a compacted log. Nothing
-//! is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to grow by at least half.
+//! Updates arrive in any order. So each value and tombstone has a *rank*, its log offset plus one, and the higher wins.
+//!
+//! Rows and cells are appended to one buffer, the *arena*. Faulting in its fresh pages is the largest cost of loading a
+//! compacted log. Nothing is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to
+//! grow by at least half.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -25,7 +29,7 @@ const ROWS_PER_BUCKET: usize = 5;
 /// The arena starts with this many zeros. So position 0 reads as an empty cell, or as a row that matches no key.
 const RESERVED_BYTES: usize = row::size(u8::MAX as usize, COLUMNS);
 
-/// The keys that have a committed offset.
+/// The count and size of the keys that have a committed offset.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Live {
     pub(super) offsets: u64,
@@ -52,7 +56,7 @@ struct KeyPlace {
     pointer: usize,
 }
 
-/// The keys of a partition, or of a share of its hash values.
+/// A hash table with the keys of one partition. If the partition has several tables, they divide its keys by hash.
 #[derive(Debug)]
 pub(super) struct OffsetTable {
     buckets: Lines,
@@ -197,7 +201,7 @@ impl OffsetTable {
         let new = self.allocate(row::size(key_len, COLUMNS))?;
         self.arena.copy_within(at..end, new);
         row::fill_width(&mut self.arena[new..self.used]);
-        // The fast path may have guessed the old position already.
+        // The fast path may already have looked up the old position. Make that copy refuse its updates.
         row::mark_moved(&mut self.arena[at..]);
         Ok(new)
     }
@@ -232,6 +236,7 @@ impl OffsetTable {
         (at, self.row(place.row).cell_at(at))
     }
 
+    /// Stores a committed value, unless the key has a later one.
     fn commit(&mut self, place: KeyPlace, key: &[u8], rank: OffsetRank, value: &[u8]) -> io::Result<()> {
         if let Some((_, Some(tail))) = cell::split(value) {
             row::offer_tail(&mut self.arena[place.row..], tail);
@@ -244,7 +249,8 @@ impl OffsetTable {
         let before = cell.live_len();
         let tombstone_rank = cell.tombstone_rank();
         match self.row(place.row).head_of(value) {
-            // A full cell stays full, or it would lose its space and its tombstone.
+            // Write a compact cell only if the key has no cell or a compact one. A full cell must stay full, because a
+            // compact one could record neither its larger size nor its tombstone.
             Some(head) if at == 0 || cell.is_compact() => {
                 let at = if at == 0 { self.new_cell(place, UNIT)? } else { at };
                 cell::write_compact(&mut self.arena[at..], rank, head, value.len());
@@ -255,6 +261,7 @@ impl OffsetTable {
         Ok(())
     }
 
+    /// Records a tombstone, unless the key has a later one.
     fn delete(&mut self, place: KeyPlace, key: &[u8], rank: OffsetRank) -> io::Result<()> {
         let (at, cell) = self.cell(place);
         if rank <= cell.tombstone_rank() {
@@ -266,6 +273,7 @@ impl OffsetTable {
         // The value survives if it is later than the tombstone, and was only applied first.
         let after = before.filter(|_| value_rank > rank);
         if at == 0 || cell.is_compact() {
+            // Only a full cell can record a tombstone. Write one, with the value if it survives.
             let kept = after.and_then(|_| Some(cell.live(&mut ValueBuffer::default())?.1.to_vec()));
             let value = kept.as_deref().unwrap_or_default();
             self.write_full(place, Full { value_rank, tombstone_rank: rank, value })?;
@@ -286,6 +294,7 @@ impl OffsetTable {
             size = needed.max((size + size / 2).next_multiple_of(UNIT));
             let had_cell = at != 0;
             at = self.new_cell(place, size)?;
+            // `new_cell` has counted a new key. Undo that if the key only moved to a larger cell.
             self.cells -= usize::from(had_cell);
         }
         full.write(&mut self.arena[at..at + size]);
@@ -315,6 +324,7 @@ impl OffsetTable {
     #[cold]
     fn grow_arena(&mut self, bytes: usize) -> io::Result<()> {
         let bytes = bytes.next_power_of_two();
+        // Every position must fit 32 bits when counted in units.
         u32::try_from(bytes / UNIT - 1).map_err(|_| io::ErrorKind::OutOfMemory)?;
         self.arena.grow(bytes)
     }
@@ -324,6 +334,7 @@ impl OffsetTable {
         let larger = Lines::populated(2 * self.buckets.len())?;
         let old = std::mem::replace(&mut self.buckets, larger);
         for slot in old.flat().iter().map(|slot| slot.load(Ordering::Relaxed)).filter(|slot| *slot != 0) {
+            // Accepting no row makes `find` return the first free slot.
             self.buckets.flat()[self.find(slot as u32, |_| false).0].store(slot, Ordering::Relaxed);
         }
         Ok(())

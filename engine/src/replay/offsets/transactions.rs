@@ -1,9 +1,14 @@
 //! Matches transactional offset commits with their markers, while the chunks of the log arrive in any order.
 //!
-//! A commit's outcome is its producer's next marker, which is usually in the same chunk. What a chunk leaves undecided
-//! is summarized as a [`LogSpan`]: each producer's first marker, which decides commits before the span, and its commits
-//! after its last marker, which are *held*. Adjacent spans are joined as soon as both exist, so memory depends on the
-//! open transactions and not on the length of the log.
+//! A *chunk* is the range of the log that one thread scans at a time, and an *update* is one of its records. The
+//! producer's next marker decides a commit, and is usually in the same chunk. What a chunk leaves undecided is
+//! summarized as a [`LogSpan`], which has two things for each producer:
+//!
+//! - its first marker, which decides its commits before the span;
+//! - its commits after its last marker, which are *held* until a later span has a marker.
+//!
+//! Adjacent spans are joined as soon as both exist, so memory depends on the open transactions and not on the length of
+//! the log. The functions here return `None` only if copies of records would exceed 4 GiB.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -45,6 +50,7 @@ pub(super) struct Copies {
 
 impl Copies {
     pub(super) fn buffers(&self) -> RecordBuffers<'_> {
+        // The first buffer would be the scanned log, to which no copy refers.
         [&[], &self.bytes]
     }
 
@@ -67,7 +73,8 @@ impl Copies {
         let shift = (self.bytes.len() as u32).wrapping_sub(first.key_at);
         self.bytes.extend_from_slice(bytes);
 
-        // Usually all are kept, and changing copied updates takes fewer instructions than building each one.
+        // Usually all updates are kept. Copying them all and then adjusting each takes fewer instructions than building
+        // them one by one. `Held` here only marks the ones to drop.
         let start = self.updates.len();
         self.updates.extend_from_slice(updates);
         let mut has_dropped = false;
@@ -97,6 +104,7 @@ impl Ended {
         self.copies.clear();
     }
 
+    /// Keeps the buffers of an ended transaction for reuse, within the limits.
     fn keep(&mut self, mut buffers: Copies) {
         if self.spare.len() < SPARE_MAX && buffers.bytes.capacity() <= SPARE_BYTES_MAX {
             buffers.clear();
@@ -124,6 +132,7 @@ impl UndecidedTransaction {
 
     /// Adds the transaction's updates to `ended`, as committed or as aborted.
     fn end(&self, commits: bool, ended: &mut Ended) -> Option<()> {
+        // After an abort, a value is only counted. A `LateCommit` was counted before, so it is dropped.
         let aborted = |effect| (effect == Effect::Commit).then_some(Effect::Uncommitted);
         ended.copies.add(&self.held.updates, &self.held.buffers(), |effect| {
             if commits { Some(effect) } else { aborted(effect) }
@@ -150,9 +159,11 @@ impl UndecidedTransaction {
 /// What a range of the log leaves undecided.
 #[derive(Debug)]
 pub(super) struct LogSpan {
+    /// The range, as byte positions in the concatenated segments.
     addresses: Range<u64>,
     /// Whether each producer's first marker commits.
     first_markers: HashMap<ProducerId, bool, ProducerHash>,
+    /// Each producer's commits after its last marker.
     open: HashMap<ProducerId, UndecidedTransaction, ProducerHash>,
     /// The memory of `open`.
     bytes: usize,
@@ -224,7 +235,7 @@ impl LogSpan {
                 open.end(commits, ended)?;
                 ended.keep(open.held);
             }
-            // The first span needs no markers, because no commits precede it.
+            // The first span need not keep markers, because no commits precede it.
             if !is_first {
                 self.first_markers.entry(producer_id).or_insert(commits);
             }
@@ -263,7 +274,7 @@ fn set_effect(updates: &mut [Update], effect: Effect) {
 pub(super) struct TransactionSpans {
     /// The span from the start of the log.
     first: LogSpan,
-    /// The other spans, by their first address. A part of the log that has not arrived yet precedes each.
+    /// The other spans, by their first address. Before each is a gap: a part of the log that has not arrived yet.
     later: BTreeMap<u64, LogSpan>,
 }
 

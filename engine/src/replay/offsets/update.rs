@@ -19,10 +19,10 @@ pub(super) enum Effect {
     Held,
 }
 
-/// A record. Its value starts `gap` bytes after its key.
+/// A record, by the position of its key in a buffer. Its value starts `gap` bytes after the end of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Update {
-    /// The hash of the key's row, which it shares with up to 15 neighbouring partitions.
+    /// The hash of the key's *row*, the entry of the map that the key shares with up to 15 neighbouring partitions.
     pub(super) hash: u64,
     pub(super) offset: Offset,
     pub(super) key_at: u32,
@@ -36,7 +36,7 @@ pub(super) struct Update {
     pub(super) effect: Effect,
 }
 
-/// The window and the copied bytes.
+/// The window and the copied bytes, in that order, so that `is_copied` is the index.
 pub(super) type RecordBuffers<'a> = [&'a [u8]; 2];
 
 impl Update {

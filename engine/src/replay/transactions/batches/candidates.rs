@@ -23,7 +23,8 @@ use crate::types::Offset;
 
 /// The candidates must be applied once there are this many, which is more than a default chunk has.
 const CANDIDATES_MAX: usize = 1 << 15;
-/// The bytes that are scanned at a time while records are not being merged. They take one positioned read.
+/// The bytes that are scanned at a time while the fast path is not merging the records of each id. One positioned read
+/// fetches that many.
 const UNMERGED_STEP_BYTES: usize = 224 << 10;
 /// While a batch is read, its candidates hold record numbers instead of addresses. The numbers wrap at this mask.
 const NUMBER_MASK: u64 = (1 << 33) - 1;
@@ -35,7 +36,7 @@ type NewSideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
 #[derive(Debug, Default)]
 pub(crate) struct IdCandidates {
     pub(crate) list: CandidateList,
-    /// This thread's part of the index's arena.
+    /// This thread's part of the index's arena, the buffer with copies of ids.
     pub(crate) extent: ArenaExtent,
     pub(crate) sizes: BatchSizes,
     side: Vec<NewSideBatch>,
@@ -83,6 +84,8 @@ impl Candidates for IdCandidates {
             sizes.push(segment.address + window_at + start as u64, scratch.sizes(run.end - start));
         }
 
+        // `expected` is the offset after the last batch, and `expected_before` the one after the batch before it. Each
+        // batch of a run has one record and one offset, so any other offsets that the run spans are in gaps.
         let [expected, expected_before] = run.next_offsets.map(Offset);
         stats.batches += run.batches;
         stats.records += run.batches;
@@ -122,6 +125,7 @@ impl Candidates for IdCandidates {
             }
         }
 
+        // `before.0` is the index of this batch's first candidate.
         let before = scan.found.list.used();
         let number_before = scan.stats.records & NUMBER_MASK;
         let is_single = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
@@ -154,8 +158,8 @@ impl Candidates for IdCandidates {
         }
     }
 
-    /// A long step finds more records to merge. Without merging, the candidates of a whole chunk would not fit the L2
-    /// cache.
+    /// The bytes to scan before the candidates are applied. While the fast path merges the records of each id, a long
+    /// step finds more to merge. Without merging, a long step would yield more candidates than fit the L2 cache.
     fn step_bytes(&self) -> usize {
         if self.scratch.as_ref().is_none_or(|scratch| scratch.is_merging()) {
             usize::MAX
@@ -201,8 +205,8 @@ fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
 
 impl BatchScanner<'_, IdCandidates> {
     /// Replaces the record numbers of a batch's candidates, which start at index `first`, with addresses. Keeps only
-    /// the last record of each id. `is_single` says that the batch is uncompressed and has one record, and `size` is
-    /// its size.
+    /// the last record of each id. `number_before` is the number of the batch's first record. `is_single` says that the
+    /// batch is uncompressed and has one record, and `size` is the batch's size.
     fn assign_addresses(
         &mut self,
         first: usize,
@@ -217,6 +221,7 @@ impl BatchScanner<'_, IdCandidates> {
                 candidate.newest = NewestRecord::new(address, candidate.newest.mark());
             }
             if self.config.keeps_sizes {
+                // A size above 16 bits is left out.
                 self.found.sizes.push(address, u16::try_from(size).into_iter());
             }
             return Ok(());

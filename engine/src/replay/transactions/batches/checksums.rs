@@ -1,4 +1,4 @@
-//! The second loop of the fast path, which checks the CRCs of a run of batches.
+//! The second loop of the fast path, which checks the CRCs of a *run*: adjacent batches that fit the L1 cache.
 //!
 //! A simple loop would compute each batch's CRC from byte 21 to its end, with branches for the last bytes. Here the
 //! range is extended at its *start* to whole blocks of 32 bytes, and that padding is masked out. So all batches with
@@ -22,8 +22,8 @@ const TOGETHER: usize = 3;
 const CRC_AT: usize = CRC_START - size_of::<u32>();
 /// The bytes that [`Cpu::crc32c_padded`] is given, of which it uses the first blocks.
 const PADDED_BYTES: usize = 512;
-/// The other loops each prefetch one cache line of the next run per batch. For larger batches, this loop prefetches the
-/// rest.
+/// The fast path's other loops each prefetch one cache line of the next run per batch, this many in all. For larger
+/// batches, this loop prefetches the remaining lines.
 const LINES_OF_OTHER_LOOPS: usize = Ahead::LOOPS - 1;
 
 const _: () = assert!(CRC_BLOCK - 1 <= LEAD + CRC_START, "the padding of the first batch starts in the view");
@@ -73,12 +73,13 @@ fn differences(cpu: impl Cpu, view: &RunView, ahead: &mut Ahead, spans: &[ViewSp
             let start = usize::from(start);
             let first = usize::from(end.wrapping_sub((CRC_BLOCK * blocks) as u16));
             let padding = (start + CRC_START).wrapping_sub(first);
-            // For a batch of this size class, nothing above has wrapped. The remainder below only tells the compiler
-            // so.
+            // For a batch of this size class, nothing above has wrapped. So `% CRC_BLOCK` below changes nothing, and
+            // only tells the compiler the range of the padding.
             debug_assert!(padding < CRC_BLOCK, "the batch is of this size class");
             messages[number] =
                 Padded { bytes: bytes::<PADDED_BYTES>(view, first), padding: padding % CRC_BLOCK };
             stored[number] = u32::from_be_bytes(*bytes(view, start + CRC_AT));
+            // Prefetch the batch's size in cache lines, less the lines that the other loops fetch, but at least one.
             let lines = blocks / (BLOCK / CRC_BLOCK);
             (0..lines.max(Ahead::LOOPS) - LINES_OF_OTHER_LOOPS).for_each(|_| ahead.step(view));
         }

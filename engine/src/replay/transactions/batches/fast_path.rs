@@ -1,5 +1,8 @@
 //! The fast path for the batches of one record that coordinators write.
 //!
+//! It reads a *chunk*, the range of a segment that one thread scans at a time, from a *window* of bytes in memory. Each
+//! record becomes a *candidate* for the index of transactional ids. An *address* is a byte position in the whole log.
+//!
 //! # The simple loop
 //!
 //! It has the effect of this loop, which is what the slow path runs:
@@ -15,8 +18,8 @@
 //! # Why the code differs
 //!
 //! That loop waits for the CRC instruction's latency, and mispredicts the end of the inner loops over a batch's bytes
-//! and its topics. So the fast path takes a *run* of batches that fits the L1 cache, and makes each line a loop of its
-//! own:
+//! and its topics. So the fast path takes a *run* of batches that fits the L1 cache, and gives each of the four steps a
+//! loop of its own:
 //!
 //! 1. `framing`: headers, offsets and record framing, in log order. It sorts the batches by size and by number of
 //!    topics;
@@ -38,12 +41,12 @@
 //!  │ any │ batch │ batch │ … │ batch │ bat│ any bytes                                     │
 //! ```
 //!
-//! - **Every load is inside the [`RunView`],** an array of fixed size. It is borrowed from the window if that has so
-//!   many bytes, and is otherwise a padded copy, the [`WindowCopy`]. The loops are safe Rust, so a load outside it
-//!   would be a panic, not a stray read. None happens: a position has 16 bits, and the view extends past the largest by
-//!   more than any loop advances from one. Each loop asserts its reach at compile time with
-//!   [`is_in_view`](super::layout::is_in_view). The compiler can then drop most bounds checks, which is the purpose of
-//!   the fixed size.
+//! - **Every load is inside the [`RunView`],** an array of fixed size. The view is borrowed from the window if the
+//!   window has enough bytes. If not, it is a padded copy, the [`WindowCopy`]. The loops are safe Rust, so a load
+//!   outside the view would be a panic, not a stray read. No such load happens: a position has 16 bits, and the view
+//!   extends past the largest position by more than any loop reads ahead. Each loop asserts its reach at compile time
+//!   with [`is_in_view`](super::layout::is_in_view). The compiler can then drop most bounds checks, which is the
+//!   purpose of the fixed size.
 //! - **No batch is taken that starts at or after `until`,** the end of the chunk, **or that ends after `log_end`,** the
 //!   end of the segment's bytes in the window. `FramedRun::find` checks both for each batch. The last batch may end
 //!   after `until`: a batch belongs to the chunk in which it starts.
@@ -98,7 +101,7 @@ impl RunScratch {
     }
 
     /// Runs only the framing and CRC loops, for readers of a log that is already loaded. The run starts at `at` in the
-    /// window, which is at [`LEAD`] in the returned view.
+    /// window. Returns a view in which the run starts at [`LEAD`], the run's batches, and the prefetcher.
     ///
     /// Returns `None` if the first batch is of another kind, or if a CRC is wrong. The caller takes the prefetch steps
     /// of the other two loops.
@@ -196,7 +199,7 @@ pub(crate) struct ReadRun<'a> {
     pub(crate) len: usize,
     /// The positions in the window at which a batch may start. The run's first batch is at the start of this range.
     pub(crate) positions: Range<usize>,
-    /// The permitted offsets, below `i64::MAX`. Gaps are counted from the start.
+    /// The permitted offsets, below `i64::MAX`. A first batch above the start of this range counts as a gap.
     pub(crate) offsets: RangeInclusive<i64>,
     pub(crate) scratch: &'a mut RunScratch,
 }
@@ -218,6 +221,7 @@ pub(crate) struct AcceptedRun {
     pub(crate) end: usize,
     pub(crate) batches: u64,
     pub(crate) tombstones: u64,
+    /// The values that are valid but have warnings.
     pub(crate) odd_values: u64,
     pub(crate) gaps: u64,
     /// The offset after the last batch, and the one after the batch before it.

@@ -9,7 +9,7 @@ use crate::scan::ScanWindow;
 /// The loops that [`RunScratch::frame`] runs.
 const FRAME_LOOPS: usize = 2;
 
-/// Follows the lengths in a segment of `__transaction_state` and checks each CRC, with the first two loops of a load.
+/// Steps through the batches of a segment of `__transaction_state` and checks each CRC, with the code that a load uses.
 /// It parses no value and builds no map. Returns the position after the last intact batch.
 pub fn check_crcs(segment: &[u8]) -> usize {
     CpuKind::detect().run(CheckRuns { segment, scratch: &mut RunScratch::boxed() })
@@ -29,11 +29,13 @@ impl Work for CheckRuns<'_> {
         let Self { segment, scratch } = self;
         let mut position = 0;
         loop {
+            // Check a run of single-record batches on the fast path. `true` asks for the CRC checks.
             if let Some((view, singles @ [.., last], mut ahead)) =
                 scratch.frame(cpu, ScanWindow::exact(segment, 0), position, true)
             {
-                // A load has two more loops, which also prefetch. Take their steps here.
+                // A load has two more loops over each run, which also prefetch the next one. Do their prefetches here.
                 (0..singles.len() * (Ahead::LOOPS - FRAME_LOOPS)).for_each(|_| ahead.step(view));
+                // Continue after the run's last batch. In the view, the run starts at `LEAD`.
                 let last_start = last.start();
                 let last_length = u32::from_be_bytes(*bytes(view, last_start + LENGTH_AT));
                 position += last_start - LEAD + LOG_OVERHEAD + last_length as usize;

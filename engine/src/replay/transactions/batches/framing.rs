@@ -5,6 +5,8 @@
 //! A simple loop would decode each varint of a record, and check at the end that they add up to the size of the batch.
 //! Each read then depends on the one before. But in the [common batch](super::layout) the size and the id length
 //! determine all other lengths, so their expected bytes are looked up in tables and compared.
+//!
+//! Positions are within the run's *view*, a byte array of fixed size in which the first batch is at `LEAD`.
 
 use std::hint::black_box;
 
@@ -25,8 +27,8 @@ pub(super) const CLASSES: usize = 16;
 pub(super) const CRC_BLOCK: usize = 32;
 /// Common batches are smaller than this, so that their size class is below the last without a check.
 const COMMON_BYTES: usize = CRC_START + CRC_BLOCK * (CLASSES - 2) + 1;
-/// For each batch, `NEAR_LINES` cache lines are prefetched into the L1 cache from this far ahead. That is a usual
-/// batch's size.
+/// For each batch, `NEAR_LINES` cache lines are prefetched into the L1 cache, starting `NEAR_BYTES` ahead of it. A
+/// usual batch is about `NEAR_LINES` lines long.
 const NEAR_BYTES: usize = 768;
 const NEAR_LINES: usize = 3;
 /// The smallest length whose zigzag varint has two bytes.
@@ -34,7 +36,7 @@ const TWO_BYTE_LENGTH: usize = 64;
 /// The most bytes after an id if the value length has one byte: that byte, the value and the header count.
 const AFTER_ID_SHORT_MAX: usize = 1 + (TWO_BYTE_LENGTH - 1) + 1;
 
-/// The mask of [`SINGLE_HEADER`], which also requires zeros in the bits of the length from [`LENGTH_LIMIT`] up.
+/// The mask of [`SINGLE_HEADER`], extended so that it also requires a length below [`LENGTH_LIMIT`].
 const HEADER_MASK: [u8; BLOCK] = {
     let mut mask = SINGLE_HEADER.1;
     let too_long = (!(LENGTH_LIMIT as u32 - 1)).to_be_bytes();
@@ -117,6 +119,7 @@ impl Classes {
     #[inline(always)]
     pub(super) fn lists(&self) -> impl Iterator<Item = (usize, &[ViewSpan])> {
         let is_used = |class: usize| u32::from(self.ends[class] != (class * Self::STRIDE) as u32);
+        // `used` has a bit for each list that is not empty. The iterator takes and clears the lowest bit.
         let mut used = (0..CLASSES).fold(0, |used, class| used | is_used(class) << class);
         std::iter::from_fn(move || {
             let class = used.trailing_zeros() as usize;
@@ -179,9 +182,10 @@ const fn varint(len: usize) -> ([u8; 2], usize) {
 }
 
 static EXPECTED: ExpectedBytes = {
-    // An entry that the loop below does not set must match no batch, which saves a check of its index:
+    // An entry that the loop below does not set must let no batch through, which saves a check of its index:
     // - a record length of 0xff bytes overlaps the key prefix, and every key prefix starts with two zeros;
-    // - a key prefix of zeros ends with the very byte that selects it, and that is 60 or more;
+    // - a key prefix stays all zeros for an id length of 60 or more. That length is the prefix's last byte in the
+    //   batch, so it cannot match;
     // - a value length of zeros is left only for fewer than two bytes after the id. It can match, but the value then
     //   starts at or after the end of its batch, and `values` declines it.
     let mut all = ExpectedBytes {
@@ -208,8 +212,8 @@ static EXPECTED: ExpectedBytes = {
         }
         n += 1;
     }
-    // The loop skips one number where the varint grows. Only the longest short value leaves that many bytes, if its
-    // length is padded to two bytes, which is valid.
+    // The loop leaves out one value of `after_id`, where the value length grows from one byte to two. That number
+    // occurs only if the longest one-byte length is padded to two bytes, which is a valid encoding.
     let ([longest_short, _], _) = varint(TWO_BYTE_LENGTH - 1);
     all.value_lengths[AFTER_ID_SHORT_MAX + 1] = [longest_short | 0x80, 0];
     all
@@ -221,8 +225,9 @@ impl FramedRun {
         &self.singles[..self.len]
     }
 
-    /// Finds the batches from [`LEAD`] on that start before `until`, end by `log_end`, and have valid headers and
-    /// well-formed records. Returns the position after them. The header counts are checked with the values.
+    /// Finds the run's batches. The first is at [`LEAD`]. Each must start before `until`, end by `log_end`, and have a
+    /// valid header and a well-formed record. Returns the position after them, and the advanced prefetcher. The
+    /// records' header counts are checked later, with the values.
     #[inline(always)]
     pub(super) fn find(
         &mut self,
@@ -259,7 +264,7 @@ impl FramedRun {
             if let Some((id_len, value_at)) = common_record(expected, view, start, size)
                 && let stored_count @ ..CLASSES = usize::from(view[value_at + TOPIC_COUNT_AT])
             {
-                // The status byte is not validated yet. If it is no state, `values` declines the run before it is used.
+                // The status byte is not validated yet. If it is invalid, `values` declines the run before any use.
                 let single = &mut self.singles[count];
                 single.id_at = (start + COMMON_ID_AT) as u16;
                 single.id_len = id_len as u16;
@@ -279,8 +284,8 @@ impl FramedRun {
         (start, ahead)
     }
 
-    /// Checks that the offsets rise from `first_offset` on. Returns the number of gaps, and the offsets after the last
-    /// batch and after the batch before it.
+    /// Checks that the offsets rise, and that none is below `first_offset`. Returns the number of gaps, and the offsets
+    /// after the last batch and after the batch before it. Returns `None` if the check fails or the run is empty.
     #[inline(always)]
     pub(super) fn gaps(&mut self, first_offset: i64) -> Option<(u64, [i64; 2])> {
         self.offsets[0] = (first_offset - 1).to_be_bytes();
@@ -354,13 +359,15 @@ fn common_record(
     let is_common = expected.record_lengths.get(size)? == bytes(view, start + RECORD_LENGTH_AT)
         && expected.key_prefixes[id_len] == *bytes(view, start + RECORD_BODY_AT)
         && expected.value_lengths.get(after_id)? == bytes(view, id_end);
+    // The value follows its length, which has two bytes if many bytes follow the id, and otherwise one.
     is_common.then_some((id_len, id_end + 1 + usize::from(after_id > AFTER_ID_SHORT_MAX)))
 }
 
 /// The length of the id in a key that has version 0 and nothing after the id.
 #[inline(always)]
 pub(crate) fn id_len(bytes: &[u8], key_at: usize, key_len: usize) -> Option<usize> {
-    // Read as one number, another version makes the length too large for a key on the fast path.
+    // Read the version and the id length as one number. A version other than 0 then gives a length that is too large
+    // for any key on the fast path.
     let len = u32::from_be_bytes(*bytes.get(key_at..key_at + ID_IN_KEY_AT)?.first_chunk()?) as usize;
     (len + ID_IN_KEY_AT == key_len).then_some(len)
 }

@@ -73,7 +73,7 @@ const _: () = assert!(COMMON_ID_AT == 71 && STATUS_AT == 16 && LENGTH_AT + 4 == 
 
 /// The position of a run's first batch in its view. The CRC may load the bytes before it as padding.
 pub(crate) const LEAD: usize = 16;
-/// No batch of a run starts at or after this position, so that a run stays in an L1 cache of 32 KiB.
+/// No batch of a run starts at or after this position, so that a run fits an L1 cache of 32 KiB.
 pub(super) const RUN_BYTES: usize = 28 << 10;
 /// The length field of a batch on the fast path is below this.
 pub(super) const LENGTH_LIMIT: usize = 8 << 10;
@@ -89,7 +89,7 @@ const REACH_MAX: usize = 16 << 10;
 /// 16-bit position plus a few one-byte lengths needs no bounds check.
 pub(crate) type RunView = [u8; POSITIONS + REACH_MAX];
 
-/// Whether a view has `reach` bytes from every 16-bit position on.
+/// Whether `reach` bytes can be read from any 16-bit position without leaving the view.
 pub(super) const fn is_in_view(reach: usize) -> bool {
     POSITIONS + reach <= size_of::<RunView>()
 }
@@ -108,8 +108,9 @@ pub(crate) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
     &view[at..at + N].as_chunks().0[0]
 }
 
-/// Prefetches the next run into the L2 cache, one cache line in every turn of the four loops. Fetching in ascending
-/// order like this is a sixth faster than prefetching at a fixed distance from each batch.
+/// Prefetches the next run into the L2 cache. The fast path has four loops over a run's batches, and each iteration of
+/// each loop fetches one cache line. Fetching in ascending order like this is a sixth faster than prefetching at a
+/// fixed distance from each batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ahead {
     at: usize,

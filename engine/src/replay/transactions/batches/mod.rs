@@ -1,5 +1,5 @@
-//! The first step: checks the batches of one chunk, and lists each record's id and address as a *candidate* for the
-//! index.
+//! The first step of replaying `__transaction_state`: checks the batches of one *chunk*, the range of the log that a
+//! thread scans at a time. It lists each record's id and position in the log as a *candidate* for the index of ids.
 //!
 //! Read `candidates` first, which accepts any batch. `fast_path` does the same work for runs of the single-record
 //! batches that coordinators write, and `layout` draws such a batch. The fast path has one loop for each check:

@@ -1,5 +1,5 @@
-//! The last loop of the fast path, which turns a run's records into *candidates* for the index, and merges those of one
-//! id.
+//! The last loop of the fast path. It turns the records of a *run* of adjacent batches into *candidates* for the index,
+//! and merges the candidates that have the same id.
 //!
 //! The records of a transaction are close together in the log, and only the last one matters. Merging their candidates
 //! while both ids are in the CPU cache costs about a third of an index update.
@@ -76,7 +76,7 @@ impl RecentIds {
     ) -> Option<()> {
         let before = list.len;
         let count = records.singles.len();
-        // A slot of the cache has 16 bits for the index of a candidate.
+        // A slot of the cache has 16 bits for the index of a candidate, so a longer list cannot use the cache.
         let merges = self.is_merging() && before + count <= usize::from(u16::MAX);
         list.may_have_merged |= merges;
         // A new list makes all indexes in the cache stale.
@@ -86,7 +86,7 @@ impl RecentIds {
         // `add_short` writes each record to the slot after the last candidate, and then decides whether to keep it.
         list.reserve(count);
 
-        // Without merges every id is hashed, which is cheapest while it is in registers.
+        // Without merges every id needs a hash, which is cheapest to compute while the id is still in registers.
         if !merges && let Some(keys) = records.hasher.short_keys() {
             records = cpu.call(
                 loops::HashIds,
@@ -165,6 +165,7 @@ impl<'a> RunRecords<'a> {
         for (single, candidate) in self.singles.iter().zip(&mut list.slots[list.len..]) {
             let len @ ..=BLOCK = usize::from(single.id_len) else { break };
             let head = *bytes(self.view, single.id_at.into());
+            // The flag says whether the id is ASCII.
             let (hash, true) = short_hash(cpu, &keys, &head, len) else { break };
             self.ahead.step(self.view);
             candidate.head = head;
@@ -200,7 +201,7 @@ impl<'a> RunRecords<'a> {
 
             if MERGES {
                 // Hits are unpredictable, so there is no branch for them: after a miss, the record is "merged" with its
-                // own copy in `slots[next]`. Only a hit on another id takes a branch.
+                // own copy in `slots[next]`. The only branch is for a tag that matches a candidate with another id.
                 let (slot, tag) = self.slot(single, cache);
                 // If the tag matches, the XOR leaves the index. Otherwise it is at least 2¹⁶, and `min` selects `next`.
                 let at = next.min((*slot ^ tag) as usize);
@@ -208,6 +209,7 @@ impl<'a> RunRecords<'a> {
                 if old.id_len as usize == len && cpu.is_like(&old.head, &head, prefix_mask(len)) {
                     *slot = tag | at as u32;
                     old.newest = self.newest(single);
+                    // After a miss, keep the copy as a new candidate.
                     next += usize::from(at >= next);
                     continue;
                 }
@@ -221,7 +223,8 @@ impl<'a> RunRecords<'a> {
         Self { singles: rest.as_slice(), ..self }
     }
 
-    /// Adds or merges a record whose id is longer than a block.
+    /// Adds a record whose id is longer than a block, or merges it if `cache` is given and finds its id. Returns `None`
+    /// if the list's long ids would exceed 4 GiB.
     #[inline(always)]
     fn add_long(
         self,

@@ -10,14 +10,14 @@ use crate::scan::MapBudget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;
-/// Keeping sizes stops if the runs have fewer batches than this on average. `SHORT_RUNS_MAX` shorter runs are
-/// tolerated.
+/// Sizes are stored in *runs* of adjacent batches, and short runs waste memory. So keeping sizes stops if there is more
+/// than one run for every `RUN_BATCHES_MIN` batches, beyond an allowance of `SHORT_RUNS_MAX` runs.
 const RUN_BATCHES_MIN: usize = 16;
 const SHORT_RUNS_MAX: usize = 1024;
-/// Sizes are not charged to the memory budget, so they are kept only if it is this many times larger.
+/// Sizes do not count towards the memory budget, so they are kept only if the free budget is this many times larger.
 const BUDGET_PER_BYTE: u64 = 8;
 
-/// Runs of adjacent batches, in any order.
+/// The sizes of batches, as runs of adjacent batches in any order.
 #[derive(Debug, Default)]
 pub(crate) struct BatchSizes {
     runs: Vec<SizeRun>,
@@ -26,7 +26,7 @@ pub(crate) struct BatchSizes {
     has_given_up: bool,
 }
 
-/// The sizes of adjacent batches, of which the first is at `address`.
+/// The sizes of adjacent batches. `address` is the byte position of the first in the log.
 #[derive(Debug)]
 struct SizeRun {
     address: u64,
@@ -86,6 +86,7 @@ impl BatchSizes {
                 address += size;
             }
         }
+        // Each id has one live record, so a lower count means that a size is missing.
         (batches == ids).then_some(bytes)
     }
 }

@@ -9,9 +9,9 @@
 //! 03    │ 00  08   ·· ·· ·· ·· ·· ·· ·· ·· │ 02  02   00 02 │ 04  02   ·· ·· │ 00
 //! ```
 //!
-//! A pattern is a copy of the last fields of that length that the simple loop accepted. It omits only data that may
-//! have any value, so the simple loop would also accept whatever matches it. No tag is built in, so the tags of a later
-//! Kafka are as fast as today's.
+//! A pattern is a copy of the last fields of that length that the simple loop accepted. It masks out only data that may
+//! have any value, drawn as dots above. So the simple loop would also accept whatever matches the pattern. No tag is
+//! built in, so the tags of a later Kafka are as fast as today's.
 
 use crate::machine::cpu::cold_path;
 use crate::transaction_log::is_plain_tags;
@@ -60,7 +60,8 @@ impl TagPatterns {
     fn learn(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
         let mut mask = [0; PATTERN_BYTES];
         mask[..=len].fill(0xff);
-        // A range beyond the mask can be ignored: data that ends after the fields makes them invalid anyway.
+        // `is_plain_tags` calls this with each range of data that may have any value. A range beyond the mask can be
+        // ignored: data that ends after the fields makes them invalid anyway.
         let omit = |_, data| mask.get_mut(data).map_or((), |data: &mut [u8]| data.fill(0));
         let is_valid = bytes[len] == 0 && is_plain_tags(&bytes[..len], omit);
         if is_valid {

@@ -1,8 +1,10 @@
 //! The fast path for the batches that id expiry writes: many tombstones in one uncompressed batch.
 //!
-//! Each tombstone becomes a candidate for the index with an address of its own, so these records need no side entries,
-//! as other multi-record batches do. Every length is checked against the batch. Only the id is taken from the whole
-//! window, so that 64 bytes can be loaded for it; the bytes after its end are masked.
+//! Each tombstone becomes a *candidate* for the index of ids, with an *address* of its own: a position in the log from
+//! which its key can be found. The records of other multi-record batches need an extra entry in a side table for that.
+//!
+//! Every length is checked against the batch. The id alone is read from the *window*, all the scanned bytes, so that 64
+//! bytes can be loaded for it. The bytes after its end are masked.
 //!
 //! ```text
 //! length │ attributes │ timestamp delta │ offset delta │ key length │ key │ value length −1 │ header count 0

@@ -1,4 +1,4 @@
-//! The third loop of the fast path, which validates the values of a run of batches.
+//! The third loop of the fast path, which validates the values of a *run* of adjacent batches.
 //!
 //! A simple loop parses each value, with a bounds check for every field: that is [`has_warnings`]. But in the
 //! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to
@@ -13,7 +13,8 @@ use crate::transaction_log::{TransactionState, Value, is_plain_tags, plain_state
 
 /// The number of status codes. Empty has code 0.
 const STATUSES: u8 = TransactionState::ALL.len() as u8;
-/// The most topics that [`is_common`] follows. The last class is left to the parser, and a count is stored plus one.
+/// The most topics that [`is_common`] follows. Values are sorted into classes by their stored count, which is the
+/// number of topics plus one. The last class has all larger counts and is left to the parser.
 const TOPICS_MAX: usize = CLASSES - 2 - 1;
 /// The largest varint of one byte.
 const STORED_LENGTH_MAX: usize = i8::MAX as usize;
@@ -82,7 +83,7 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
     debug_assert!(stored_count <= TOPICS_MAX + 1);
     let at = usize::from(at);
     let status = view[at + STATUS_AT];
-    // Only Empty may have a null list, and it must have no topic.
+    // The permitted status codes. Only Empty (0) may have a null list of topics, and Empty must have no topic.
     let statuses = match stored_count {
         0 => 0..1,
         1 => 0..STATUSES,
@@ -92,8 +93,8 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
         return false;
     }
 
-    // `rest[0]` is the last byte that was read: the topic count, then each topic's count of tagged fields. It may be
-    // past the end of the batch, which is found below.
+    // `rest[0]` is the last byte that was read: the topic count, then each topic's count of tagged fields. `rest` may
+    // move past the end of the batch. The check after the loop detects that.
     let mut rest = &view[at + TOPIC_COUNT_AT..][..REACH];
     for _ in 1..stored_count {
         // Read as a signed byte, a stored length is 0 if null, and negative if its varint has more bytes. A length is
@@ -121,7 +122,7 @@ fn has_warnings(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16) -> Op
     let at = usize::from(at);
     let value = view.get(at..end.into())?.strip_suffix(&[0])?;
 
-    // Large transactions come here, so they use the patterns too.
+    // Large transactions always come here, so compare their tagged fields with the patterns too, before parsing them.
     let state = plain_state(
         value,
         #[inline(always)]

@@ -1,12 +1,15 @@
 //! Fills the index of transactional ids, and decides its size and its [`Form`].
 //!
-//! The index stores no ids, so when two hashes match it needs something to compare the new id with. The form says what
-//! that is. The faster forms keep a *note* for each slot: the position of a copy of the id, or a digest.
+//! The index's slots hold no ids. So when two hashes match, it needs something to compare the new id with. The form
+//! says what that is. The faster forms keep a *note* for each slot: either the position of a copy of the id in a buffer
+//! called the *arena*, or a digest of the id.
 //!
 //! - If the log stays mapped, the index starts by comparing with the older key in the log. Notes are then *optional*:
 //!   it adds them if most records are updates, and gives them up if they take too much memory.
-//! - Otherwise it starts with a list of copies of the ids, and adds notes once searching that list costs more than they
-//!   would. With little memory, or with digests, it has notes from the start.
+//! - If the log does not stay mapped, the index starts with a list of copies of the ids. It adds notes once searching
+//!   that list costs more than they would. With little memory, or with digests, it has notes from the start.
+//!
+//! The input is *candidates*: the records that a thread has scanned, each of which may be the newest of its id.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -23,12 +26,14 @@ use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScanStart, ScannedC
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
-/// After a checkpoint, the first `SHORT_TAIL_BYTES` get capacity for one id per `BYTES_PER_TAIL_ID`, about one batch.
+/// A load that resumes from a checkpoint scans only the log's *tail*. For the first `SHORT_TAIL_BYTES` of the tail, the
+/// table gets capacity for one id per `BYTES_PER_TAIL_ID`, which is about one batch.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
 const BYTES_PER_TAIL_ID: u64 = 192;
 /// An index gets optional notes only after this many candidates. Fewer do not pay for changing the form.
 const NOTES_FROM: usize = 1 << 10;
-/// The limits of an index with optional copies of ids. Larger ones would miss the cache and the TLB as the log does.
+/// The limits of an index with optional copies of ids. Beyond them, reading a copy would miss the CPU cache and the TLB
+/// as reading the log does.
 const COPIED_IDS_MAX: usize = 1 << 20;
 const COPIED_BYTES_MAX: usize = 128 << 20;
 /// Optional notes are kept only while each thread's share of the free budget is this many times the size of the index.
@@ -122,6 +127,7 @@ impl MapBuilder for IndexBuilder {
                 InsertAccess::Shared(index) => index.apply_shared(left, with),
             })
         };
+        // The last argument is called when the table or the arena is too full for the remaining candidates.
         self.index.apply_all(list, scanned.is_alone, apply, |index| {
             let grown = match index.is_arena_full() {
                 true => memory::grow_arena(charge, index),
@@ -137,7 +143,8 @@ impl MapBuilder for IndexBuilder {
         }
         memory::charge_for(charge, &index, &self.side)?;
 
-        // With a mapped log, start or give up the optional notes. Check again under the write lock.
+        // With a mapped log, start or give up the optional notes, or grow their full arena. If any of that is needed,
+        // take the write lock and decide again, because another thread may have done it.
         let wants_notes = self.wants_notes(&index, candidates, context);
         let has_notes = |index: &IdIndex| index.form() != Form::InLog;
         if !mappings.are_kept() || wants_notes == has_notes(&index) && !index.is_arena_full() {
@@ -181,8 +188,9 @@ impl IndexBuilder {
 
         let candidates = &mut list.slots[..list.len];
         let is_sorted = !list.may_have_merged || candidates.is_sorted_by_key(|candidate| candidate.newest);
-        // Sorting is a cost that notes would avoid. Side entries count as a cost too: their updates never search the
-        // list, so nothing else would stop it from growing with the number of records instead of ids.
+        // Sorting is a cost that notes would avoid. Side entries count as a cost too. Their updates never search the
+        // list, so they would add no cost of their own. The list would then never end, and would grow with the number
+        // of records instead of ids.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
         let needs_notes = self.index.read().add_list_cost(cost);
         if needs_notes {
@@ -205,6 +213,7 @@ impl IndexBuilder {
     /// Whether an index whose log is mapped should have notes. They are faster than comparing with keys in the log if
     /// most candidates are updates. But they are optional, so they may take only a small part of the free budget.
     fn wants_notes(&self, index: &IdIndex, candidates: usize, context: &LoadContext<'_>) -> bool {
+        // Once the index has notes, they stay useful. Before that, there must be over two candidates for each id.
         let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
         let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
         // The next chunk can add its own size in copies.

@@ -1,4 +1,6 @@
 //! Lets the index compare an id with the key of an older record in the mapped log, so that it needs no copies of ids.
+//!
+//! The index knows a record by its *address*, the byte position of its batch in the concatenated segments.
 
 use crate::batch::{HEADER_LEN, read_varint, read_varlong};
 use crate::replay::transactions::index::{BatchHead, LogKeys};
@@ -19,12 +21,13 @@ impl LogKeys for Mappings<'_> {
     #[cold]
     fn is(&self, address: u64, id: &[u8]) -> bool {
         let Some((stored, len)) = only_id(self.at(address)) else { return false };
+        // Kafka replaces malformed UTF-8 in an id, so different bytes can decode to the same id.
         stored.get(..len).is_some_and(|stored| stored == id || decode_utf8(stored).as_bytes() == id)
     }
 }
 
-/// Finds the id in the first record of a validated, uncompressed batch. Returns the bytes from the id on, and its
-/// length.
+/// Finds the id in the first record of a validated, uncompressed batch. Returns the bytes that start with the id, and
+/// the id's length.
 #[inline(always)]
 fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
     // Skip the record's length, attributes, timestamp delta and offset delta.

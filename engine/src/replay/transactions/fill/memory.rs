@@ -1,8 +1,8 @@
 //! Allocates, grows and trims an index within its partition's share of the memory budget.
 //!
 //! That share is the partition's [`Charge`]. An index consists of its table, optionally a *note* for each slot, and
-//! optionally an *arena* with copies of the ids, to which the notes point. Every function here fails only with
-//! [`Error::Memory`].
+//! optionally an *arena* with copies of the ids, to which the notes point. Memory is allocated in cache *lines*. Every
+//! function here fails only with [`Error::Memory`].
 
 use std::io;
 
@@ -19,8 +19,8 @@ fn bytes_of(lines: usize) -> u64 {
 /// Releases the current share and allocates an empty index.
 pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Result<IdIndex, Error> {
     charge.release();
-    // The budget's own allocation faults its pages in. For a table above the budget, that could get the process killed
-    // before `charge_for` refuses it.
+    // `budget.lines` faults its pages in at once. For a table above the budget, that could get the process killed
+    // before `charge_for` refuses it. `Lines::zeroed` leaves the pages untouched.
     let allocate = |count: usize| {
         if bytes_of(count) > charge.budget.free() || capacity == 0 {
             Lines::zeroed(count)

@@ -1,6 +1,8 @@
 //! Connects the index of transactional ids to the shared [upsert loop](crate::key_index::Upsert).
 //!
-//! Of two records of one id, the one with the higher address wins. Comparing ids is left to the index's current form.
+//! The loop applies *candidates*: scanned records, each of which may be the newest of its id. Of two records of one id,
+//! the one that is later in the log wins. Comparing ids is left to the `IdComparison` that the index currently uses.
+//!
 //! This file also counts the ids by state as they change, so that a load needs no final pass over the table.
 
 use super::candidate::IdCandidate;
@@ -15,6 +17,7 @@ pub(super) type CountChanges = [usize; 16];
 
 /// The rules for one call of the upsert loop.
 pub(super) struct IdRules<'a, I> {
+    /// The extra entries that locate records in compressed and multi-record batches.
     pub(super) side: &'a Side,
     pub(super) identity: I,
     pub(super) changes: &'a mut CountChanges,
@@ -71,8 +74,10 @@ impl<I: IdComparison> UpsertRules for IdRules<'_, I> {
 
     #[inline(always)]
     fn update(&mut self, words: &mut impl Words, candidate: &IdCandidate, slot: ProbedSlot) -> Option<()> {
+        // `raise` stores the later of the two records, and returns the one that the slot had before.
         let older = NewestRecord(slot.raise(words, candidate.newest.0));
         self.side.supersede(older, candidate.newest);
+        // Move the id from the count of the slot's former record to the count of the record that won.
         for (entry, change) in [(older, -1), (older.max(candidate.newest), 1)] {
             self.changes[entry.code()] = self.changes[entry.code()].wrapping_add_signed(change);
         }

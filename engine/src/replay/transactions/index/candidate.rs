@@ -53,7 +53,7 @@ impl CandidateList {
         &self.slots[..self.len]
     }
 
-    /// The current lengths, for a later [`truncate`](Self::truncate).
+    /// The number of candidates and the bytes of long ids, for a later [`truncate`](Self::truncate).
     pub(crate) fn used(&self) -> (usize, usize) {
         (self.len, self.long_ids.len())
     }

@@ -47,8 +47,8 @@ impl NewestRecord {
         Self(address << MARK_BITS | mark.code() as u64)
     }
 
-    /// Packs a batch's position within a run, which is below 2²⁸, with its value's status byte. [`at`](Self::at)
-    /// completes it.
+    /// Packs a batch's position with its value's status byte, for the fast path. The position is relative to a run of
+    /// batches, and is below 2²⁸. [`at`](Self::at) turns the result into an entry.
     #[inline(always)]
     pub(crate) fn relative(position: usize, status: u8) -> u32 {
         ((position as u32) << MARK_BITS) + u32::from(status)
@@ -60,9 +60,9 @@ impl NewestRecord {
         relative >> MARK_BITS
     }
 
-    /// The entry for a [`relative`](Self::relative) position from the address `base`, which may have wrapped below
-    /// zero. The mark is the status plus one. So the status must be that of a valid value, or the code of a tombstone
-    /// minus one.
+    /// The entry for a result of [`relative`](Self::relative). Its position counts from the address `base`, which may
+    /// have wrapped below zero. The mark's code is the status plus one. So the status must be that of a valid value, or
+    /// the code of a tombstone minus one.
     #[inline(always)]
     pub(crate) fn at(base: u64, relative: u32) -> Self {
         Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))

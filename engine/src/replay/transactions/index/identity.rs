@@ -1,9 +1,10 @@
-//! How the index decides whether a slot belongs to a candidate's id.
+//! How the index decides whether a slot belongs to the id of a *candidate*, a scanned record that is being applied.
 //!
 //! A slot has only 15 bits of the id's hash, so a match must be confirmed. There are two ways:
 //!
 //! - [`InLog`] compares the id with the key of the slot's record, in the log.
-//! - [`Noted`] keeps a *note* for each slot: either the position of a copy of the id, or a [`Digest`] of it.
+//! - [`Noted`] keeps a *note* for each slot: either the position of a copy of the id in a buffer called the *arena*, or
+//!   a [`Digest`] of the id.
 //!
 //! Each has a fast comparison for usual ids, which may fail to decide, and an exact one.
 
@@ -25,7 +26,7 @@ pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];
 
 /// The log, for comparing ids with older records.
 pub(crate) trait LogKeys {
-    /// The log from an address onward, or nothing if it is not in memory.
+    /// The log from an *address*, a byte position in the concatenated segments. Empty if that part is not in memory.
     fn from(&self, address: u64) -> &[u8];
 
     /// The first bytes of [`from`](Self::from), if there are enough.
@@ -56,7 +57,7 @@ pub(super) trait IdComparison {
     /// Whether the slot has the candidate's id.
     fn is_key(&mut self, cpu: impl Cpu, candidate: &IdCandidate, slot: ProbedSlot) -> bool;
 
-    /// Fills a vacant slot with `claim`, which returns whether the slot was still empty.
+    /// Fills a vacant slot by calling `claim`, which returns whether the slot was still empty.
     #[inline(always)]
     fn insert(
         &mut self,
@@ -73,6 +74,7 @@ pub(super) trait IdComparison {
 pub(super) struct InLog<'a, K> {
     pub(super) long_ids: &'a [u8],
     pub(super) keys: &'a K,
+    /// The ids of records in compressed and multi-record batches, whose keys cannot be read from an address alone.
     pub(super) side: &'a Side,
 }
 
@@ -100,11 +102,13 @@ impl<'a, K: LogKeys> IdComparison for InLog<'a, K> {
     /// 00         │ 00              │ 00           │ 2 × (len + 4) │ 00 00       │ 00 len
     /// ```
     ///
-    /// With a record length of any other width, these bytes would mean an empty key, which is never loaded.
+    /// If the record's length had any other width, the same bytes would mean an empty key. A load never accepts such a
+    /// record, so a match also proves the width.
     #[inline(always)]
     fn is_common_key(&self, cpu: impl Cpu, candidate: &IdCandidate, head: Self::Location) -> bool {
         let (Some(head), len @ ..60) = (head, u64::from(candidate.id_len)) else { return false };
         let (lead, older) = head[HEADER_LEN + 2..].split_at(8);
+        // The shift by 33 doubles the key length and puts it in the fourth byte.
         u64::from_be_bytes(lead.as_chunks().0[0]) == (len + 4) << 33 | len
             && cpu.is_like(&older.as_chunks().0[0], &candidate.head, prefix_mask(len as usize))
     }
@@ -163,6 +167,7 @@ impl<'a> Note for ArenaWriter<'a> {
         prefetch(&head[0]);
         prefetch(&head[WORDS - 1]);
         if len > BLOCK {
+            // A long id has no fast comparison. Prefetch more of it for `is_of`.
             (2..4).for_each(|line| prefetch_at(head, line * WORDS - 1));
             return None;
         }
@@ -210,6 +215,7 @@ impl Note for Digest<'_> {
 /// Compares ids with the notes of their slots.
 pub(super) struct Noted<'a, K, N> {
     pub(super) notes: &'a [AtomicU64],
+    /// The kind of note, which says how notes are made and compared.
     pub(super) meaning: N,
     pub(super) log: InLog<'a, K>,
     /// Whether the index had entries before it got notes. Such an entry is compared in the log once, and then gets a
@@ -266,7 +272,7 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
         }
 
         let is_key = self.log.is_key(cpu, candidate, slot);
-        // Without space for a note, the id is compared in the log again.
+        // If there is no space for a note, the id is compared in the log again next time.
         if is_key && let Some(note) = self.meaning.make(cpu, id, len) {
             self.notes[slot.at].store(note, Ordering::Release);
         }
@@ -282,8 +288,8 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
         claim: impl FnOnce() -> bool,
     ) -> Insertion {
         let (id, len) = self.id(candidate);
-        // Make the note before claiming the slot. Other threads wait for a claimed slot's note, so it must not fail
-        // then.
+        // Make the note before claiming the slot. Other threads wait for the note of a claimed slot, so making the note
+        // must not fail after the claim.
         let Some(note) = self.meaning.make(cpu, id, len) else { return Insertion::ArenaFull };
         let is_claimed = claim();
         if is_claimed {

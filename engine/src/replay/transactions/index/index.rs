@@ -1,5 +1,8 @@
 //! [`IdIndex`], the hash table from each transactional id to the address of its newest record.
 //!
+//! An *address* is a byte position in the concatenated segments. The index is filled with *candidates*: scanned
+//! records, each of which may be the newest of its id.
+//!
 //! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two
 //! forms keep a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs
 //! neither.
@@ -38,12 +41,13 @@ pub(crate) enum Form {
 pub(crate) struct IdIndex {
     table: SlotTable,
     form: Form,
-    /// Whether some entries are older than the form, and so have no note.
+    /// Whether the index already had entries when it started to keep notes. Those entries have no note.
     is_late: bool,
     arena: Option<Arena>,
     /// Empty except in [`Form::Listed`].
     list: IdList,
-    /// The number of entries for each [`Mark::code`]. Side entries count as such, and not by their state.
+    /// The number of entries for each [`Mark::code`]. The records of compressed and multi-record batches have the code
+    /// of `Mark::Side`, and are not counted by their state.
     counts: [AtomicUsize; 16],
 }
 
@@ -76,6 +80,7 @@ macro_rules! apply {
             }
             (Form::Listed, Some(arena)) => {
                 let ids = ListedIds { list: &$index.list, arena };
+                // List the ids first. If the arena must grow for that, no candidate is applied.
                 if cpu.run(ListIds { ids, candidates, long_ids }).is_none() {
                     return 0;
                 }
@@ -154,7 +159,7 @@ impl IdIndex {
         self.form = Form::Arena;
     }
 
-    /// Returns to [`Form::InLog`], and hands over the memory that it does not need.
+    /// Returns to [`Form::InLog`], and hands the notes and the arena to the caller.
     pub(crate) fn end_notes(&mut self) -> (Lines, Option<Arena>) {
         self.form = Form::InLog;
         self.list = IdList::default();
@@ -264,6 +269,7 @@ impl IdIndex {
         marks: impl IntoIterator<Item = Mark>,
         mut visit: impl FnMut(&[NewestRecord]),
     ) {
+        // One bit for each wanted code.
         let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
         let mut buffer = [NewestRecord(0); 256];
         let mut count = 0;

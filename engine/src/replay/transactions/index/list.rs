@@ -1,11 +1,12 @@
-//! The index's *listed* form: copies of ids in log order, which are found by the address of their record.
+//! The index's *listed* form: copies of ids in log order, which are found by the *address* of their record, its byte
+//! position in the log.
 //!
 //! To compare ids without the log, the index can keep a *note* for each slot that points to a copy of its id. But
 //! writing that note costs every new id a second cache miss, and in a compacted log it is hardly ever read: only a
 //! chance match of two hash tags leads to a comparison.
 //!
-//! So a load at first only appends its copies to an arena, and searches them for those few comparisons. Once the
-//! searches have cost as much as the notes would, each slot gets the note of its copy.
+//! So a load at first only appends its copies to a buffer, the *arena*, and searches them for those few comparisons.
+//! Once the searches have cost as much as the notes would, each slot gets the note of its copy.
 //!
 //! ```text
 //! entry   │ address, length of the id │ hash │ id, padded to words │
@@ -36,7 +37,8 @@ const NOTES_PER_SEARCH: usize = 32;
 /// The directory of the entries in an arena.
 #[derive(Debug, Default)]
 pub(super) struct IdList {
-    /// The runs of each call of [`add`](Self::add), by their last address. They do not overlap.
+    /// The runs of each call of [`add`](Self::add), by the address of that call's last record. The address ranges of
+    /// two calls do not overlap.
     parts: RwLock<BTreeMap<u64, Vec<ListedRun>>>,
     runs: AtomicUsize,
     /// The work that notes would have saved, as the number of notes that could be written in that time.
@@ -152,6 +154,7 @@ impl LogKeys for ListedIds<'_> {
     fn is(&self, address: u64, id: &[u8]) -> bool {
         self.list.add_cost(NOTES_PER_SEARCH);
         let words = self.arena.words();
+        // Find the call of `add` that covers the address, then its run, then the entry in that run.
         let entry = self.list.parts.read().range(address..).next().and_then(|(_, runs)| {
             let run = runs[..runs.partition_point(|run| run.first_address <= address)].last()?;
             run.entries(words).find(|entry| entry.address == address)

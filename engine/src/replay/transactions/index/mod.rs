@@ -17,11 +17,12 @@
 //! form.
 //!
 //! Read `entry` (what a slot holds) and `candidate` (what is applied) first, then `index`. `apply` and `identity`
-//! insert and compare ids, `list` is the second form, and `side` locates the records of compressed and multi-record
+//! insert and compare ids, `list` is the `Listed` form, and `side` locates the records of compressed and multi-record
 //! batches.
 //!
-//! A table has at least 32 lines, so two ids collide in the last form with a probability of about 2⁻⁸²: 10⁻¹¹ for a
-//! partition of 10 million ids. Each load has fresh keys, so a client cannot choose colliding ids.
+//! In the `ByHash` form, two ids can collide. A table has at least 32 lines, so the probability for one pair is about
+//! 2⁻⁸². That is 10⁻¹¹ for a partition of 10 million ids. Each load has fresh hash keys, so a client cannot choose
+//! colliding ids.
 
 mod apply;
 mod candidate;

@@ -1,9 +1,9 @@
 //! *Side entries*: extra data for the records of compressed and multi-record batches.
 //!
 //! The index knows a record only by an *address*, normally the byte position of its batch in the log. Several records
-//! of one batch need different addresses. So each gets the address of its batch plus its rank among the batch's ids,
-//! which is unique and still increases in log order. A side entry maps that address back to the batch and the record's
-//! index in it.
+//! of one batch need different addresses. So each gets the address of its batch plus its rank among the batch's ids.
+//! That sum is unique and still increases in log order. A side entry maps the sum back to the batch and the record's
+//! index in it. A record is *superseded* once a later record of its id has been applied.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,7 @@ impl Side {
         self.0.write().tombstones.append(batches);
     }
 
-    /// The address of a record's batch, and the record.
+    /// For the address of a side record: the address of its batch, and the record.
     pub(crate) fn get(&self, address: u64) -> Option<(u64, SideRecord)> {
         let batches = self.0.read();
         let (batch, entry) = batches.by_address.range(..=address).next_back()?;
@@ -98,7 +98,8 @@ impl Side {
         found.and_then(|(batch, entry)| entry.ids.get((address - batch) as usize)?.as_deref()) == Some(id)
     }
 
-    /// Frees the side entry of the older of two records of one id, if it has one. Repeating the call is harmless.
+    /// Takes two records of one id, and frees the side entry of the older, if it has one. Repeating the call is
+    /// harmless.
     #[inline(always)]
     pub(super) fn supersede(&self, one: NewestRecord, other: NewestRecord) {
         let older = one.min(other);

@@ -43,10 +43,12 @@ impl ReplayedPartition {
     /// replaced segments are released when their last reader finishes.
     ///
     /// # Errors
-    /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped,
-    /// if the log has producers, or if a loaded record is at or above the last stable offset; [`Error::Changed`] if the
-    /// log was otherwise compacted or truncated; the errors of [`Cleaner::clean`] and of a load. The map stays usable
-    /// after any of them.
+    /// The map stays usable after any of these:
+    ///
+    /// - [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were
+    ///   skipped. Also if the log has producers, or if a loaded record is at or above the last stable offset.
+    /// - [`Error::Changed`] if something else has compacted or truncated the log.
+    /// - The errors of [`Cleaner::clean`] and of a load.
     pub fn clean(
         &self,
         cleaner: &mut Cleaner,
@@ -89,6 +91,7 @@ fn pin_loaded(records: &RecordReader, log: &Log) -> Result<Offset, Error> {
     let view = log.view();
     let segments = view.pinned_segments();
     let loaded = &records.listing.segments;
+    // Each segment must be as it was loaded, except that the last may have grown.
     records.pin_if(segments, &|number, segment| {
         let len = loaded[number].len;
         let has_grown = number + 1 == loaded.len() && segment.size() > len;
@@ -104,8 +107,8 @@ fn pin_loaded(records: &RecordReader, log: &Log) -> Result<Offset, Error> {
     }
 }
 
-/// Replays what compaction below `end` has left of the loaded records, and switches the map to it. After an error the
-/// map is unchanged, and reads its pinned segments.
+/// After a compaction pass below `end`, replays the loaded records that are left, and switches the map to the result.
+/// After an error the map is unchanged, and reads its pinned segments.
 fn reload(map: &PartitionMap, log: &Log, end: Offset) -> Result<(), Error> {
     let stack = map.stack();
     let old = stack.whole()?;

@@ -95,7 +95,7 @@ fn log_records(job: &PartitionJob<'_, Resumed>, listing: &Arc<LogListing>, limit
     RecordReader { storage, listing, addresses, limits, pinned }
 }
 
-/// Computes [`ReplayedPartition::live_bytes`] now. `mapped` is the log as it was loaded.
+/// Computes [`ReplayedPartition::live_bytes`] now. `mapped` has the load's mappings of the log, if they can be used.
 pub(in crate::replay) fn count_live_bytes(
     outcome: &Arc<ReplayedPartition>,
     mapped: Option<&Mappings<'_>>,

@@ -1,8 +1,8 @@
 //! [`PartitionMap`], the public queries on one loaded partition of `__transaction_state`.
 //!
-//! The map is a *stack* of layers: one for a full replay, or several if the load continued from a checkpoint or an
-//! earlier load. Lookups and queries for unfinished transactions use the layers as they are. Other queries need one
-//! layer for the whole log.
+//! The map is a *stack* of layers, each of which indexes one range of the log. A full replay gives one layer. A load
+//! that continued from a checkpoint or an earlier load has several. Lookups and queries for unfinished transactions use
+//! the layers as they are. Other queries need one layer for the whole log, and replay the log if there is none.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -30,8 +30,9 @@ use crate::transaction_log::TransactionState;
 /// [`Error::Io`] or [`Error::Changed`] if a broker has deleted or rewritten the segment. To compact the log in this
 /// process and keep the map valid, use [`ReplayedPartition::clean`](crate::replay::ReplayedPartition::clean).
 ///
-/// A map that was loaded from a [checkpoint](crate::replay::Checkpoints) replays the whole log, once and on the calling
-/// thread, when it is asked for entries in a final state or meets a mismatch. Its queries can then fail as a load does.
+/// A map that was loaded from a [checkpoint](crate::replay::Checkpoints) may have to replay the whole log, once and on
+/// the calling thread. It does so when it is asked for entries in a final state, such as CompleteCommit, or when it
+/// finds that the checkpoint does not match the log. Its queries can then fail as a load does.
 #[derive(Debug)]
 pub struct PartitionMap {
     /// Replaced by a compaction pass. A query keeps the stack that it began with, and with it the pinned segments.
@@ -158,7 +159,8 @@ impl PartitionMap {
         self.select_on(callers_threads(), states, &keep)
     }
 
-    /// Like [`select`](Self::select), on `threads` threads of the caller's pool. A caller that holds a lock must pass 1.
+    /// Like [`select`](Self::select), on `threads` threads of the caller's pool. A caller that holds a lock must pass
+    /// 1, because with more threads it runs the pool's other tasks while it waits.
     pub(crate) fn select_on(
         &self,
         threads: usize,
@@ -228,8 +230,9 @@ impl PartitionMap {
         }
     }
 
-    /// The entries in the accepted states, from a map with several layers. Returns `None` if the query needs a layer
-    /// for the whole log instead, as it does for any final state.
+    /// The entries in the accepted states, read from the layers as they are. Returns `None` if the caller must use one
+    /// layer for the whole log instead. That is the case if such a layer exists, if `keep` accepts a final state, or if
+    /// the checkpoint does not match the log.
     fn unfinished(&self, keep: &dyn Fn(TransactionState) -> bool) -> Option<UnfinishedEntries> {
         let states: Vec<_> = TransactionState::ALL.into_iter().filter(|state| keep(*state)).collect();
         if states.iter().copied().any(is_final) { None } else { self.stack().unfinished(&states) }

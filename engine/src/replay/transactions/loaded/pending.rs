@@ -24,7 +24,8 @@ pub(super) fn read(
     partitions: Vec<&(PartitionMap, PartitionStats)>,
     threads: usize,
 ) -> impl Iterator<Item = OwnedEntries> {
-    // The counts are 0 if a load from checkpoints has deferred them. Such a load has no large table to scan.
+    // The counts are 0 if a load from checkpoints has deferred them, and nothing is then read in parallel. That is
+    // fine, because such a load has no large table to scan.
     let count = |stats: &PartitionStats| stats.by_state.pending_completion() as usize;
     let total: usize = partitions.iter().map(|(_, stats)| count(stats)).sum();
     let threads = threads.min(partitions.len()).min(total / ENTRIES_PER_THREAD);

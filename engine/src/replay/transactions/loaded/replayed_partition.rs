@@ -32,6 +32,7 @@ pub struct ReplayedPartition {
     pub notices: Vec<Notice>,
     /// The complete map, or the reason for refusing the partition.
     pub result: Result<(PartitionMap, PartitionStats), Error>,
+    /// The live bytes, once they are counted.
     pub(in crate::replay) decoded: OnceLock<Decoded>,
     /// Whether `decoded` is computed when it is first needed.
     pub(in crate::replay) counts_on_use: bool,
@@ -39,7 +40,8 @@ pub struct ReplayedPartition {
     pub(in crate::replay) storage: Arc<dyn Storage>,
 }
 
-/// The live bytes, which are counted after the map was published, and the time that this took.
+/// The *live bytes*, which are the total size of each id's newest record, and the time that counting them took. They
+/// are counted after the map was published.
 #[derive(Debug)]
 pub(in crate::replay) struct Decoded {
     pub(in crate::replay) live_bytes: Result<u64, Error>,
@@ -64,6 +66,7 @@ impl Decoded {
 }
 
 impl ReplayedPartition {
+    /// The count of the live bytes. Computes it now if that is done on first use.
     fn decoded(&self) -> Option<&Decoded> {
         match self.map().filter(|_| self.counts_on_use) {
             Some(map) => Some(self.decoded.get_or_init(|| Decoded::count(map, None, &|| false))),
@@ -85,8 +88,8 @@ impl ReplayedPartition {
     /// those records, and its result is kept. If a broker may compact the log before that, turn
     /// [`Replay::counts_live_bytes`](crate::replay::Replay::counts_live_bytes) on.
     ///
-    /// `None` for a refused partition, or if the log could not be read again. With that setting on, also until the
-    /// whole load has ended; with it off, always.
+    /// `None` for a refused partition, or if the log could not be read again. With `counts_live_bytes(true)` it is also
+    /// `None` until the whole load has ended. With `counts_live_bytes(false)` it is always `None`.
     pub fn live_bytes(&self) -> Option<u64> {
         self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
     }
@@ -119,8 +122,8 @@ impl ReplayedPartition {
         self.map().is_some_and(|map| map.stack().is_provisional())
     }
 
-    /// Whether the statistics count every record. They do not if the load began with the id offsets, even once the map
-    /// is no longer provisional.
+    /// Whether the statistics count every record. They do not if the load began with the id offsets. A later replay of
+    /// the whole log does not change that.
     pub(crate) fn counts_all_records(&self) -> bool {
         self.map().is_some_and(|map| !map.stack().began_with_id_offsets())
     }
@@ -163,7 +166,7 @@ impl ReplayedPartition {
             .map_err(|error| Error::NotLoaded { partition: partition(), reason: error.to_string() })
     }
 
-    /// The map, if it covers every record.
+    /// The map and its statistics. Fails if the load skipped any record, or found a torn tail.
     pub(in crate::replay) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
         let (map, stats) = self.loaded()?;
         if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
@@ -183,7 +186,7 @@ impl ReplayedPartition {
         self.decoded().map(|decoded| decoded.elapsed)
     }
 
-    /// The error from computing [`live_bytes`](Self::live_bytes), which this does first if necessary.
+    /// The error from computing [`live_bytes`](Self::live_bytes), if any. Computes them first if necessary.
     pub fn decode_error(&self) -> Option<&Error> {
         self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().err())
     }

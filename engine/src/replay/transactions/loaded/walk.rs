@@ -1,8 +1,9 @@
 //! One sequential pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of
 //! its id.
 //!
-//! The profiler uses this to explain what a log consists of. The walk reuses the first two loops of the replay's fast
-//! path for *runs* of single-record batches, and reads any other batch record by record.
+//! The profiler uses this to explain what a log consists of. The walk reads each segment a *window* of bytes at a time.
+//! For *runs* of adjacent single-record batches, it reuses the framing and CRC checks of the replay's fast path. It
+//! reads any other batch record by record.
 
 use std::hint::select_unpredictable;
 
@@ -29,6 +30,7 @@ const WINDOW_BYTES: usize = 112 << 10;
 /// loops over them, which the CPU overlaps better than one long loop.
 const RECORDS_PER_VISIT: usize = 48;
 
+/// Takes some records, and the hash of each one's id.
 type WalkVisitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
 
 /// A record that is not in a control batch.
@@ -46,8 +48,8 @@ pub struct WalkedRecord<'a> {
     pub id: Option<&'a [u8]>,
     /// `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Set if it is the newest record of its id and has a value: its state, and its size with its share of the batch
-    /// header.
+    /// Set if the record is the newest of its id and has a value. It has the record's state, and its size including an
+    /// equal share of the batch header.
     pub live: Option<(TransactionState, u32)>,
 }
 
@@ -104,8 +106,8 @@ impl<'a> LogWalk<'a> {
         self.for_each_hashed(&mut |records, _| visit(records))
     }
 
-    /// Like [`for_each`](Self::for_each), with a hash of each record's id as Kafka decodes it. Its key is random for
-    /// each load.
+    /// Like [`for_each`](Self::for_each), with a hash of each record's id as Kafka decodes it. The hash function is
+    /// seeded at random for each load.
     ///
     /// # Errors
     /// As for `for_each`.
@@ -129,6 +131,7 @@ impl<'a> LogWalk<'a> {
         let mut buffer = ReadBuffer::default();
 
         let files = layer.records.files();
+        // Start with the segment that holds the log start offset, and stop at a torn tail.
         let first = log.segments.partition_point(|segment| segment.base_offset <= walker.log_start);
         for (number, segment) in log.segments.iter().enumerate().skip(first.saturating_sub(1)) {
             let torn = layer.stats.tail.as_ref().filter(|tail| tail.path == segment.path);
@@ -153,7 +156,7 @@ struct Walker<'a> {
     /// The live records so far.
     entries: usize,
     log_start: Offset,
-    /// The address of the current segment.
+    /// The address of the current segment: the position of its first byte in the concatenated segments.
     segment_start: u64,
     is_mapped: bool,
     decompressor: Decompressor,
@@ -219,6 +222,7 @@ impl Walker<'_> {
         loop {
             let walked = self.layer.cpu().run(WalkRun { walker: self, window, at, scratch, visit });
             at += walked;
+            // The fast path took nothing, so read one batch of any kind.
             if walked == 0 {
                 let Ok((frame, _)) = BatchFrame::parse(&window.log()[at..]) else { return Ok(at - from) };
                 self.batch(&frame, window.at + at as u64, visit)?;
@@ -227,7 +231,8 @@ impl Walker<'_> {
         }
     }
 
-    /// The record of the batch at `start` in a view. `None` leaves it to [`batch`](Self::batch).
+    /// The record of the single-record batch at `start` in a view. `position` is the batch's position in its segment.
+    /// After `None`, the caller must read the batch with [`batch`](Self::batch).
     #[inline(always)]
     fn single<'v>(
         &mut self,
@@ -239,8 +244,9 @@ impl Walker<'_> {
         let start = usize::from(start);
         let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
         let value = match usize::from(single.value_at) {
+            // This marks a tombstone.
             value_at if value_at == start => None,
-            // The header count follows it.
+            // The value ends before the batch's last byte, the header count.
             value_at => Some(view.get(value_at..start + size - 1)?),
         };
 
@@ -316,6 +322,7 @@ impl Work for WalkRun<'_, '_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { walker, window, at, scratch, visit } = self;
+        // The last argument says whether to check the CRCs.
         let Some((view, singles, mut ahead)) = scratch.frame(cpu, window, at, !walker.is_mapped) else {
             return 0;
         };
@@ -349,6 +356,7 @@ impl Work for WalkRun<'_, '_> {
                 *hash = hash_text(cpu, hasher, id, len).unwrap_or_else(|| hash_decoded(hasher, &id[..len]));
             }
 
+            // Leave out the records below the log start offset.
             let first = records[..count].iter().take_while(|record| record.offset < walker.log_start).count();
             visit(&records[first..count], &hashes[first..count]);
             if count < singles.len() {

@@ -1,7 +1,7 @@
 //! Reads entries from a part of the log in which most batches are wanted, as after compaction.
 //!
-//! There it is faster to check every batch with the replay's framing and CRC loops than to parse the wanted ones one by
-//! one.
+//! There it is faster to check every batch than to parse the wanted ones one by one. The checks are those of the
+//! replay's fast path, whose loops verify the framing and the CRCs of a whole *run* of adjacent batches.
 
 use std::ops::ControlFlow;
 
@@ -23,8 +23,9 @@ use crate::types::Offset;
 const DENSE_RECORDS: Threshold<usize> = Threshold::new(16, &[1]);
 const DENSE_BYTES: u64 = 6 << 10;
 
-/// Visits the first records of `wanted`, as long as they are dense and in the window, and removes them from it.
-/// `window.at` must be an address in the log. The caller reads the remaining records, and reports any error.
+/// Visits the first records of `wanted`, as long as they are dense and in the window, and removes them from `wanted`.
+/// Here `window.at` must be a byte position in the whole log, as the `batch` of a location is. The caller reads the
+/// remaining records, and reports any error.
 #[inline(always)]
 pub(super) fn visit_dense(
     cpu: impl Cpu,
@@ -33,6 +34,7 @@ pub(super) fn visit_dense(
     wanted: &mut &[IdLocation],
     visit: &mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
+    // While the next wanted records are close together and in the window, check a run that starts with the first.
     while let Some([first, .., last]) = wanted.get(..=DENSE_RECORDS.get())
         && last.batch < (first.batch + DENSE_BYTES).min(window.at + window.len as u64)
         && let Some((view, singles, _)) = scratch.frame(cpu, window, (first.batch - window.at) as usize, true)
@@ -51,6 +53,7 @@ pub(super) fn visit_dense(
             start += size;
         }
 
+        // The run had no usable record, so leave the rest to the caller.
         if left.len() == wanted.len() {
             break;
         }

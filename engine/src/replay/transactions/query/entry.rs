@@ -72,7 +72,7 @@ impl TransactionEntry {
     /// Decodes the value in one pass, without copying.
     ///
     /// # Errors
-    /// None for a loaded value: replay validates every value.
+    /// It does not fail for a loaded entry, because replay validates every value.
     pub fn view(&self) -> Result<TransactionView<'_>, ValueError> {
         self.as_ref().view()
     }

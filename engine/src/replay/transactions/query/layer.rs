@@ -2,8 +2,10 @@
 //! records.
 //!
 //! A lookup probes the index for the *address* of an id's newest record, which is its byte position in the log, and
-//! reads the record from there. A load that continues from earlier state adds an *upper* layer, which overrides the
-//! ones below it.
+//! reads the record from there. The index holds only a *tag*, some bits of each id's hash, so the record's key must
+//! confirm a match. A record in a compressed or multi-record batch also has a *side entry* with its index in the batch.
+//!
+//! A load that continues from earlier state adds an *upper* layer, which overrides the ones below it.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
@@ -31,8 +33,8 @@ use crate::types::Offset;
 /// The number of entries whose locations a visit holds at a time.
 const LOCATED_AT_ONCE: Threshold<usize> = Threshold::new(4096, &[3]);
 
-/// The newest record of every id from `start` to the end of the log as it was loaded. It never changes:
-/// a later load adds a layer, and a compaction pass replaces it.
+/// The newest record of every id, for the range from `start` to the end of the log as it was loaded. A layer never
+/// changes: a later load adds another, and a compaction pass replaces it.
 #[derive(Debug)]
 pub(crate) struct IdLayer {
     pub(crate) index: IdIndex,
@@ -42,7 +44,7 @@ pub(crate) struct IdLayer {
     pub(crate) records: Arc<RecordReader>,
     /// The records in non-final states, so that an election needs no table scan.
     unfinished: OnceLock<Vec<IdLocation>>,
-    /// Known if the scan kept the sizes of all live batches.
+    /// The total size of each id's newest record. It is known here if the scan kept the sizes of all those batches.
     live_bytes: Option<u64>,
     pub(crate) counts: StateCounts,
     pub(crate) start: ScanStart,
@@ -147,7 +149,8 @@ impl IdLayer {
         let found = self.records.entry(self.cpu(), cursor, wanted)?;
         match canonical(found.stored_id()) {
             stored if *stored == *id => Ok(Some(found)),
-            // A different id is a harmless tag collision if it hashes to this slot too. Otherwise the log has changed.
+            // The record has another id. If a lookup of that id also leads to this slot, two tags have collided, which
+            // is harmless. If not, the log has changed.
             other if self.find(&other, &mut |slot| slot == newest) => Ok(None),
             _ => Err(self.records.changed(wanted.batch, REPLACED)),
         }
@@ -155,6 +158,7 @@ impl IdLayer {
 
     /// Looks up a canonical id in an upper layer, where a tombstone hides the id's entries in the lower layers.
     pub(crate) fn newest(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<InLayer, Error> {
+        // Collect the batches of all slots whose tag matches. Returning false continues the search.
         let mut batches = Vec::new();
         self.find(id, &mut |slot| {
             batches.extend(self.side.batch(slot));
@@ -248,6 +252,8 @@ impl IdLayer {
         entries
     }
 
+    /// The locations of the entries that have a value in an accepted state. `entries` come from `sorted_entries`, so
+    /// only the side entries among them can still be in another state.
     fn locations_of(
         &self,
         entries: &[NewestRecord],
@@ -324,7 +330,7 @@ impl IdLayer {
         Ok(live)
     }
 
-    /// Total size of the newest records, each with its share of the batch header. `mapped` is the log as it was loaded.
+    /// Total size of the newest records, each with its share of the batch header. `mapped` has the load's mappings.
     ///
     /// # Errors
     /// [`Error::Cancelled`] once `is_stopped` is true, [`Error::Io`], [`Error::Changed`].
@@ -336,8 +342,8 @@ impl IdLayer {
         if let Some(bytes) = self.live_bytes {
             return Ok(bytes);
         }
-        // If every live record has a mapped batch to itself, and compaction has moved nothing, the batches' length
-        // fields are enough.
+        // Adding up the batches' length fields is enough if the log is mapped, each live record has a batch to itself,
+        // and compaction has moved nothing. Compaction pins the segments first, so unpinned ones are unchanged.
         if let Some(mapped) = mapped
             && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
             && singles.len() == self.counts.total()

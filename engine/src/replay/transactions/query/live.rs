@@ -19,7 +19,7 @@ const WORDS_PER_LINE: usize = 4;
 // A batch with a record is at least a granule long, so no two of them start in the same granule.
 const _: () = assert!((HEADER_LEN + RECORD_BYTES_MIN) as u64 >= GRANULE);
 
-/// The live records of a layer. They must be asked for in log order.
+/// The live records of a loaded index. They must be asked for in log order.
 pub(crate) struct LiveRecords<'a> {
     index: &'a IdIndex,
     /// A bit for each granule from `first_granule` on: whether a live single-record batch starts in it.
@@ -40,7 +40,7 @@ impl<'a> LiveRecords<'a> {
         live
     }
 
-    /// Whether the only record of the uncompressed batch at an address is live, and not a side entry.
+    /// Whether a live, uncompressed single-record batch starts at byte `batch` of the log.
     #[inline(always)]
     pub(crate) fn has_single(&mut self, batch: u64) -> bool {
         let granule = batch / GRANULE;
@@ -54,7 +54,7 @@ impl<'a> LiveRecords<'a> {
         }
     }
 
-    /// Whether a record of any batch is live.
+    /// Whether record number `ordinal` of the batch at byte `batch` of the log is live. The batch may be of any kind.
     pub(crate) fn has(&mut self, batch: u64, ordinal: u32) -> bool {
         let is_side = self.sides.next_if(|side| (side.batch, side.ordinal) == (batch, ordinal)).is_some();
         is_side || ordinal == 0 && self.has_single(batch)
@@ -68,7 +68,7 @@ impl<'a> LiveRecords<'a> {
         bits.fill(0);
         self.index.for_each_with_marks(TransactionState::ALL.map(Mark::State), |entries| {
             for newest in entries {
-                // An earlier granule wraps around, and is then past the end too.
+                // For a granule before the bitmap, the subtraction wraps. It is then skipped like one after the bitmap.
                 let (word, bit) = place((newest.address() / GRANULE).wrapping_sub(first_granule));
                 if let Some(word) = bits.get_mut(word) {
                     *word |= bit;

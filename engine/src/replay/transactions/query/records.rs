@@ -1,8 +1,11 @@
 //! Reads records back from the log after the load, because the index holds only their addresses.
 //!
-//! An *address* is a byte position in the concatenated segments. A read takes a list of locations in log order, and
+//! An *address* is a byte position in the concatenated segments. A *location* is the address of a record's batch, the
+//! record's *ordinal* (its index in that batch), and its state. A read takes a list of locations in log order, and
 //! fetches neighbouring batches together. The log may have changed since the load, so each record's CRC and state are
 //! checked again.
+//!
+//! A long read may use the replay's *fast path*, which checks the framing and CRCs of many adjacent batches at once.
 
 use std::fmt::Display;
 use std::ops::ControlFlow;
@@ -43,19 +46,19 @@ const CACHE_SAMPLES: usize = 4;
 /// How many records ahead a mapped batch is prefetched.
 const PREFETCHED_RECORDS: usize = 8;
 
-/// A read of this many records may use the replay's loops for runs of batches. Fewer do not pay for allocating their
+/// A read of at least this many records may use the replay's fast path. Fewer do not pay for allocating its scratch
 /// memory.
 const RUNS_FROM_RECORDS: Threshold<usize> = Threshold::new(1024, &[2]);
 
-/// The segments that a layer's addresses refer to.
+/// Reads records from the segments of a loaded log, by their addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordReader {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) listing: Arc<LogListing>,
     pub(crate) addresses: Addresses,
     pub(crate) limits: Limits,
-    /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
-    /// until then.
+    /// The segments, once they are *pinned*: held open. That happens before the first compaction pass, because the pass
+    /// writes new files under the old names. No descriptor is held until then.
     pub(crate) pinned: OnceLock<Vec<Arc<Segment>>>,
 }
 
@@ -66,7 +69,7 @@ pub(crate) struct ReadCursor {
     file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
-    /// The memory of the replay's loops, once a read was long enough to use them.
+    /// The scratch memory of the replay's fast path, once a read was long enough to use it.
     scratch: Option<Box<RunScratch>>,
     /// Set if the records are scattered over parts of the log that the load has not read.
     scattered: Option<LogAccess>,
@@ -116,8 +119,8 @@ impl RecordReader {
         self.pinned.get().map_or(&[], |pinned| pinned)
     }
 
-    /// Pins the loaded segments, which must be the first of `segments`, so that they stay readable when their files are
-    /// replaced. `is_same` checks each segment, given its number.
+    /// Pins the loaded segments, so that they stay readable when their files are replaced. `segments` must start with
+    /// the loaded segments. `is_same` checks each segment, given its number.
     ///
     /// # Errors
     /// [`Error::Changed`] if they are not the loaded segments.
@@ -150,7 +153,7 @@ impl RecordReader {
         pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
-    /// Chooses how to read a segment. `next` has the wanted records from the first one in this segment on.
+    /// Chooses how to read segment `number`. `next` has the remaining wanted records, and starts in this segment.
     fn method(
         &self,
         file: &dyn StorageFile,
@@ -223,6 +226,7 @@ impl RecordReader {
         // The batch's size is not known yet, so first ask for its header, and then for all of it.
         let mut want = (left.min(HEADER_LEN as u64)) as usize;
         loop {
+            // `skip` is `Some` if the buffer already has `want` bytes of the batch.
             let skip = position
                 .checked_sub(buffer.start)
                 .filter(|skip| skip + want as u64 <= buffer.bytes().len() as u64);
@@ -253,7 +257,7 @@ impl RecordReader {
         }
     }
 
-    /// The position of a record, from the address of its batch and its index there.
+    /// The position of a record, from the address of its batch and its ordinal, here called `index`.
     pub(crate) fn position(&self, batch: u64, index: u32) -> LivePosition {
         let (number, position) = self.addresses.locate(batch);
         // No segment has 2^31 bytes.
@@ -299,7 +303,8 @@ impl RecordReader {
         found.ok_or_else(|| self.changed(at.batch, REPLACED))
     }
 
-    /// Calls `visit` with each record of a batch, its index, and its share of the batch header.
+    /// Calls `visit` with each record of a batch, its ordinal, and its share of the batch header. That share is the
+    /// header's size divided among the records, and counts towards each record's stored size.
     pub(crate) fn read_batch(
         &self,
         cursor: &mut ReadCursor,
@@ -352,6 +357,7 @@ impl Work for ReadEntries<'_> {
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         let Self { records, cursor, mut scratch, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
+        // Continue with the next wanted record until none is left, or the visitor has stopped.
         while let Some(&IdLocation { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
             // Take the single-record batches that are in the buffer: in whole runs where they are dense, and then one
             // by one.
@@ -364,6 +370,8 @@ impl Work for ReadEntries<'_> {
                 return Ok(());
             }
 
+            // Continue while the next wanted record is the only one of a valid batch in the buffer, and has the
+            // expected state. `part` turns a position and a length in that batch into a slice.
             while let [IdLocation { batch: next, ordinal: 0, state }, rest @ ..] = wanted
                 && let Some(batch) = buffered.get(next.wrapping_sub(address) as usize..)
                 && let Some(record) = single_record(batch, cpu)
@@ -397,6 +405,7 @@ impl Work for ReadEntries<'_> {
                     wanted = rest;
                 }
             })?;
+            // A record that is still wanted from this batch was not found in it.
             if flow.is_continue() && wanted.first().is_some_and(|next| next.batch == address) {
                 return Err(records.changed(address, REPLACED));
             }
@@ -405,7 +414,7 @@ impl Work for ReadEntries<'_> {
     }
 }
 
-/// `None` unless the record is a transaction in the expected state.
+/// Builds the entry for a record. Returns `None` unless the record is a transaction in the expected state.
 #[inline(always)]
 fn entry<'a>(
     key: Option<&'a [u8]>,

@@ -2,7 +2,7 @@
 //!
 //! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So the sort works in
 //! rounds on *runs* of ids that are still tied. A round skips the common prefix of a run, copies the next seven bytes
-//! of each id into the array, and sorts on those.
+//! of each id into an array of small items, and sorts those items.
 
 use std::ops::Range;
 use std::{fmt, io};
@@ -21,8 +21,8 @@ use crate::types::Offset;
 /// │ sort key length 4 │ id length 4 │ value length 4 │ stored bytes 4 │ offset 8 │ state 1 │ sort key │ id │ value │
 /// ```
 ///
-/// The sort key is the canonical id, in which malformed UTF-8 is replaced. If the stored id is the same, it is omitted,
-/// and its length is 0.
+/// The sort key is the canonical id, in which malformed UTF-8 is replaced. If the stored id equals the sort key, the id
+/// field is omitted, and its length is 0.
 const HEADER: usize = STATE_AT + 1;
 /// The indexes of the four 32-bit fields in that header.
 const KEY_LEN_FIELD: usize = 0;
@@ -32,7 +32,7 @@ const STORED_BYTES_FIELD: usize = 3;
 /// The positions of its other fields.
 const OFFSET_AT: usize = 16;
 const STATE_AT: usize = 24;
-/// The number of id bytes in [`SortItem::prefix`]. The eighth byte says how many of them the id has.
+/// The number of id bytes in [`SortItem::prefix`]. Its eighth and lowest byte says how many of them the id really has.
 const PREFIX: usize = 7;
 /// Prefetch distance, in entries.
 const AHEAD: usize = 16;
@@ -161,7 +161,8 @@ pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
     }
 }
 
-/// Sorts ids whose first `depth` bytes are equal, and returns the runs that are still tied.
+/// One round for a run of ids whose first `depth` bytes are equal. Returns the runs that are still tied, each with its
+/// new depth.
 fn sort_run<'a>(
     buffers: &[MmapMut],
     run: &'a mut [SortItem],
@@ -220,7 +221,7 @@ fn sort_by_prefix(items: &mut [SortItem], threads: usize) {
     rayon::join(|| sort_by_prefix(low, threads.div_ceil(2)), || sort_by_prefix(high, threads.div_ceil(2)));
 }
 
-/// The bytes from the start of entry `number` on. Also prefetches a later entry.
+/// The packed bytes of item `number`, and the rest of its buffer. Also prefetches a later entry.
 #[inline(always)]
 fn packed<'a>(buffers: &'a [MmapMut], items: &[SortItem], number: usize) -> &'a [u8] {
     if let Some(next) = items.get(number + AHEAD) {

@@ -1,10 +1,11 @@
-//! Decides which part of a partition a load can skip, called its *base*. In order of preference, that is what is
-//! covered by:
+//! Decides which part of a partition a load can skip, called its *base*.
 //!
-//! 1. an earlier load of the same open log;
-//! 2. the id offsets, a file that locates each id's newest record, if they leave enough less to scan than the next
-//!    choice;
-//! 3. the index checkpoint.
+//! The base is the part that one of these covers, in order of preference:
+//!
+//! 1. An earlier load of the same open log.
+//! 2. The *id offsets*, a file that locates each id's newest record. They are used only if they save enough scanning
+//!    compared with the index checkpoint, or with a full scan if there is no checkpoint.
+//! 3. The *index checkpoint*, a saved copy of the partition's map.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -41,6 +42,8 @@ impl Covered for Resumed {
         &self.base.end
     }
 
+    /// An empty base, for loading the partition again in full. If this base had a checkpoint, the result records
+    /// `reason` as the reason for not using it.
     fn rejected(&self, reason: &str) -> Self {
         let rejected = match self.base.checkpoint {
             Some(_) => Some(reason.to_owned()),
@@ -76,7 +79,7 @@ fn base_after(job: &PartitionJob<'_, Resumed>, earlier: &PartitionMap) -> Option
     earlier.stack().base_for(log)
 }
 
-/// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
+/// Continues from the partition's checkpoint if it matches the log. If it does not, records why.
 fn resume_checkpoint(
     job: &mut PartitionJob<'_, Resumed>,
     checkpoints: &Checkpoints,
@@ -120,6 +123,7 @@ fn resume_checkpoint(
 /// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
 fn resume_id_offsets(job: &mut PartitionJob<'_, Resumed>, saved_bytes_min: u64) {
     let (LogOrigin::Open(_), Some(log)) = (job.origin, &job.listing) else { return };
+    // `job.bytes()` is what is left to scan without the id offsets. They must leave `saved_bytes_min` less.
     let Some(tail_bytes_max) = job.bytes().checked_sub(saved_bytes_min) else { return };
     let begun = Instant::now();
     match IdOffsets::open(&*job.storage, log) {

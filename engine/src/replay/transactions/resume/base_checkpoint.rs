@@ -1,4 +1,5 @@
-//! Opens an index checkpoint as the base of a load, and writes one from a full replay.
+//! Opens an index checkpoint, so that a load can skip the part of the log that it covers. Also writes a checkpoint from
+//! a full replay.
 //!
 //! A checkpoint is a saved map of a partition. It also records the identity of the segments that it covers, so that a
 //! load can tell whether it is outdated.
@@ -41,7 +42,7 @@ impl OpenCheckpoint {
         Ok(Self { image, is_verified, damage: Damage::default() })
     }
 
-    /// The end of the part of the log that it covers.
+    /// The end of the part of the log that the checkpoint covers.
     pub(crate) fn end(&self) -> ScanStart {
         let header = &self.image.header;
         let mut stats = PartitionStats::default();
@@ -72,7 +73,7 @@ impl OpenCheckpoint {
     }
 }
 
-/// Writes the checkpoint of a layer that starts with the log, and returns its size.
+/// Writes a checkpoint, and returns its size. `layer` must be an index of the whole log.
 pub(crate) fn write(
     layer: &IdLayer,
     storage: &dyn Storage,

@@ -1,9 +1,10 @@
-//! Finds the old entries of the ids that have changed since a checkpoint or an earlier load, to correct its counts by
-//! state.
+//! Finds the old entries of the ids that have changed since a checkpoint or an earlier load. The caller subtracts those
+//! entries from the old counts by state.
 //!
-//! A checkpoint stores only a part of each id's hash, so an exact answer needs the key in the log. One lookup after
-//! another would wait for memory or the disk twice per id. Here the checkpoint is first searched for all ids, and then
-//! all their records are read in log order, so both steps know what to fetch ahead.
+//! A checkpoint stores only a *tag*, a part of each id's hash. A record whose tag matches is a *candidate*, and only
+//! its key in the log can confirm the match. One lookup after another would wait for memory or the disk twice per id.
+//! So the checkpoint is first searched for all ids, and then all candidates are read in log order. Both steps then know
+//! what to fetch ahead.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -13,7 +14,7 @@ use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::replay::transactions::query::{EntryRef, IdLayer, LogAccess, REPLACED, ReadCursor, canonical};
 
-/// A list of canonical ids, which may repeat.
+/// A list of ids, which may repeat. They are *canonical*: any malformed UTF-8 is replaced, as Kafka does.
 #[derive(Debug, Default)]
 pub(super) struct ChangedIds {
     bytes: Vec<u8>,
@@ -59,7 +60,8 @@ impl ChangedIds {
         Ok(())
     }
 
-    /// Visits each entry of a checkpoint that has one of the ids, once. Its records are read through the layer `top`.
+    /// Visits each entry of a checkpoint that has one of the ids, once. `top`, the index that this load has scanned,
+    /// supplies the reader of the log.
     pub(super) fn find_in_checkpoint(
         &self,
         image: &Image,
@@ -93,7 +95,7 @@ impl ChangedIds {
 /// Sorts candidates into log order.
 fn sort_by_location(candidates: &mut Vec<(IdLocation, usize)>) {
     const DIGIT_BITS: u32 = 10;
-    /// Two batches with records differ in the address bits above these.
+    /// A batch with a record has at least 64 bytes, so the sort can ignore this many low bits of its position.
     const LOW_BITS: u32 = 6;
     // A radix sort orders the batches three times as fast as comparisons do.
     if candidates.len() >= 1 << DIGIT_BITS {
@@ -105,6 +107,7 @@ fn sort_by_location(candidates: &mut Vec<(IdLocation, usize)>) {
             let mut next = [0; 1 << DIGIT_BITS];
             let mut total = 0;
             candidates.iter().for_each(|(location, _)| next[digit(location)] += 1);
+            // Turn the count of each digit into the index at which that digit starts.
             next.iter_mut().for_each(|count| total += std::mem::replace(count, total));
             for candidate in candidates.iter() {
                 let place = &mut next[digit(&candidate.0)];

@@ -1,7 +1,8 @@
 //! A map in layers, for a load that did not scan the whole log.
 //!
-//! The *bottom* covers the start of the log. It is a checkpoint, the [id offsets](IdOffsets) or an earlier replay. Each
-//! *upper* layer is the index of a range that was appended later, and overrides the layers below it.
+//! The *bottom* covers the start of the log. It is a checkpoint, an earlier replay, or the [id offsets](IdOffsets), a
+//! file that only locates each id's newest record. Each *upper* layer is the index of a range that was appended later,
+//! and overrides the layers below it.
 //!
 //! The layers answer lookups, the counts, and queries for ids in non-final states. In three cases the stack instead
 //! replays the whole log into one layer, which then answers everything:
@@ -51,7 +52,8 @@ pub(crate) struct Base {
     pub(crate) id_offsets: Option<Arc<IdOffsets>>,
     /// Why there is no checkpoint.
     pub(crate) rejected: Option<String>,
-    /// The layers of earlier loads, oldest first. They follow the checkpoint, unless the first one starts with the log.
+    /// The layers of earlier loads, oldest first. If the first one starts with the log, it is the bottom. If not, they
+    /// are all above the checkpoint or the id offsets.
     pub(crate) layers: Vec<Arc<IdLayer>>,
     /// Where the load continues.
     pub(crate) end: ScanStart,
@@ -73,7 +75,7 @@ pub(crate) struct Stack {
     pub(crate) top: Arc<IdLayer>,
     /// One layer for the whole log. Once it exists, it answers everything.
     whole: OnceLock<Arc<IdLayer>>,
-    /// Held during the replay for `whole`; keeps the corruption that it found.
+    /// Held during the replay for `whole`. It stores any corruption that the replay found, for later queries.
     replaying: Mutex<Option<Box<Corruption>>>,
     summary: OnceLock<MapTotals>,
     memory_budget: Option<u64>,
@@ -97,8 +99,11 @@ impl Stack {
             None => self.layers().cloned().collect(),
         };
         let mut end = layers.last()?.end();
+        // The log must still reach the point at which the newest layer ends.
         log.segments.get(end.segment).filter(|segment| segment.len >= end.position)?;
 
+        // `remaining` from a layer's start is the layer plus the log after it, so a factor of 3 here means "at most
+        // twice as large".
         while let Some(last) = layers.pop_if(|last| last.start.remaining(log) <= 3 * end.remaining(log)) {
             end = last.start.clone();
         }
@@ -115,7 +120,7 @@ impl Stack {
         self.base.layers.iter().chain([&self.top])
     }
 
-    /// The checkpoint, if it is the lowest layer.
+    /// The checkpoint, if it is the bottom. It is not once any layer starts with the log.
     fn checkpoint(&self) -> Option<&OpenCheckpoint> {
         self.base.checkpoint.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
     }
@@ -179,10 +184,10 @@ impl Stack {
         Ok(self.whole.get_or_init(|| whole))
     }
 
-    /// The stack that replaces this one after a compaction pass has left `records`.
+    /// The stack that replaces this one after a compaction pass. `records` reads the compacted log.
     pub(crate) fn reloaded(&self, records: RecordReader) -> Result<Self, Error> {
-        // Use no memory budget. It has admitted these ids already, and must not refuse them now that the files have
-        // changed.
+        // Use no memory budget. The budget has admitted these ids already. Refusing them now would leave the map with
+        // the replaced files.
         let layer = self.replay(records, None)?;
         layer.remember_unfinished();
         // The checkpoint is kept only for its status: the new layer starts with the log.
@@ -259,7 +264,7 @@ impl Stack {
         self.get_bottom(id, bottom)
     }
 
-    /// The oldest layer. It is the bottom unless there is a checkpoint.
+    /// The oldest layer. It is the bottom unless a checkpoint or the id offsets are.
     fn first(&self) -> &IdLayer {
         self.base.layers.first().unwrap_or(&self.top)
     }
@@ -325,12 +330,14 @@ impl Stack {
     /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster or the
     /// lookups would exceed the memory budget.
     pub(crate) fn summary(&self, access: LogAccess) -> Result<MapTotals, Error> {
+        // Reuse the earlier result while the layers still answer queries.
         if let Some(summary) =
             self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
         {
             return Ok(*summary);
         }
 
+        // Lookups need a bottom that has totals, and must be few enough to beat a replay and to fit the budget.
         let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
         let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
         let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);

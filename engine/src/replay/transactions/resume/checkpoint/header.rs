@@ -24,7 +24,7 @@ pub(crate) fn is_final(state: TransactionState) -> bool {
     matches!(state, Empty | CompleteCommit | CompleteAbort | Dead)
 }
 
-/// The range that a checkpoint covers, and the positions of its parts.
+/// The contents of the header: the range of the log that the checkpoint covers, and the sizes of the file's parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IndexHeader {
     pub(super) layout: Layout,
@@ -37,7 +37,8 @@ pub(crate) struct IndexHeader {
     pub(crate) counters: [u64; 8],
     /// The number of ids in each state, by state code.
     pub(crate) ids: [u64; 8],
-    /// Length and CRC of the stored records, by state code.
+    /// The length and CRC of each *section*, by state code. A section has copies of the records in that state, and is
+    /// empty for a final state.
     pub(super) sections: [(u64, u32); 8],
     pub(crate) segments: Vec<CoveredSegment>,
 }
@@ -92,6 +93,8 @@ impl IndexHeader {
 
         let last = header.segments.last();
         let end = header.end_offset;
+        // Each id needs a slot of 8 bytes. The last segment must start at the end offset, or start before it and have
+        // data.
         let is_valid = header.layout.is_valid()
             && header.ids.iter().sum::<u64>() <= header.layout.bytes() / 8
             && last.is_none_or(|last| last.base_offset == end || last.base_offset < end && last.len > 0);

@@ -101,7 +101,8 @@ impl Image {
         self.table_at + self.header.layout.bytes()
     }
 
-    /// Checks that the log starts with the covered bytes. Returns whether all of them were compared.
+    /// Checks that the log starts with the bytes that the checkpoint covers. Returns true if all of those bytes were
+    /// compared, and false if a segment was accepted because it is still the same file.
     pub(crate) fn check(
         &self,
         storage: &dyn Storage,
@@ -115,7 +116,8 @@ impl Image {
         CoveredSegment::check_all(segments, storage, &log.segments, pace)
     }
 
-    /// The records that may be the newest of a canonical id.
+    /// The locations of the records whose hash matches an id. One of them may be the id's newest record. The id must be
+    /// canonical, with any malformed UTF-8 replaced.
     pub(crate) fn candidates(&self, cpu: CpuKind, id: &[u8]) -> Result<Vec<IdLocation>, Mismatch> {
         let found = self.candidates_of_all(cpu, &[id])?;
         Ok(found.into_iter().map(|(location, _)| location).collect())
@@ -130,18 +132,20 @@ impl Image {
         cpu.run(SearchBlocks { image: self, ids })
     }
 
-    /// The records of some non-final states.
+    /// Reads the checkpoint's copies of the records in `states`. Only non-final states have any.
     pub(crate) fn stored(&self, states: &[TransactionState]) -> Result<StoredRecords, Mismatch> {
         let numbers = states.iter().map(|state| *state as usize);
         let Some((first, last)) = numbers.clone().min().zip(numbers.max()) else {
             return Ok(StoredRecords::default());
         };
 
+        // The sections are in the order of their states. One read covers all from the first wanted to the last.
         let start = |number: usize| self.header.sections[..number].iter().map(|(len, _)| len).sum::<u64>();
         let bytes = read(&*self.file, self.sections_at + start(first), start(last + 1) - start(first))?;
 
         let mut records = Vec::new();
         for &state in states {
+            // The range of this state's section in `bytes`.
             let [at, end] = [0, 1].map(|next| (start(state as usize + next) - start(first)) as usize);
             let mut rest = checked(&bytes[at..end], self.header.sections[state as usize].1)?;
             while !rest.is_empty() {
@@ -157,6 +161,7 @@ impl Image {
     pub(crate) fn verify(&self, pace: Pacer<'_>) -> Result<(), Mismatch> {
         let mapping = self.scan_mapping();
         for number in 0..self.header.layout.blocks {
+            // `slots` checks the block's checksum.
             match mapping {
                 Some(mapping) => _ = self.header.layout.slots(number, self.block_in(mapping, number)?)?,
                 None => _ = self.header.layout.slots(number, &self.read_block(number)?)?,
@@ -210,7 +215,8 @@ impl Work for SearchBlocks<'_> {
         let layout = &image.header.layout;
         let mapping = image.mapping_for(ids.len());
         let mut found = Vec::with_capacity(ids.len());
-        // Each step hashes one id and prefetches its block, and searches for the id of an earlier step.
+        // Each step hashes one id and prefetches its block. It then searches for the id of `PREFETCHED_BLOCKS` steps
+        // earlier, whose block has had time to arrive.
         let mut waiting = [BlockProbe::default(); PREFETCHED_BLOCKS];
         for step in 0..ids.len() + PREFETCHED_BLOCKS {
             let probe = waiting[step % PREFETCHED_BLOCKS];

@@ -10,7 +10,7 @@
 //! confirmed in the log.
 //!
 //! An id's SipHash-2-4 selects a block with its low 32 bits, and supplies the tag from its high bits. A full block
-//! overflows into the next. The hash is independent of replay's, so the format does not change when replay's is tuned.
+//! overflows into the next. The replay uses another hash function, so tuning that one does not change this format.
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -60,7 +60,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// A layout for these records, unless their locations leave too few bits for a tag.
+    /// A layout for these records. Returns `None` if their locations leave too few bits for a tag.
     pub(super) fn new(locations: &[IdLocation]) -> Option<Self> {
         let bits = |field: fn(&IdLocation) -> u64| {
             (u64::BITS - locations.iter().map(field).max().unwrap_or(0).leading_zeros()) as u8
@@ -171,11 +171,13 @@ impl Layout {
         Ok(())
     }
 
-    /// A first filter: a bit for each word of a block whose first four bytes match a tag. Comparing all words at once
-    /// is faster than a loop that ends at an unpredictable slot.
+    /// A first filter for a search. The result has a bit for each of the block's 64 words, which is set if the tag bits
+    /// in that word's first four bytes match `tag`. Comparing all words at once is faster than a loop that ends at an
+    /// unpredictable slot.
     #[inline(always)]
     #[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
     fn alike(&self, cpu: impl Cpu, block: &SlotBlock, tag: u64) -> u64 {
+        // Slots are big-endian and are loaded as little-endian, so a slot's first four bytes become the low half.
         let first_bytes = |slot: u64| slot.swap_bytes() as u32;
         let mask = first_bytes(u64::MAX << self.tag_shift());
         let value = first_bytes(tag << self.tag_shift());

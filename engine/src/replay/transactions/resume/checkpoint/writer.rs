@@ -27,7 +27,7 @@ impl ImageWriter {
         })
     }
 
-    /// Adds the next record in log order, under its canonical id.
+    /// Adds the next record in log order. `id` is its canonical id, with any malformed UTF-8 replaced.
     pub(crate) fn push(&mut self, id: &[u8], location: IdLocation, record: StoredRecord<'_>) {
         self.header.layout.insert(&mut self.table, id, location);
         self.header.ids[location.state as usize] += 1;

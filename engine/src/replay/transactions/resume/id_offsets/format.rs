@@ -12,7 +12,8 @@
 //! entry          the top 48 bits of the id's SipHash-2-4 │ offset u48
 //! ```
 //!
-//! The runs are in log order, and each has a hash at most once. The summary of a block is its first hash.
+//! The runs are in log order, and each has a hash at most once. A run's tree finds a block by its *summary*, the first
+//! hash in the block. The *anchor* identifies the segment with the last covered batch, and so ties the file to its log.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -104,6 +105,7 @@ impl Summary for FirstHash {
         bytes.try_get_uint(FIELD_BYTES).ok().map(Self)
     }
 
+    /// Later blocks have higher hashes, so adding one does not change the lowest.
     fn extend(&mut self, _: &Self) {}
 }
 
@@ -190,6 +192,7 @@ impl IdOffsetsHeader {
     }
 }
 
+/// Reads a length of 32 bits, and then that many bytes.
 fn take_sized(body: &mut &[u8]) -> Result<Vec<u8>, Mismatch> {
     let len = body.try_get_u32()?;
     body.split_off(..len as usize).map(<[u8]>::to_vec).ok_or(TRUNCATED)

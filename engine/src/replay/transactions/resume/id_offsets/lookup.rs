@@ -1,8 +1,10 @@
 //! Answers lookups from the *id offsets*: the file that maps each id's hash to the offset of its newest record.
 //!
-//! The file has several *runs*, each for one range of the log. A lookup searches them from the newest on, and then
-//! reads the record to confirm its id. If the log has no such record, the file is a mismatch, and the caller replays
-//! the log instead.
+//! The file has several *runs*, each a search tree for one range of the log. A lookup searches them newest first, and
+//! then reads the record to confirm its id. If the log has no such record, the lookup fails with a `Mismatch`, and the
+//! caller replays the log instead.
+//!
+//! Ids here are *canonical*: any malformed UTF-8 is replaced, as Kafka does.
 
 use std::fmt::{self, Debug};
 
@@ -46,6 +48,7 @@ impl IdOffsets {
     pub(crate) fn open(storage: &dyn Storage, log: &LogListing) -> Result<(Self, ScanStart), Mismatch> {
         let Opened { key, header, source, .. } =
             Opened::new(storage, &log.directory, log.log_start_offset())?;
+        // The anchor identifies the segment with the last batch that the file covers. The log must still have it.
         let anchor = header.anchor;
         let segment = log.segments.partition_point(|segment| segment.base_offset < anchor.base_offset);
         CoveredSegment::check_all(&[anchor], storage, &log.segments[segment..], UNPACED)?;
@@ -61,8 +64,8 @@ impl IdOffsets {
         Ok((Self { key, header, runs, source, covered_bytes, damage: Damage::default() }, end))
     }
 
-    /// Removes the file after a mismatch. Its writer would not notice the mismatch, and every later load would meet it
-    /// again.
+    /// Removes the file after a mismatch. The file's writer would not notice the mismatch, so every later load would
+    /// meet it again.
     pub(in crate::replay) fn discard(records: &RecordReader) {
         let _ = Checkpoint::IdOffsets.discard(&*records.storage, &records.listing.directory);
     }
@@ -77,7 +80,7 @@ impl IdOffsets {
         }
     }
 
-    /// Looks up a canonical id that has no later record. `records` has pinned its segments.
+    /// Looks up an id that has no record after the file's end. `records` must have pinned its segments.
     pub(in crate::replay) fn get(
         &self,
         id: &[u8],
@@ -115,6 +118,7 @@ impl IdOffsets {
     /// Searches one run's tree for a hash.
     fn find(&self, mut blocks: &Blocks<IdOffsetLeaf>, hash: u64) -> Result<Option<Offset>, Mismatch> {
         loop {
+            // Descend into the last block whose first hash is not above `hash`.
             let starting_up_to = blocks.partition_point(|block| block.summary().0 <= hash);
             let Some(block) = blocks[..starting_up_to].last() else { return Ok(None) };
             match block.read(&self.source)? {
@@ -156,7 +160,8 @@ fn position_of(offset: Offset, segment: &Segment) -> Result<u64, Mismatch> {
     segment.find(offset)?.map(|batch| batch.position).ok_or(NO_RECORD)
 }
 
-/// The entry of a record that must be of the id, or `None` for its tombstone. `share` is its share of the batch header.
+/// The entry for a record, or `None` if it is a tombstone. Fails if the record is of another id. `share` is the part of
+/// the batch header that counts towards the record's size.
 fn entry_of(record: &Record<'_>, id: &[u8], share: usize) -> Result<Option<TransactionEntry>, Mismatch> {
     let stored_id = id_of(record).filter(|stored| *canonical(stored) == *id).ok_or(NO_RECORD)?;
     let Some(value) = record.value else { return Ok(None) };

@@ -1,8 +1,8 @@
 //! `redrive-id-offsets`: the offset of each id's newest record, which bounds the load after a crash.
 //!
-//! An index checkpoint is written whole, and compaction outdates it. This file instead grows by small *runs*, and it
-//! survives compaction, which keeps the offsets of records. But it has no counts, and a lookup searches every run. So
-//! it serves requests only until a background load has built a full index.
+//! An index checkpoint is written whole, and compaction outdates it. This file instead grows by small *runs*, each for
+//! one range of the log. It survives compaction, because compaction keeps the offsets of records. But it has no counts,
+//! and a lookup searches every run. So it serves requests only until a background load has built a full index.
 //!
 //! `format` describes the file, `lookup` queries it, and `writer` extends it.
 //!
@@ -10,8 +10,8 @@
 //!
 //! The runs have an entry for the hash of every id in the range that they cover, even a deleted id. So an id without an
 //! entry has no record in that range. An entry is believed only if the log has a record of that id at its offset.
-//! Anything else is a mismatch, after which the log is replayed: a collision of hashes, damage, or a tombstone that
-//! compaction has removed.
+//! If the log has no such record, the lookup reports a mismatch, and the log is replayed. The cause may be a collision
+//! of hashes, damage, or a tombstone that compaction has removed.
 
 mod format;
 mod lookup;

@@ -1,8 +1,11 @@
 //! Extends the *id offsets* of an open log: the file that maps each id's hash to the offset of its newest record.
 //!
-//! Each *step* reads the records after the file's end, and appends their entries as a new sorted *run*. The newest runs
-//! are merged once they are much larger than the run before them, so there are logarithmically many. The old copies of
-//! merged runs stay in the file as dead bytes. Once it is mostly dead, it is replaced by a file with a single run.
+//! Each *step* reads the records that the file does not cover yet, and appends their entries as a new sorted *run*. The
+//! newest runs are merged once they are much larger than the run before them, so there are logarithmically many. The
+//! old copies of merged runs stay in the file as dead bytes. A file that is mostly dead bytes is replaced by one with a
+//! single run.
+//!
+//! The file's *anchor* identifies the segment with the last covered batch, and so ties the file to its log.
 
 use std::ops::ControlFlow;
 
@@ -26,7 +29,7 @@ use crate::types::Offset;
 const STEP_BYTES_MAX: Threshold<u64> = Threshold::new(128 << 20, &[1, 2000]);
 /// The log is read in pieces of this size, between which a step can be throttled or cancelled.
 const PACE_BYTES: u64 = 128 << 10;
-/// A run is merged with the later ones once those have this many times its entries.
+/// A run is merged with the later ones once those together have this many times its entries.
 const MERGE_FACTOR: Threshold<u64> = Threshold::new(7, &[1, 2]);
 /// A file is not replaced for fewer dead bytes.
 const DEAD_BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[0, 2000]);
@@ -43,7 +46,7 @@ pub(crate) struct IdOffsetsWriter {
 }
 
 impl IdOffsetsWriter {
-    /// Continues the log's file if that matches the log. Otherwise the first step replaces it.
+    /// Continues the log's file if that matches the log. If there is no such file, the first step writes a new one.
     pub(crate) fn open(log: &Log) -> Result<Self, Error> {
         let view = log.settled_view()?;
         let log_start_offset = view.offsets().log_start_offset;
@@ -81,13 +84,13 @@ impl IdOffsetsWriter {
         self.stored.as_ref().map(|(_, anchor)| anchor)
     }
 
-    /// The entries in the oldest run, as a lower bound for the ids in the file. It includes deleted ids: only a new
-    /// file drops those.
+    /// The number of entries in the oldest run, which is a lower bound for the ids in the file. It includes deleted
+    /// ids, because merging keeps them. They are dropped only when the file is built from the log again.
     pub(crate) fn oldest_run_entries(&self) -> u64 {
         self.header.runs.first().map_or(0, |run| run.entries)
     }
 
-    /// About the bytes that a step writes besides its entries.
+    /// The approximate number of bytes that a step writes besides its entries.
     pub(crate) fn header_bytes(&self) -> u64 {
         self.header.unfinished.keys().map(|id| (ENTRY_BYTES + id.len()) as u64).sum()
     }
@@ -107,21 +110,22 @@ impl IdOffsetsWriter {
         let entries = self.read_entries(&log.view(), until.min(OFFSET_LIMIT), pace)?;
         let Some(entries) = entries else { return Ok(None) };
         if entries.is_empty() {
-            // The read may have passed empty batches. Undo that, because the end must stay that of the anchor.
+            // The read may have advanced the end offset past empty batches. Undo that, because no new anchor is
+            // written, and the end offset must match the anchor.
             self.header.end_offset = from;
             return Ok(Some(self));
         }
 
         let anchor = Anchor::new(log, self.header.end_offset, self.anchor(), pace)?;
-        // Check the log only after reading the anchor. A truncation in between could have put other records at its
-        // offsets.
+        // Check the log only after reading the anchor. A truncation since the entries were read could have put other
+        // records at their offsets, and the anchor would then describe those.
         let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
         self.header.anchor = anchor.covered;
         Ok(self.write(log, entries, pace)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
     }
 
-    /// Reads whole batches from the file's end offset on, and advances the header past them. Returns `None` if a batch
-    /// is damaged or of an old format.
+    /// Reads whole batches, starting at the file's end offset, and advances the header past them. Returns `None` if a
+    /// batch is damaged or of an old format.
     fn read_entries(
         &mut self,
         view: &LogView,
@@ -168,8 +172,8 @@ impl IdOffsetsWriter {
     ) -> Option<()> {
         let IdOffsetsHeader { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
         let Frame::Batch(batch) = frame else { return None };
-        // Only the batch that contains the log start offset may begin before the end. A replay applies that whole batch
-        // too.
+        // A batch must not overlap what the file covers. The exception is the first batch, which may begin below the
+        // log start offset. A replay applies that whole batch too.
         if batch.base_offset() < *end_offset && *end_offset > *log_start_offset {
             return None;
         }
@@ -179,6 +183,7 @@ impl IdOffsetsWriter {
             let record = record.ok()?;
             let id = canonical(id_of(&record)?);
             entries.push(IdOffset { hash: self.key.hash(&id), offset: record.offset });
+            // A tombstone or a final state ends the id's transaction.
             if record.value.and_then(state_of).is_none_or(is_final) {
                 unfinished.remove(&*id);
             } else if let Some(offset) = unfinished.get_mut(&*id) {
@@ -283,7 +288,7 @@ fn keep_newest(entries: &mut Vec<IdOffset>) {
     });
 }
 
-/// Appends the entries below some blocks, and frees each block once it is read.
+/// Appends all entries of the subtrees `blocks` to `entries`, and frees each block once it is read.
 fn collect(
     blocks: Blocks<IdOffsetLeaf>,
     source: &BlockSource,
