@@ -1,8 +1,8 @@
 //! The memory budget for the maps of a load.
 //!
-//! All partitions share one [`MapBudget`], and each has a [`Charge`] for its part. A partition that would exceed the
-//! budget is refused. The budget also allocates the hash tables, in *lines* of 64 bytes, so that it can reuse outgrown
-//! ones.
+//! All partitions share one [`MapBudget`]. Each has a [`Charge`], which records how many of the bytes are its own. A
+//! partition that would exceed the budget is refused. The budget also allocates the hash tables, in *lines* of 64
+//! bytes, so that it can reuse outgrown ones.
 
 use std::fmt::Display;
 use std::io;
@@ -80,16 +80,17 @@ impl MapBudget {
         *self.last_loaded.lock() = (keys, log_bytes);
     }
 
-    /// Estimates a partition's keys from the previous partition, so that its table need not grow. Ids are spread evenly
-    /// over the partitions, so a longer log is assumed to be less compacted, and not to have more keys. Returns 0 if a
-    /// wrong estimate could use up much of the budget.
+    /// Estimates a partition's keys from the previous partition, so that its table need not grow. A shorter log is
+    /// assumed to have fewer keys, in proportion. A longer log is assumed to have the same number and to be less
+    /// compacted, because ids are spread evenly over the partitions. Returns 0 if a wrong estimate could use up much of
+    /// the budget.
     pub(crate) fn likely_keys(&self, log_bytes: u64) -> usize {
         let (keys, bytes) = *self.last_loaded.lock();
         let keys = (keys as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
         if keys as u64 <= self.free() / FREE_BYTES_PER_GUESSED_KEY { keys } else { 0 }
     }
 
-    /// Zeroed lines, from `spare` if possible. The caller must have been charged for them.
+    /// Zeroed lines, from `spare` if possible. The caller must already have added their size to its `Charge`.
     pub(crate) fn lines(&self, count: usize, threads: Threads) -> io::Result<Lines> {
         let found = {
             let mut spare = self.spare.lock();
@@ -192,7 +193,8 @@ impl<'a> Charge<'a> {
         Self { budget, partition, threads, charged: Mutex::new(0) }
     }
 
-    /// Leaves the bytes charged until the load ends, since a published map can outlive its charge.
+    /// Leaves the share's bytes in use until the load ends, even after this is dropped. A published map needs that,
+    /// because it can outlive its `Charge`.
     pub(crate) fn detach(&self) {
         *self.charged.lock() = 0;
     }
@@ -202,7 +204,7 @@ impl<'a> Charge<'a> {
         self.threads
     }
 
-    /// Adds bytes to the share of a map with this many keys.
+    /// Adds bytes to the share. `keys`, the number of keys in the map, is only for the error.
     ///
     /// # Errors
     /// [`Error::Memory`].
@@ -219,7 +221,7 @@ impl<'a> Charge<'a> {
         self.budget.release(bytes);
     }
 
-    /// Sets the share for a map with this many keys.
+    /// Sets the share to `bytes`. `keys`, the number of keys in the map, is only for the error.
     ///
     /// # Errors
     /// [`Error::Memory`].

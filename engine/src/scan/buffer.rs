@@ -11,7 +11,7 @@ pub(crate) struct ReadBuffer {
     /// The position in the file of the first buffered byte.
     pub(crate) start: u64,
     bytes: Vec<u8>,
-    /// Where the data starts in `bytes`. That is at a cache line boundary, because the kernel copies faster to one.
+    /// Where the data starts in `bytes`. It starts at a cache line boundary, where the kernel copies fastest.
     skip: usize,
     filled: usize,
 }
@@ -38,6 +38,7 @@ impl ReadBuffer {
         if self.bytes.len() < self.skip + count {
             // Add a margin, because successive requests differ by a few bytes and would each allocate again.
             let mut bytes = vec![0; BLOCK + count + count / 32];
+            // The distance to the next cache line boundary.
             let skip = bytes.as_ptr().addr().wrapping_neg() % BLOCK;
             bytes[skip..][..self.filled].copy_from_slice(self.bytes());
             self.bytes = bytes;

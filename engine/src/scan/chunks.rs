@@ -1,8 +1,9 @@
 //! Divides a partition into chunks, and lets the threads that scan them take turns within each segment.
 //!
 //! A *chunk* is about 1 MiB of one segment. It starts at a position from the segment's offset index, which may be
-//! wrong. So threads scan their chunks at once, but confirm them in order: when it is a chunk's *turn*, its thread
-//! checks that the previous chunk ended exactly where this one started.
+//! wrong. So threads scan their chunks in parallel, but confirm them in order: when it is a chunk's *turn*, its thread
+//! checks that the previous chunk ended exactly where this one started. The thread then *applies* the chunk's records
+//! to the partition's map.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -32,8 +33,9 @@ pub(crate) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
 const INDEX_BYTES_MAX: usize = 64 << 20;
 /// How often a thread polls for its turn before it yields: about 50 µs.
 const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
-/// How long a thread then yields before it sleeps. This is longer than the scan of a cached chunk. Otherwise a sleeping
-/// thread would pass its turn on so late that the next thread sleeps too, and every chunk would cost a wake-up.
+/// How long a thread then yields before it sleeps. This is longer than the scan of a cached chunk. With a shorter time,
+/// a thread would sleep, wake late, and so pass its turn on so late that the next thread sleeps too. Every chunk would
+/// then cost a wake-up.
 const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
 
 /// The work of one partition.
@@ -100,7 +102,8 @@ impl ChunkQueue {
     /// Stops the scan of a segment, and of all later ones.
     pub(super) fn close(&mut self, segment: usize, end: SegmentOutcome) {
         let before = &mut self.segments[segment].end;
-        // An error from applying batches concerns earlier bytes than a bad batch after them, so it takes priority.
+        // Keep the first outcome, except that a failure replaces a problem. A failure to apply batches concerns earlier
+        // bytes than the bad batch that follows them.
         if matches!(before, SegmentOutcome::Open)
             || matches!((&*before, &end), (SegmentOutcome::Problem, SegmentOutcome::Failed(_)))
         {
@@ -122,6 +125,7 @@ impl Chunks {
             let tracker = OffsetTracker::from(offset);
             queue.segments.push(SegmentProgress { proven, tracker, stats, end: SegmentOutcome::Open });
 
+            // Skip a segment that a checkpoint or an earlier load covers to its end, or that is below the log start.
             let is_covered = segment < start.segment || proven > 0 && proven == info.len;
             if is_covered || is_below(listing, segment, log_start) {
                 continue;
@@ -213,8 +217,8 @@ impl Chunks {
 
 /// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
 ///
-/// A worker that returns normally must `forget` this guard. Testing `thread::panicking` in `drop` would not do: it is
-/// also true for a load that runs in a destructor during another panic.
+/// A worker that returns normally must `forget` this guard. Testing `thread::panicking` in `drop` would not work,
+/// because that is also true for a load that runs in a destructor during another panic.
 pub(super) struct CloseOnPanic<'a> {
     pub(super) chunks: &'a Chunks,
     pub(super) segment: usize,
@@ -251,6 +255,7 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Ve
     for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
         let position = u64::from(u32::from_be_bytes(*position));
         let last = boundaries.last().copied().unwrap_or(0);
+        // Start a new chunk at the first entry that is a chunk's size past the last start, and within the segment.
         if (last.saturating_add(chunk_bytes)..segment.len).contains(&position) {
             boundaries.push(position);
         }

@@ -16,7 +16,8 @@ use crate::pieces::Threads;
 const MAPPED_SEGMENTS_MAX: usize = 256;
 /// Maximum segments of a whole load that stay mapped. Linux allows a process 65,530 mappings by default.
 const MAPPED_TOTAL_MAX: usize = 30_000;
-/// If each thread has this many equal partitions, threads share a partition only briefly, at the end of the load.
+/// If each thread has at least this many partitions of equal size, threads share a partition only briefly, at the end
+/// of the load.
 const PARTITIONS_PER_THREAD_MIN: u64 = 4;
 
 /// State shared by all partitions of a load.

@@ -3,6 +3,9 @@
 //! - A *torn tail*, which is an unfinished append at the end of the log, is tolerated and reported.
 //! - Any other damage refuses the partition, with an error that also predicts what a broker would do with it.
 //! - A lenient load instead skips to the next intact batch.
+//!
+//! Telling these apart takes CRC checks of the bytes after the damage. An `Inspection` makes them, within a *search
+//! budget* of bytes for each segment.
 
 use super::error::ScanError;
 use super::intact_batches::Inspection;
@@ -15,7 +18,7 @@ use crate::log::RecoveryPoint;
 use crate::segment::{SegmentReader, Survivor};
 
 impl<B: MapBuilder> SlowPath<'_, B> {
-    /// Returns the torn tail, if everything from the problem on is an unfinished append.
+    /// Returns the torn tail, if the bytes between the problem and the end of the log are an unfinished append.
     pub(crate) fn tolerable_tail(
         &self,
         inspection: &mut Inspection,
@@ -92,8 +95,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         let later = &self.listing.segments[index + 1..];
         let point = recovery.recovery_point.as_broker();
 
-        // A broker recovers the log from the segment that holds the recovery point on. It also recovers any segment
-        // that has no index, but then keeps the later segments.
+        // After an unclean shutdown, a broker recovers the segment that holds the recovery point, and all later ones.
+        // It also recovers any segment that has no index, but truncating that one does not delete the later segments.
         let is_log_recovered =
             !recovery.clean_shutdown && later.first().is_none_or(|next| next.base_offset > point);
         if !is_log_recovered && segment.has_index {
@@ -122,7 +125,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             });
         }
 
-        // Recovery accepts the batch. It then depends on whether the offset index can store the batch's offset.
+        // Recovery accepts the batch. The broker then overlooks the damage, unless the offset index cannot store the
+        // batch's offset relative to the segment. (`Serves`, above, is for a segment that is not recovered at all.)
         let relative = whole.map(|whole| whole.last_offset.saturating_sub(segment.base_offset.0));
         Ok(match relative {
             Some(..0) => BrokerView::RefusesToLoad,

@@ -15,7 +15,7 @@ use crate::machine::uring::{Block, DirectReader, ReadError};
 
 /// Reads in flight.
 const DEPTH: usize = 4;
-/// A block is four chunks, clamped to these bounds and rounded up to a multiple of the minimum.
+/// A block has four times the scan's chunk size, clamped to these bounds and rounded up to a multiple of the minimum.
 const BLOCK_BYTES_MIN: usize = 4 << 10;
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
@@ -91,7 +91,7 @@ impl Direct {
         (Some(block.file) == self.file).then_some(block)
     }
 
-    /// The window of the last scan.
+    /// The bytes of the current block, which the last scan has read.
     pub(crate) fn bytes(&self) -> &[u8] {
         self.block().map_or(&[], |block| block.bytes)
     }
@@ -116,7 +116,8 @@ impl Direct {
                     let boundary = (until.min(end) - position) as usize;
                     let (stopped, stop) = scan.run(segment, ScanWindow::exact(bytes, position), at, boundary);
                     match stop {
-                        // The caller must apply the candidates before the next block replaces their bytes.
+                        // The scan has found records in this block. They may refer to its bytes, so the caller must
+                        // apply them before the next block replaces it.
                         Stop::NeedsBytes if stopped > at => {
                             return Ok((position + stopped as u64, Stop::Full));
                         }

@@ -51,9 +51,11 @@ impl Inspection {
         Ok(survivor)
     }
 
-    /// Checks the CRC of the bytes at a position as a magic 2 batch. The CRC covers neither the magic byte nor the base
-    /// offset, so a match means corruption in place, not a torn write. `None` on a mismatch or if the budget is too
-    /// small.
+    /// Checks whether the bytes at a position have a valid CRC when read as a batch with magic 2. Returns `None` if
+    /// they do not, or if the budget is too small for the check.
+    ///
+    /// The CRC covers neither the magic byte nor the base offset. So if a rejected batch passes this check, it was
+    /// written completely and damaged later, and is not a torn write.
     pub(crate) fn check_ignoring_magic(
         &mut self,
         reader: &SegmentReader,

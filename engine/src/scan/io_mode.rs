@@ -13,10 +13,12 @@ use crate::machine::uring;
 /// The requested I/O mode. An explicit mode that is unavailable is an error; there is no fallback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IoChoice {
-    /// Samples the page cache. Uses mmap if every sample is cached, io_uring if none is and every segment supports it,
-    /// and positioned reads otherwise. A directory locked by a broker, or a storage that cannot report residency, gets
-    /// positioned reads. So do many segments of under 64 KiB on average. An empty log counts as cached.
-    /// Under a seccomp filter, such as Docker's, overlayfs and tmpfs cannot report residency.
+    /// Samples the page cache. Uses mmap if every sample is cached. Uses io_uring if no sample is cached and every
+    /// segment supports it. Uses positioned reads in all other cases. An empty log counts as cached.
+    ///
+    /// Positioned reads are also used if a broker has locked a directory, if there are many segments of under 64 KiB on
+    /// average, or if the storage cannot report what is cached. Overlayfs and tmpfs cannot report that under a seccomp
+    /// filter, such as Docker's.
     ///
     /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
     /// another process may write to the files, choose [`Pread`](Self::Pread).
@@ -64,7 +66,7 @@ const FILES_MIN: usize = 6;
 const BYTES_PER_SAMPLED_FILE: u64 = 1 << 20;
 /// Mapping and unmapping a file, or opening it for direct I/O, costs about as much as copying this many of its bytes.
 const MAPPING_COST_BYTES: u64 = 64 << 10;
-/// With fewer segments, that cost is too small to matter.
+/// With fewer segments than this, the cost of mapping them is too small to matter.
 const MANY_SEGMENTS: usize = 64;
 
 /// Returns the indexes of the files to sample, and the number of pages to sample in each. The files are evenly spread,

@@ -1,8 +1,9 @@
 //! The interface through which a scan fills the map of one kind of log.
 //!
-//! Each thread reads a chunk into *candidates*: the records that may be the newest of their keys. It then hands them to
-//! the partition's [`MapBuilder`], which all threads share. A record's *address*, its byte position in the concatenated
-//! segments, tells which of two records is newer, so the order of the chunks does not matter.
+//! Each thread reads a *chunk*, a range of a segment, into *candidates*: the records that may be the newest of their
+//! keys. It then hands them to the partition's [`MapBuilder`], which all threads share. A record's *address* is its
+//! byte position in the concatenated segments. It tells which of two records is newer, so the order of the chunks does
+//! not matter.
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -37,7 +38,7 @@ pub(crate) trait MapBuilder: Debug + Send + Sync + Sized {
         false
     }
 
-    /// Creates an empty map. It takes over the memory charge of any earlier map of the partition.
+    /// Creates an empty map. It takes over the share of the memory budget that any earlier map of the partition had.
     fn new(partition: &PartitionContext<'_>, input: &Self::Input) -> Result<Self, Error>;
 
     /// Applies candidates, and updates the partition's memory use and key count.

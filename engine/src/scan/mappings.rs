@@ -63,6 +63,7 @@ impl<'a> Mappings<'a> {
 
         let reader = open(Access::Mapped)?;
         let region = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
+        // If the mappings are kept, store this one, or use the one that another thread has stored first.
         let region = kept.map_or_else(|| region.clone(), |kept| kept.get_or_init(|| region.clone()).clone());
 
         let start = self.addresses.start(number);
@@ -73,7 +74,7 @@ impl<'a> Mappings<'a> {
         Ok((reader, region))
     }
 
-    /// The log from an address to the end of its segment, if it is mapped.
+    /// The bytes between an address and the end of its segment. Empty if that segment's mapping is not kept.
     #[inline(always)]
     pub(crate) fn at(&self, address: u64) -> &[u8] {
         let (segment, position) = self.addresses.locate(address);

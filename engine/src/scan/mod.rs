@@ -2,7 +2,7 @@
 //! or value.
 //!
 //! [`scan_partition`] is the entry. `chunks` splits the segments for any number of threads, `source` supplies their
-//! bytes, and `scan` checks the batches. From the first problem on, `slow_path` reads one batch at a time, and
+//! bytes, and `scan` checks the batches. After the first problem, `slow_path` continues one batch at a time, and
 //! `corruption` tolerates a torn tail, refuses the partition or skips the range.
 //!
 //! A kind of log implements two traits. Its [`Candidates`] read the records of one thread's chunk, on a fast path and a

@@ -16,7 +16,7 @@ use crate::types::Offset;
 
 /// Maximum ratio of the estimated to the current number of keys.
 const GROWTH_MAX: usize = 8;
-/// With more log bytes than this for each key, a key has several records.
+/// If a log has more bytes than this for each key, its keys are taken to have several records each.
 const BYTES_PER_UPDATED_KEY: u64 = 512;
 
 /// The part of a log that is to be scanned: from `start` to the listed end.
@@ -69,6 +69,7 @@ impl<'a> PartitionContext<'a> {
             return 0;
         }
 
+        // The last sample from the first half of the bytes scanned so far.
         let half = self.key_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
         let Some((half_at, half_keys)) = half.filter(|(at, _)| *at > 0) else { return 0 };
 
@@ -89,7 +90,7 @@ impl<'a> PartitionContext<'a> {
         keys.saturating_add(more as usize).min(keys.saturating_mul(GROWTH_MAX))
     }
 
-    /// The address at which the scan starts.
+    /// The address at which the scan starts, as a byte position in the concatenated segments.
     pub(crate) fn first_address(&self) -> u64 {
         let log = self.listing;
         let log_start = self.listing.log_start_offset();

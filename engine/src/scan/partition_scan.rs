@@ -1,8 +1,9 @@
 //! Loading one partition on any number of threads.
 //!
 //! A segment is split into *chunks* at entries of its offset index, which are only hints. Each thread scans a chunk
-//! speculatively into a list of records. It *applies* them to the partition's map only once the previous chunk is known
-//! to end exactly at this one's start. Otherwise it scans again from the true boundary.
+//! speculatively into a list of records, its *candidates*. It *applies* them to the partition's map only once the
+//! previous chunk is known to end exactly at this one's start. If that chunk ended elsewhere, the thread scans again
+//! from there.
 //!
 //! Segments can be applied in any order, because the map keeps the record with the highest *address*: its byte position
 //! in the concatenated segments.
@@ -65,8 +66,9 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
 
     let scan_on_all_threads = || {
         let scan = PartitionScan::<B>::new(range, input, context)?;
-        // A thread that helps to grow a table runs the pool's pending tasks, and must not find its own scan loop among
-        // them. So all threads start their loops before any begins to work.
+        // A thread that helps to grow a table also runs the pool's pending tasks. If its own scan loop were still
+        // pending, it would start that loop in the middle of the growth. So all threads start their loops before any
+        // begins to work.
         let all_running = Barrier::new(context.threads);
         rayon::broadcast(|_| {
             all_running.wait();
@@ -161,7 +163,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     }
 
     /// Like [`work`](Self::work). With io_uring, calls `queue_next` when this partition has no more reads for the
-    /// worker, so that those of its next partition can overlap the rest of the scan.
+    /// worker. The first reads of the worker's next partition can then overlap the rest of this scan.
     pub(crate) fn work_before(
         &self,
         worker: &mut Worker<'_, B::Candidates>,
@@ -231,7 +233,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 .in_scope(|| source.scan(&segment_context, worker, from, chunk.until, is_alone))?;
             add_nanos(&self.scan_nanos, begun);
 
-            // In this chunk's turn, check that it continues the previous one, in bytes and in offsets.
+            // Wait for the segment's earlier chunks. Then check that this chunk continues the previous one, in bytes
+            // and in offsets.
             let mut queue = self.chunks.await_turn(chunk);
             if queue.is_over(chunk.segment) {
                 return Ok(());
@@ -320,7 +323,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     }
 
     /// Completes the scan, and returns what `publish` makes of the result. Call it once, after all chunks are done. The
-    /// map stays charged to the memory budget only if both succeed.
+    /// map keeps its share of the memory budget only if both the scan and `publish` succeed.
     ///
     /// # Errors
     /// The reason for refusing the partition, or the error of `publish`.
@@ -440,7 +443,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
                 slow_path.segment(number, 0)?;
             }
             if number + 1 < listing.segments.len() {
-                // The slow path found no problem on this second read. The later segments may not have been scanned.
+                // The slow path found no problem on this second read. But the parallel scan has stopped here, so the
+                // later segments may not have been scanned. Start over.
                 drop(slow_path);
                 return self.rescan(self.log_start);
             }

@@ -1,8 +1,9 @@
 //! Scans the batches of a segment into *candidates*: the records that may be the newest of their keys.
 //!
-//! [`BatchScanner::run`] works through a *window*, a range of the segment that is in memory. It offers the batches to
-//! the fast path of the kind of log, and itself reads those that the fast path declines, one at a time. It checks their
-//! framing, CRC and offsets. Keys and values are left to the kind's [`Candidates`].
+//! [`BatchScanner::run`] works through a *window*, a range of the segment that is in memory. Each kind of log, such as
+//! `__transaction_state`, has a fast path, to which `run` offers the batches first. `run` reads the declined batches
+//! itself, one at a time, and checks their framing, CRC and offsets. Keys and values are left to the kind's
+//! [`Candidates`].
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -23,7 +24,8 @@ pub(crate) struct ScanConfig {
     pub(crate) lenient: bool,
     pub(crate) limits: Limits,
     pub(crate) cpu: CpuKind,
-    /// Whether live bytes will be counted, and there is memory for the sizes of the batches until then.
+    /// Whether to keep the size of each batch, so that the total size of the newest records can be counted after the
+    /// scan. It is set if that count is wanted and there is memory for the sizes.
     pub(crate) keeps_sizes: bool,
 }
 
@@ -201,8 +203,9 @@ pub(crate) trait Candidates: Debug + Default {
         None
     }
 
-    /// The most bytes that a thread scans before it applies the candidates, if that is less than a chunk. Threads that
-    /// share a segment ignore this and take whole chunks, because each must wait until the previous chunk is scanned.
+    /// The most bytes that a thread scans before it applies the candidates, if that is less than a *chunk*, the range
+    /// that it has claimed. Threads that share a segment ignore this and scan whole chunks, because each must wait
+    /// until the previous chunk is scanned.
     fn step_bytes(&self) -> usize {
         usize::MAX
     }
@@ -268,8 +271,8 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         let mut at = from;
         let mut slow_until = 0;
         while at < until {
-            // A fast path counts gaps from `expected`, and does not know the log start offset. So it cannot take the
-            // first batch, or batches below the log start offset.
+            // A fast path counts gaps from `expected`, so that must be the end of a previous batch. And it does not
+            // know the log start offset. So it cannot take the first batch, or batches below the log start offset.
             let OffsetTracker { expected, end, .. } = self.tracker;
             if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
                 match C::read_fast(self, segment, window, at..until) {
@@ -327,8 +330,8 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFailure> {
         let plain = |reason: Reason| (ScanError::Corrupt(reason), None);
-        // Check the CRC before the offsets. It does not cover the base offset, but no field of a torn batch can be
-        // trusted.
+        // Check the CRC before the offsets. The CRC does not cover the base offset. But a wrong CRC may mean a torn
+        // batch, and then no field can be trusted.
         let batch = match frame.verify() {
             Ok(batch) => batch,
             Err(mismatch) => return Err((mismatch.into(), self.first_record_name(frame))),
@@ -338,6 +341,7 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         let last = frame.last_offset();
         if base < self.tracker.expected {
             let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
+            // Only a lenient, sequential scan may continue, and only if the previous batch's offset can be at fault.
             if !self.is_sequential || !self.config.lenient || !self.distrust_last_offset(base) {
                 return Err(plain(reason));
             }
@@ -444,9 +448,9 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         }
     }
 
-    /// Handles a decreasing offset in a lenient load. The CRC does not cover a batch's base offset, so the previous
-    /// batch's offset may be the corrupt one. Assumes that, and returns `true`, if `found` fits after the batch before
-    /// that one.
+    /// Handles a decreasing offset in a lenient load. The CRC does not cover a batch's base offset, so the corrupt
+    /// offset may be the previous batch's, and not `found`. That is plausible if `found` follows the batch before the
+    /// previous one. The scan then continues at `found`, and this returns `true`.
     pub(crate) fn distrust_last_offset(&mut self, found: Offset) -> bool {
         let is_plausible = found >= self.tracker.expected_before;
         if is_plausible {

@@ -3,6 +3,9 @@
 //! The parallel scan only notices that a batch is bad. The partition then switches to this path, which reads the batch
 //! again and describes the [`Problem`]. `corruption.rs` decides whether to tolerate it, skip it or refuse the
 //! partition.
+//!
+//! Like the parallel scan, this path collects *candidates*, the records that may be the newest of their keys, and
+//! *applies* them to the map in groups.
 
 use std::ops::Range;
 
@@ -34,7 +37,7 @@ pub(crate) struct SlowPath<'a, B: MapBuilder> {
     pub(crate) builder: B,
     /// The scanner, with the candidates that are not applied yet and the partition's statistics so far.
     pub(crate) scan: BatchScanner<'a, B::Candidates>,
-    /// The addresses that were read or skipped since the candidates were last applied.
+    /// The byte range of the log that was read or skipped since the candidates were last applied.
     pub(crate) unapplied: Option<Range<u64>>,
     pub(crate) log_start: Offset,
     pub(crate) meter: Meter<'a>,
@@ -189,7 +192,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         if !B::Candidates::ACCEPTS_LEGACY {
             return Err(Reason::LegacyFormat(message.magic()).into());
         }
-        // Only the first message of a log may begin below the base offset of its segment.
+        // Only the first message of a log may begin below the base offset of its segment. Converting it leaves out the
+        // records below that offset.
         let is_first = position == 0 && segment.base_offset == self.listing.segments[0].base_offset;
         let start = if is_first { segment.base_offset } else { Offset(0) };
         let batch = message.to_batch(start, &self.context.config.limits).map_err(|fault| {

@@ -1,4 +1,7 @@
 //! Supplies the bytes of a segment to a scan, in any of the three I/O modes: mapped, direct or positioned reads.
+//!
+//! A worker claims a *chunk* of a segment, and scans it in one or more *steps*. Each step yields *candidates*, the
+//! records that the worker then applies to the partition's map.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -98,8 +101,9 @@ impl<'a> SegmentSource<'a> {
         Ok(Self { chunk_bytes: context.chunk_bytes, reader, region, is_direct, segment })
     }
 
-    /// Scans from a byte position until a batch starts at or after `until`, or for one chunk. Returns the window, where
-    /// the scan stopped, and why. `is_alone` says that no other thread works on the partition.
+    /// Scans one step, which starts at byte `from`. It ends at the first batch that starts at or after `until`, or
+    /// earlier if the range is longer than a step. Returns where the scanned bytes are, where the scan stopped, and
+    /// why. `is_alone` says that no other thread works on the partition.
     pub(crate) fn scan<C: Candidates>(
         &mut self,
         segment: &SegmentContext<'_>,
@@ -111,8 +115,8 @@ impl<'a> SegmentSource<'a> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
 
-        // A chunk ends at an index entry, a little after its nominal size, so a step may be a quarter longer. Scanning
-        // that rest in a step of its own would make the next chunk wait until this one is applied.
+        // A chunk ends at an index entry, a little after its nominal size. A second step for that rest would make the
+        // next chunk wait until the first step is applied. So a step may be a quarter longer than its nominal size.
         let step = if is_alone || self.is_direct {
             self.chunk_bytes.min(scan.found.step_bytes())
         } else {

@@ -26,7 +26,7 @@ impl ScanStart {
         }
     }
 
-    /// Bytes of the log from here on.
+    /// The bytes of the log after this point.
     pub(crate) fn remaining(&self, log: &LogListing) -> u64 {
         log.segments[self.segment..].iter().map(|segment| segment.len).sum::<u64>() - self.position
     }

@@ -1,4 +1,4 @@
-//! The types with which an owner describes its jobs to the scheduler.
+//! The types with which the owner of a scheduler describes its background jobs: when they run, and how.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -58,7 +58,7 @@ pub(crate) struct Policy {
 pub(crate) enum Role {
     /// The job empties a queue of its own, which all threads of its lane may do at once.
     Queue,
-    /// The job keeps a promise to the user, so its failure is [reported](super::Scheduler::failure).
+    /// The job does work that the user relies on, so its failure is [reported](super::Scheduler::failure).
     Duty,
     /// The job only makes later work faster, so its failure is only logged.
     Cache,
@@ -92,7 +92,8 @@ pub(crate) trait Runner<J>: Send + Sync {
 pub(crate) struct WallClock {
     /// Returns the Unix time in ms.
     pub(crate) now_ms: Box<dyn Fn() -> i64 + Send + Sync>,
-    /// The longest sleep before a deadline. No event tells that a clock was set, or that the machine was suspended.
+    /// The longest time that the scheduler sleeps before it reads this clock again. It must poll, because no event
+    /// tells it that the clock was set, or that the machine was suspended.
     pub(crate) sleep_max: Duration,
 }
 

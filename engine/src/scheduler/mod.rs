@@ -12,7 +12,8 @@
 //! A job that fails is retried after a [`backoff_ms`], during which events do not start it. A panic is passed to the
 //! [`Runner`].
 //!
-//! Read `job` for the types, `queue` for the bookkeeping, and then `scheduler` for the threads.
+//! Read `job` for the types, `queue` for the bookkeeping, and then `scheduler` for the threads. `payoff` is the rule by
+//! which jobs decide when to write a checkpoint.
 
 mod job;
 mod payoff;

@@ -1,4 +1,7 @@
-//! The rule that decides when a checkpoint is worth writing: once the reads that it saves the next load outweigh its writes.
+//! The rule that decides when a checkpoint is worth writing.
+//!
+//! A checkpoint costs writes now, and saves the next load some reads of the log. It is written once the saving is at
+//! least the cost.
 
 use super::job::{Due, Occasion};
 
@@ -12,7 +15,7 @@ pub(crate) struct Payoff {
     pub(crate) discount: Option<Discount>,
 }
 
-/// A lower cost from some time on, so that a log with little traffic also gets a checkpoint.
+/// A lower cost that applies after some time, so that a log with little traffic also gets a checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Discount {
     pub(crate) cost_bytes: u64,

@@ -1,7 +1,8 @@
 //! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock, so it can be tested step
 //! by step.
 //!
-//! A job waits for a deadline, then joins the ready jobs of its lane, and is taken by one of that lane's threads.
+//! A job waits for a deadline, then joins the ready jobs of its *lane*, a queue with threads of its own. One of those
+//! threads takes it. The *dispatcher* is the thread that sleeps until the next deadline and starts the lanes' threads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -44,7 +45,7 @@ pub(super) struct JobLane<J> {
 
 struct JobState {
     policy: Policy,
-    /// How often the job is among the ready jobs of its lane.
+    /// How many times the job is in its lane's list of ready jobs. It exceeds 1 only for a job that empties a queue.
     ready: usize,
     running_on: Vec<ThreadId>,
     /// Whether the job became due during a run. That run may have missed the cause, so the job must run again.
@@ -87,11 +88,13 @@ impl JobState {
         }
     }
 
+    /// Whether the state has nothing to remember, so that it can be removed.
     fn is_blank(&self) -> bool {
         let is_pending = self.ready > 0 || self.deadline.is_some() || self.wall_deadline_ms.is_some();
         !is_pending && self.running_on.is_empty() && self.not_before_ms.is_none() && self.failure.is_none()
     }
 
+    /// Records a failure, and starts the backoff before the next attempt.
     fn fail(&mut self, failure: Failure, failed_ms: i64) {
         let failures = self.failure.as_ref().map_or(1, |(count, _)| count.saturating_add(1));
         let first_ms = FIRST_BACKOFF_MS.min(self.policy.interval_ms.unwrap_or(i64::MAX));
@@ -191,7 +194,8 @@ impl<J: Job> JobQueue<J> {
         let Policy { lane, threads, role, .. } = entry.policy;
         let runs_max = if role == Role::Queue { threads } else { 1 };
         if entry.ready + entry.running_on.len() >= runs_max {
-            // No repeat is needed if a run has yet to start, because that run will see the cause.
+            // The job has all the runs that it may have. If one has yet to start, it will see whatever made the job
+            // due. If all have started, the job must run again afterwards.
             entry.is_repeated |= entry.ready == 0;
             return;
         }
@@ -234,7 +238,7 @@ impl<J: Job> JobQueue<J> {
         }
     }
 
-    /// Makes the jobs ready whose deadlines on the wall clock have passed.
+    /// Moves the jobs whose wall-clock deadlines have passed to the ready lists.
     pub(super) fn advance_wall_clock_to(&mut self, now_ms: i64) {
         while self.next_wall_deadline_ms().is_some_and(|due_ms| due_ms <= now_ms)
             && let Some((_, job)) = self.wall_deadlines.pop_first()
@@ -283,6 +287,7 @@ impl<J: Job> JobQueue<J> {
         policy
     }
 
+    /// Records the end of a run, and schedules the job's next one.
     pub(super) fn finish(&mut self, job: &J, thread: ThreadId, outcome: RunOutcome) {
         let entry = self.entry(job);
         let index = entry.running_on.iter().position(|other| *other == thread);

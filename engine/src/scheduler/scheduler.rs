@@ -1,5 +1,6 @@
-//! The scheduler's threads. One *dispatcher* sleeps until the next deadline, and starts threads for the *lanes* that
-//! have ready jobs. A lane's thread runs jobs until none is left, waits briefly for another, and ends.
+//! The scheduler's threads. Jobs are divided into *lanes*, each a queue with threads of its own. One *dispatcher*
+//! sleeps until the next deadline, and starts threads for the lanes that have ready jobs. A lane's thread runs jobs
+//! until none is left, waits briefly for another, and ends. A *retired* job is one that may no longer start.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::threshold::Threshold;
 /// How long a thread waits for another job before it ends.
 const LINGER: Threshold<Duration> = Threshold::new(Duration::from_millis(500), &[Duration::from_millis(20)]);
 
-/// A handle of a scheduler. Its lock is taken last, so jobs may be scheduled under any other.
+/// A handle of a scheduler. Its lock is last in the lock order, so a caller may schedule jobs while holding any other.
 #[derive(Clone)]
 pub(crate) struct Scheduler<J>(Arc<SchedulerShared<J>>);
 
@@ -35,7 +36,8 @@ struct SchedulerShared<J> {
 
 struct SchedulerState<J> {
     queue: JobQueue<J>,
-    /// Set by `start` and cleared by `close`, which breaks the cycle with a runner that has a handle of the scheduler.
+    /// Set by `start`, and cleared by `close`. A runner may hold a handle of the scheduler, so clearing it also breaks
+    /// that reference cycle.
     runner: Option<Arc<dyn Runner<J>>>,
     threads: Vec<JoinHandle<()>>,
     /// The thread that ended last. The next thread to end joins it, so a close has to wait only for this one and the
@@ -189,7 +191,8 @@ impl<J: Job> Scheduler<J> {
         }
     }
 
-    /// Makes the jobs ready that are due by the wall clock, and returns how long to sleep for the others.
+    /// Moves the jobs that are due by the wall clock to the ready lists. Returns how long to sleep for the others, or
+    /// `None` if no job waits for the wall clock.
     fn advance_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<Duration> {
         state.queue.next_wall_deadline_ms()?;
         let Some(now_ms) = self.read_wall_clock(state, runner) else { return Some(self.0.clock.sleep_max) };
@@ -200,7 +203,8 @@ impl<J: Job> Scheduler<J> {
 
     /// Calls the user's clock without the lock. Returns `None` if it panics.
     fn read_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<i64> {
-        // Read this before the clock, because another thread may store a later reading in between.
+        // Take the latest reading before calling the clock. During the call, another thread may store a later reading,
+        // which would make it look as if the clock had been set back.
         let earlier_ms = state.latest_wall_ms;
         let now_ms = MutexGuard::unlocked(state, || catch_panic(runner, "clock", &self.0.clock.now_ms))?;
         if now_ms < earlier_ms {
@@ -298,6 +302,7 @@ impl<J: Job> Scheduler<J> {
                 let failed_ms = self.read_wall_clock(state, runner).unwrap_or(state.latest_wall_ms);
                 RunOutcome::Failed { failure, failed_ms }
             }
+            // The job panicked. One that empties a queue runs again, for the rest of its queue.
             None => RunOutcome::Done { next: (policy.role == Role::Queue).then_some(Due::Now), started_ms },
         }
     }

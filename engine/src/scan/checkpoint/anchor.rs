@@ -1,7 +1,7 @@
 //! Checks that a checkpoint which stores no byte positions still belongs to its log.
 //!
-//! Such a checkpoint stays valid when earlier segments are compacted. So it records the identity of only one segment,
-//! its *anchor*, which holds the last batch that it covers.
+//! Such a checkpoint stays valid when earlier segments are compacted. So it records the identity of only one segment:
+//! the one with the last batch that the checkpoint covers. That identity is its *anchor*.
 
 use std::sync::Arc;
 
@@ -63,7 +63,8 @@ impl Anchor {
     }
 }
 
-/// The segment with a batch that ends just before `end`, without the batches after that one.
+/// Finds the segment with a batch that ends just before `end`. Returns it with its length shortened to that batch's
+/// end, or `None` if the log has no such batch.
 fn segment_up_to(
     log: &Log,
     view: &LogView,

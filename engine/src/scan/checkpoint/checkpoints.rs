@@ -41,7 +41,7 @@ use crate::types::{Offset, TopicPartition};
 /// | ids in final states | a full replay, once, since this reads most of the log anyway |
 ///
 /// The counts are exact, because each id is compared with the key in the log. They are fastest if the covered records
-/// are close together. An election defers them.
+/// are close together. A coordinator does not wait for them when it is elected.
 ///
 /// # Validation
 ///

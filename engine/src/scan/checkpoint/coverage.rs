@@ -1,8 +1,9 @@
 //! Deciding whether a segment still holds the bytes that a checkpoint was built from.
 //!
 //! Kafka's cleaner keeps a segment's name and modification time, and may keep its size, but it always writes a new
-//! file. So the same inode and birth time rule out compaction. Truncation keeps the inode; it shows in the modification
-//! time of a sealed segment, and in the last covered batches of the active one. Any other file is compared by content.
+//! file. So the same inode and birth time rule out compaction. Truncation keeps the inode. It shows in the modification
+//! time of a sealed segment, and in the last covered batches of the active one. A segment whose inode, birth time or
+//! (if sealed) modification time differs is compared by content.
 //!
 //! The checksums here are CRC-32 (IEEE), which is independent of the CRC-32C values inside the batches.
 
@@ -38,14 +39,16 @@ pub(crate) struct CoveredSegment {
     pub(crate) last_batch: u64,
     /// The leader epoch of the last batch.
     pub(crate) leader_epoch: i32,
-    /// The checksum of the end of the range: the last batch, and at least [`END_BYTES`]. It is cheap to compare.
+    /// The checksum of the end of the range, which is cheap to compare. It covers the last batch, and at least the last
+    /// [`END_BYTES`].
     pub(crate) end_crc: u32,
     /// The checksum of all `len` bytes.
     pub(crate) crc: u32,
 }
 
 impl CoveredSegment {
-    /// Identifies a segment that was just replayed. Checks its CRCs again, so that new damage is not recorded as valid.
+    /// Reads a segment that was just replayed, and returns its identity. Checks the batches' CRCs again, so that new
+    /// damage is not recorded as valid.
     pub(crate) fn read(storage: &dyn Storage, info: &SegmentInfo, pace: Pacer<'_>) -> Result<Self, Error> {
         Self::read_after(None, storage, info, pace)
     }
@@ -129,7 +132,8 @@ impl CoveredSegment {
         })
     }
 
-    /// Checks that a log starts with the covered bytes. Returns whether all of them were compared.
+    /// Checks that a log starts with the covered bytes. Returns true if all of those bytes were compared, and false if
+    /// a segment was accepted because it is still the same file.
     pub(crate) fn check_all(
         covered: &[Self],
         storage: &dyn Storage,
@@ -172,7 +176,8 @@ impl CoveredSegment {
             self.ensure(crc_of(&*file, info, self.end_range(), pace)? == self.end_crc, "was rewritten")?;
         }
 
-        // The same file needs no comparison of its content.
+        // The same file needs no comparison of its content. Appends change the modification time of the last segment,
+        // so it counts only for the others.
         let (inode, modified_ms) = stamp(&*file);
         if inode != [0; 2] && inode == self.inode && (is_last || modified_ms == self.modified_ms) {
             return Ok(false);
