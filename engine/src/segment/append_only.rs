@@ -17,7 +17,7 @@ pub(super) trait AtomicSlot: Default {
 }
 
 /// Values in the order in which they were pushed. Memory is taken in blocks, each twice as large as the one before, and
-/// never moved. Large blocks consist of chunks, which a [prefix](Self::prefix) shares.
+/// is never moved. A block consists of one or more chunks, so that a [prefix](Self::prefix) can share the full chunks.
 #[derive(Debug)]
 pub(super) struct AppendOnlyVec<S> {
     blocks: [OnceLock<Box<[SlotChunk<S>]>>; BLOCKS],
@@ -73,7 +73,7 @@ impl<S: AtomicSlot> AppendOnlyVec<S> {
         Some(chunk.get(index - start)?.load())
     }
 
-    /// A copy of the first `len` values. It copies less than one chunk, because full chunks never change.
+    /// A copy of the first `len` values. Full chunks never change, so they are shared, and only the rest is copied.
     pub(super) fn prefix(&self, len: usize) -> Self {
         let prefix = Self::default();
         let len = len.min(self.len());

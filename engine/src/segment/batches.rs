@@ -12,7 +12,8 @@ use crate::types::Offset;
 
 /// Number of batch headers that are prefetched ahead of the cursor.
 const PREFETCHED_HEADERS: usize = 24;
-/// Batches up to this size are too dense for the offset index, so the bytes that follow are prefetched instead.
+/// The offset index has no entry for most batches up to this size, so it cannot say where their headers are. For those
+/// batches, the bytes that follow are prefetched instead.
 const SMALL_BATCH_BYTES: u64 = 4096;
 /// Prefetch distance for small batches.
 const PREFETCH_BYTES: usize = 1536;
@@ -22,14 +23,15 @@ const PREFETCH_BYTES: usize = 1536;
 pub(crate) struct Consumed {
     pub(crate) bytes: usize,
     /// The offset after these batches, if the visitor has checked that their offsets increase. Their headers then need
-    /// not be read again. If an earlier walk has checked these batches and the next one, a lower bound is enough.
+    /// not be read again. It may be lower than the true offset if an earlier iteration has already checked these
+    /// batches and the one after them.
     pub(crate) end_offset: Option<Offset>,
 }
 
 impl Consumed {
     pub(crate) const NOTHING: Self = Self::unchecked(0);
 
-    /// Batches whose offsets the walk still has to check.
+    /// Batches whose offsets the iteration still has to check.
     pub(crate) const fn unchecked(bytes: usize) -> Self {
         Self { bytes, end_offset: None }
     }
@@ -101,7 +103,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns a function that prefetches later headers. Call it with each batch from `position` on.
+    /// Returns a function that prefetches later headers. Call that function with each batch, starting at `position`.
     ///
     /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The offset
     /// index knows positions far ahead, and those headers are prefetched.

@@ -1,5 +1,8 @@
-//! Writes to the end of a `.log` file. Small appends may be coalesced in memory until the next sync or read, and disk space
-//! is allocated ahead of the writes.
+//! Writes to the end of a `.log` file. Small appends may be coalesced in memory until the next sync or read, and disk
+//! space is allocated ahead of the writes.
+//!
+//! A store's segments may instead pass their appends to its *journal*, which makes the appends of many logs durable
+//! with one sync and then writes them to their segments.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +22,8 @@ const BUFFER_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[400]);
 const ALLOCATE_FROM: u64 = 1 << 20;
 const ALLOCATE_STEP_MAX: u64 = 8 << 20;
 
-/// The disk space to allocate for a file of this size. The excess is below an eighth, so that many small logs waste little.
+/// The disk space to allocate for a file of this size, or 0 for a small file. It is the size, rounded up by less than
+/// an eighth, so that many small logs waste little.
 fn allocated_for(size: u64) -> u64 {
     if size < ALLOCATE_FROM {
         return 0;
@@ -137,7 +141,8 @@ impl WriteBuffer {
             file.allocate(position..allocated_for(end));
         }
 
-        // On a full disk, the write may have stored some complete batches. They are truncated, or recovery would keep them.
+        // On a full disk, a failed write may have stored some complete batches. Truncate them, because recovery would
+        // keep them although their append has failed.
         let written = file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position));
         self.changes.add();
         written?;

@@ -1,7 +1,10 @@
 //! A cheap check of a segment's index files against its batches, for segments that recovery does not scan.
 //!
-//! Lookups verify each index entry that they use, but the last entries are trusted: they give the end offset and the largest
-//! timestamp, on which retention and timestamp searches depend.
+//! Lookups verify each index entry that they use. But the last entries are trusted without that: they give the
+//! segment's end offset and its largest timestamp, on which retention and timestamp searches depend. So this file
+//! checks only the *tail* of the offset and time indexes, their last entries.
+//!
+//! It also checks the last batch of a cleanly closed log, and loads the tails of long indexes into memory.
 
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
@@ -34,7 +37,7 @@ struct CheckedOffsetIndex {
     skipped: usize,
     /// The offset after the last readable batch.
     end: Offset,
-    /// The largest timestamp in the batches from the last entry on.
+    /// The largest timestamp in the batch of the last entry, and in all later batches.
     max_timestamp: i64,
 }
 
@@ -59,12 +62,13 @@ impl Segment {
         Ok(IndexCheck::Consistent { end: offsets.end })
     }
 
-    /// Reads the batches from the offset index's last entry on. Returns `None` if the index is wrong, and otherwise also the
-    /// reader, for the next check.
+    /// Checks the tail of the offset index, by reading the batch of its last entry and all later batches. Returns
+    /// `None` if the index is wrong. If it is right, returns the findings, and the reader for the next check.
     fn check_offset_index(&self) -> Result<Option<(CheckedOffsetIndex, SegmentReader)>, Error> {
         let base_offset = self.base_offset();
         let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
         let entries: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
+        // `entries_used` stops at the first invalid entry, so a shorter list means that there is one.
         if entries.len() * OffsetIndexEntry::BYTES != bytes.len() {
             return Ok(None);
         }
@@ -89,8 +93,8 @@ impl Segment {
         Ok(Some((CheckedOffsetIndex { entries, skipped, end, max_timestamp }, reader)))
     }
 
-    /// Whether the time index's last entry agrees with the batches. If so, that entry becomes the segment's largest
-    /// timestamp.
+    /// Returns whether the time index's last entry agrees with the batches. As a side effect, it then sets the
+    /// segment's largest timestamp from that entry.
     fn check_time_index(
         &self,
         offsets: &CheckedOffsetIndex,
@@ -98,17 +102,23 @@ impl Segment {
     ) -> Result<bool, Error> {
         let base_offset = self.base_offset();
         let (bytes, _) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
-        // A single all-zero entry at the start is not padding, but a record with timestamp 0.
+        // An all-zero entry at the start is not padding: it stands for a record with timestamp 0 at the base offset.
+        // But `entries_used` would stop there, so strip it. `entries` is the remaining bytes, and `times` the valid
+        // entries in them.
         let entries = bytes.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&bytes);
         let times: Vec<_> = TimeIndex::new(base_offset, entries).entries_used().collect();
+        // `none` stands in for the last entry if `times` is empty. It is the stripped entry, or for an empty file
+        // timestamp −1, which means no timestamp.
         let none = TimeIndexEntry { timestamp: if bytes.is_empty() { -1 } else { 0 }, offset: base_offset };
         let TimeIndexEntry { timestamp, offset } = times.last().copied().unwrap_or(none);
+        // The index is wrong if it has an invalid entry, or if one of the last batches has a larger timestamp.
         if times.len() * TimeIndexEntry::BYTES != entries.len() || timestamp < offsets.max_timestamp {
             return Ok(false);
         }
 
-        // The entry's batch must have the entry's timestamp. That is checked only if the loaded offset entries lead to
-        // the batch.
+        // The entry's batch must have the entry's timestamp. Finding that batch needs a position to scan from: an entry
+        // in the tail of the offset index, or the segment's start if that tail is the whole index. Without either, the
+        // scan could be long, so this check is skipped.
         let start = offsets.entries.iter().rfind(|entry| entry.offset <= offset);
         if !bytes.is_empty() && (start.is_some() || offsets.skipped == 0) {
             reader.skip_to(position_of(start));
@@ -124,7 +134,8 @@ impl Segment {
         }
 
         if !times.is_empty() {
-            // Loading the whole index later could give a lower timestamp, because a load stops at the first corrupt entry.
+            // Set it now. Taking it from the whole index later could give a lower timestamp, because loading an index
+            // stops at the first corrupt entry.
             self.set_max_timestamp(TimestampOffset { timestamp, offset });
         }
         Ok(true)
@@ -143,9 +154,12 @@ impl Segment {
         Ok(true)
     }
 
-    /// Fails if damage in a closed log's last batch has moved the log end offset. No later batch can contradict the
-    /// last batch, but the previous batch and the recovery point can.
+    /// Fails if damage in a closed log's last batch has moved the log end offset. The CRC does not cover the base
+    /// offset, and no later batch can contradict it. So this compares it with the previous batch and with the recovery
+    /// point, which a close sets to the log end offset.
     pub(crate) fn check_last_batch(&self, recovery_point: Offset) -> Result<(), Error> {
+        // Start one index entry early, so that the scan also sees the batch before the last. `expected` becomes the
+        // offset after that batch.
         let before_last_entry = Offset(self.offset_index_end()?.last_offset().0 - 1);
         let start = self.index_entry(before_last_entry)?;
         let bytes = self.bytes()?;
@@ -167,9 +181,10 @@ impl Segment {
             self.check_crc(&last)?;
         }
 
-        // The base offset is wrong if the batch would end exactly at the recovery point had it followed its predecessor
-        // without a gap.
+        // Compute where the batch would end if it directly followed the previous one.
         let last_without_gap = Offset(expected.0.saturating_add(last_offset.0 - found.0));
+        // Accept a batch that does follow directly. Any other base offset is proven wrong only if following directly
+        // would make the batch end exactly at the recovery point.
         if found == expected || last_without_gap.next() != recovery_point {
             return Ok(());
         }
@@ -181,14 +196,17 @@ impl Segment {
         Err(self.corrupt(last.position, expected, reason))
     }
 
-    /// Loads only the last entries of each long index, which [`check_indexes`](Self::check_indexes) has accepted. A
-    /// short index is loaded whole on first use.
+    /// Loads only the tail of each long index into memory. [`check_indexes`](Self::check_indexes) must have accepted
+    /// the indexes. A short index is loaded whole on first use.
     pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
         let base_offset = self.base_offset();
         let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        // `end` is the valid entries of the tail. Use them only if the index has earlier entries, and the whole tail is
+        // valid.
         let end = Vec::from_iter(OffsetIndex::new(base_offset, &bytes).entries_used(self.size()));
         if skipped > 0 && !end.is_empty() && end.len() * OffsetIndexEntry::BYTES == bytes.len() {
             let index = LiveOffsetIndex::of_end(base_offset, skipped + end.len(), &end);
+            // Install the index, and record how many offset entries the file already has. The 0 is for time entries.
             self.files.lock().loaded(self.offset_index.get_or_init(|| index).len(), 0);
         }
 
@@ -196,6 +214,7 @@ impl Segment {
         let end = Vec::from_iter(TimeIndex::new(base_offset, &bytes).entries_used());
         if skipped > 0 && !end.is_empty() && end.len() * TimeIndexEntry::BYTES == bytes.len() {
             let index = LiveTimeIndex::of_end(base_offset, skipped + end.len(), &end);
+            // The same for the time index, with 0 for the offset entries.
             self.files.lock().loaded(0, self.time_index.get_or_init(|| index).len());
         }
         Ok(())

@@ -30,7 +30,7 @@ pub(crate) struct BatchIdentity {
     max_timestamp: i64,
 }
 
-/// The batches of a segment from some byte position on.
+/// The batches of a segment, starting at some byte position.
 pub(crate) trait BatchSource {
     fn next_position(&self) -> u64;
 

@@ -66,7 +66,7 @@ pub(super) struct IndexFiles {
     time: IndexFile,
     transactions: Option<Arc<dyn WritableFile>>,
     transaction_changes: Arc<Changes>,
-    /// Transaction index entries that wait for the file to be opened, and the number of the first one.
+    /// Transaction index entries that a transient error has kept from being written, and the number of the first one.
     deferred: Option<(usize, Vec<AbortedTransaction>)>,
     buffer: Vec<u8>,
     /// Whether the files now belong to this segment's truncated replacement, and must not be touched.
@@ -103,7 +103,7 @@ impl IndexFiles {
     }
 
     /// Records how many entries the indexes in memory have loaded from the files, so that those entries are not written
-    /// again.
+    /// again. A count never decreases, so pass 0 for an index that was not loaded.
     pub(super) fn loaded(&mut self, offset_entries: usize, time_entries: usize) {
         self.offset.written = self.offset.written.max(offset_entries);
         self.time.written = self.time.written.max(time_entries);
@@ -182,8 +182,8 @@ impl IndexFiles {
         Ok(())
     }
 
-    /// Writes entries to the transaction index, starting at entry `number` (from 0). When the file is opened, any bytes from
-    /// there on are truncated, because they belong to no whole entry.
+    /// Writes entries to the transaction index, starting at entry `number` (from 0). Opening the file truncates it at
+    /// that entry, because any later bytes belong to no whole entry.
     pub(super) fn append_transactions(
         &mut self,
         storage: &dyn Storage,
@@ -196,8 +196,8 @@ impl IndexFiles {
             return Ok(());
         }
         match self.write_transactions(storage, location, number, entries) {
-            // Deferring is safe: the markers are in the log, and recovery rebuilds their entries until a flush has
-            // written them.
+            // Deferring is safe, because the markers are in the log. After a crash before the next flush, recovery
+            // rebuilds their entries.
             Err(error) if error.is_transient() => self.deferred = Some((number, entries.to_vec())),
             written => written?,
         }
@@ -240,7 +240,8 @@ impl IndexFiles {
     ) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::TransactionIndex);
         let len = (kept.len() * AbortedTransaction::BYTES) as u64;
-        // Truncate in place if possible. A file that lacks entries or is mapped by a reader is replaced instead.
+        // Truncate in place if the file is open, has all kept entries, and no reader has mapped it. In any other case
+        // replace the file, or remove it if no entry is kept.
         if let Some(file) = self.transactions.as_ref().filter(|file| (1..=file.written()).contains(&len))
             && self.deferred.is_none()
             && file.try_truncate(len).map_err(Error::io("truncate", path))?
@@ -298,8 +299,8 @@ impl IndexFiles {
         Ok(files)
     }
 
-    /// Makes the next truncation replace the transaction index. A sealed segment's entries may have been corrected in
-    /// memory only.
+    /// Closes the transaction index, so that the next truncation replaces the file instead of shortening it. That is
+    /// needed because a sealed segment's entries may have been corrected in memory only.
     pub(super) fn close_transactions(&mut self) {
         self.transactions = None;
     }
@@ -418,8 +419,8 @@ fn read_index<const N: usize>(
     }
 }
 
-/// Whether an index file has been deleted or replaced. A running broker can do that to a segment that is open here,
-/// which must stay readable without its indexes.
+/// Whether the error says that an index file has been deleted or replaced. A running broker can do that while this
+/// process has the segment open. The segment must then stay readable without its indexes.
 fn is_gone(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(error)
 }

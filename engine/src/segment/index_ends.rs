@@ -19,8 +19,8 @@ use crate::types::Offset;
 /// Only segments of this size have their index searched in the file. A smaller segment's index has a few pages, and is
 /// loaded at once.
 const SEARCHED_SEGMENT_BYTES_MIN: Threshold<u64> = Threshold::new(8 << 20, &[0]);
-/// The number of searches in the file before the index is loaded. Each reads several pages in turn, so many cost more
-/// than a load.
+/// The number of searches in the file before the index is loaded. Each search reads several pages one after another, so
+/// many searches would cost more than one load.
 const FILE_SEARCHES_MAX: u32 = 4;
 
 impl Segment {
@@ -33,7 +33,7 @@ impl Segment {
         if index.skipped() > 0 {
             let bytes = Some(index.skipped() * OffsetIndexEntry::BYTES);
             let start = load_offset_index(&*self.storage, &self.location(), self.written_size(), bytes)?;
-            // Two threads must not mix their entries.
+            // `complete` allows one thread at a time. The lock keeps two threads from mixing their entries.
             let _files = self.files.lock();
             index.complete(&start);
         }
@@ -74,6 +74,7 @@ impl Segment {
             return Ok(index);
         }
         let index = load_offset_index(&*self.storage, &self.location(), self.size(), None)?;
+        // Record how many offset entries the file already has. The 0 is for time entries.
         self.files.lock().loaded(index.len(), 0);
         Ok(self.offset_index.get_or_init(|| index))
     }

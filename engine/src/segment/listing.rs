@@ -58,13 +58,15 @@ impl Listing {
         }
 
         // A sealed segment's listed length must belong to the file that was identified. Most file ids include the
-        // length, and so confirm it. For the other sealed segments, the second listing must have the same length.
+        // length, and so confirm it. `needs_len` selects the other sealed segments, which must have the same length in
+        // the second listing.
         let needs_len = |name: &OsStr| {
             logs.get(name).is_some_and(|log| {
                 !log.is_active && log.id.as_ref().and_then(FileId::len_then) != Some(log.len)
             })
         };
-        // An outline is the part of an entry that must be the same in both listings.
+        // An outline is the part of an entry that must be the same in both listings: its name, and its kind and length
+        // if `needs_len` selects it. Files that are `.deleted` or do not belong to a segment have none.
         let outline = |entry: &Entry| {
             let name = parse(entry).filter(|name| name.state != SegmentFileState::Deleted)?;
             let kind = (name.is_part_of_log() && needs_len(&entry.name)).then_some(entry.kind);
@@ -124,8 +126,8 @@ impl Listing {
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 file => file?,
             };
-            // A later file may get the same id, unless the id is unique. A sealed segment must then also have its
-            // listed length.
+            // The file is the listed one if it has the same id. But an id that is not unique may have been reused for a
+            // later file. In that case a sealed segment must also have its listed length.
             let is_unique = log.id.as_ref().is_some_and(FileId::is_unique);
             if file.id() == log.id && (is_unique || log.is_active || file.size()? == log.len) {
                 return Ok((path, file));
@@ -170,8 +172,8 @@ impl Storage for Listing {
             file => file?,
         };
 
-        // A broker renames the `.log` file before it replaces the indexes. If that file still has its name, this index
-        // belongs to it.
+        // A broker renames the `.log` file before it replaces the indexes. So the index that was just opened belongs to
+        // the listed segment only if that `.log` file still has its listed name.
         if name.kind != SegmentFileKind::Snapshot
             && let Some(log) = self.log(SegmentFileName { kind: SegmentFileKind::Log, ..name })
             && self.name(&self.find(log)?.0) != Some(log.name)

@@ -5,8 +5,8 @@ use std::fmt;
 
 use crate::types::Offset;
 
-/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. Like that file, it ends in `.deleted`,
-/// so any other program that opens the partition deletes it.
+/// The name of the [witness file](crate::journal::WITNESS) while a store is opening. A witness shows that no other
+/// program has opened the partition since the store did. Its name ends in `.deleted`, so any such program deletes it.
 pub(crate) const OPENING_WITNESS: &str = "09223372036854775806.index.deleted";
 
 /// The type of a file in a partition directory.

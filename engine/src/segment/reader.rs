@@ -86,8 +86,8 @@ impl SegmentReader {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
 
-        // The file's id usually includes its length at the time of opening, which saves a system call. A read detects
-        // later shrinking.
+        // Check that the file still has `len` bytes. Its id usually includes its length at the time of opening, which
+        // saves the system call for that. A read detects later shrinking.
         if source.file.id().and_then(|id| id.len_then()).is_none_or(|found| found < len) {
             source.check_not_shrunk(0)?;
         }

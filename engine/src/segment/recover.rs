@@ -124,7 +124,8 @@ impl Segment {
         Ok(self.rebuild(scan, RebuildFiles::AsNeeded)?)
     }
 
-    /// Takes the largest timestamp from the readable batch headers, for a segment whose time index cannot be rebuilt.
+    /// Sets the segment's largest timestamp from its readable batch headers. It is for a segment whose time index
+    /// cannot be rebuilt.
     pub(crate) fn scan_max_timestamp(&self) -> Result<(), Error> {
         let bytes = self.bytes()?;
         let mut max = self.max_timestamp_so_far()?;
@@ -231,7 +232,8 @@ impl Segment {
                 Ok(None) => break,
                 Err(fault) => {
                     let position = cursor.position();
-                    // An intact batch below the base offset is not a torn write, so it is reported instead of truncated.
+                    // An intact batch below the base offset is not a torn write, so report it instead of truncating it.
+                    // The check below fails for such a batch, and makes the error.
                     if let Ok(frame) = BatchFrame::unchecked_fields(&bytes[position as usize..])
                         && frame.last_offset() < base_offset
                         && frame.verify().is_ok()

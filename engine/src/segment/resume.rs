@@ -67,6 +67,7 @@ impl Segment {
         point: &ResumePoint,
         config: &SegmentConfig,
     ) -> Result<Option<RecoveryScan>, Error> {
+        // The numbers of entries that the offset, time and transaction indexes had at the point.
         let entries @ [offsets, times, aborts] = point.entries.map(|count| count as usize);
         let storage = &*self.storage;
         let location = self.location();
@@ -80,8 +81,8 @@ impl Segment {
         let last = offset_index.lookup(offset_index.last_offset());
         let last_time = time_index.last_entry();
         let bytes = self.bytes()?;
-        // Older brokers index the last offset of an append at its first batch. So the entry's offset may be above the
-        // batch's, but never below.
+        // `last_batch` is the batch that the last offset entry points to. Older brokers index the last offset of an
+        // append at its first batch. So the entry's offset may be above the batch's last offset, but never below.
         let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
         let are_aborts_in_order = transactions
             .iter()
@@ -112,8 +113,8 @@ impl Segment {
         }))
     }
 
-    /// Like [`rebuild`](Self::rebuild) after a scan from `point`, but keeps the start of each file. An `active` segment is
-    /// left unsealed, with unflushed indexes.
+    /// Like [`rebuild`](Self::rebuild) after a scan from `point`, but keeps the start of each file. If `is_active`, the
+    /// segment is left unsealed, with unflushed indexes.
     pub(crate) fn rebuild_from(
         self: Arc<Self>,
         point: &ResumePoint,

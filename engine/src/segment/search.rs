@@ -41,7 +41,7 @@ impl Segment {
     }
 
     /// Like [`find`](Self::find), for a reader that checks each further batch itself. Returns the segment's bytes, the
-    /// position of the batch (or the end, if there is none), and the offsets that are valid from there on.
+    /// position of the batch (or the end, if there is none), and the offsets that the remaining batches may have.
     pub(crate) fn seek(&self, target: Offset) -> Result<(Region, usize, OffsetOrder), Error> {
         let start = self.index_entry(target)?;
         let bytes = self.visible_bytes(start)?;
@@ -52,10 +52,11 @@ impl Segment {
         Ok((bytes, position, order))
     }
 
-    /// The position after the batches that end below `limit`, which must not exceed the log end offset. Appends cannot
-    /// change it, and consecutive reads usually share it, so the last result is cached.
+    /// The position after the batches that end below `limit`. `limit` must not exceed the log end offset, so appends
+    /// cannot change the result. Consecutive reads usually have the same limit, so the last result is cached.
     pub(crate) fn position_of_limit(&self, limit: Offset) -> Result<u64, Error> {
         let relative = limit.0.abs_diff(self.base_offset().0);
+        // The cache has the relative limit in its upper 32 bits, and the position in its lower 32.
         let cached = self.read_limit.load(Ordering::Relaxed);
         if cached >> 32 == relative {
             return Ok(cached & u64::from(u32::MAX));
@@ -65,8 +66,8 @@ impl Segment {
         let bytes = self.visible_bytes(start)?;
         let mut walk = self.walk_from(&bytes, start)?;
         if let Some(divided) = walk.skip_to(limit)?.filter(|found| found.frame.base_offset() < limit) {
-            // A limit is rarely inside a batch, so suspect the batch's last offset: a corrupt one would hide the
-            // batches from here on.
+            // A limit is rarely inside a batch, so this batch's last offset may be corrupt. Check that, because a wrong
+            // one would hide this batch and all later ones.
             self.check_crc(&divided)?;
         }
         let position = walk.position();
@@ -145,7 +146,7 @@ impl Segment {
         }))
     }
 
-    /// The offset after the last batch, or the base offset. Cost: a scan from the last index entry on.
+    /// The offset after the last batch, or the base offset. Cost: a scan of the batches after the last index entry.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch, except an incomplete last one.

@@ -100,7 +100,7 @@ pub enum NeedsRecovery {
     /// Its offset index is missing.
     #[error("the offset index is missing")]
     NoOffsetIndex,
-    /// Its transaction index has an entry of another segment, or ends within one.
+    /// Its transaction index has an entry of another segment, or ends in the middle of an entry.
     #[error("the transaction index does not match the segment: {0}")]
     TransactionIndex(IndexError),
     /// Its transaction index has lost entries.
@@ -205,7 +205,8 @@ impl Segment {
         self.buffer.written()
     }
 
-    /// Like [`size`](Self::size), but does no I/O. It includes the appends that wait in a buffer or journal.
+    /// Like [`size`](Self::size), but does no I/O. It includes the appends that still wait in memory, in the segment's
+    /// write buffer or in the queue of the store's journal.
     pub(crate) fn appended_size(&self) -> u64 {
         self.buffer.appended()
     }
@@ -260,8 +261,8 @@ impl Segment {
         self.log.region_for_lookups(0..len).map_err(|e| self.io("map", e))
     }
 
-    /// Like [`bytes`](Self::bytes), for a search from `start`. Batches that wait in a journal are not durable, so a
-    /// reader neither needs them nor has to sync them.
+    /// Like [`bytes`](Self::bytes), for a search from `start`, but without flushing the journal if the search starts
+    /// in the written bytes. The batches that wait in the journal are not durable yet, so a reader does not need them.
     pub(super) fn visible_bytes(&self, start: OffsetIndexEntry) -> Result<Region, Error> {
         match self.buffer.written() {
             written if self.buffer.is_journaled() && i64::from(start.position) < written.cast_signed() => {
@@ -474,7 +475,7 @@ impl Segment {
         files.write(&*self.storage, &self.location(), offset_index, time_index)
     }
 
-    /// Syncs the batches but not the indexes, which recovery rebuilds from the recovery point on.
+    /// Syncs the batches but not the indexes. After a crash, recovery rebuilds the indexes above the recovery point.
     ///
     /// # Errors
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
@@ -525,7 +526,7 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]; some of the files may have their new names then.
     pub fn rename(&self, state: SegmentFileState) -> Result<(), Error> {
-        // Hold the lock, or a concurrent write of index entries would create files with the old names again.
+        // Hold the lock. Without it, a concurrent write of index entries could create files with the old names again.
         let files = self.files.lock();
         if files.is_detached {
             return Ok(());
@@ -550,7 +551,8 @@ impl Segment {
         location.directory = directory.to_path_buf();
     }
 
-    /// Removes the files that exist. Regions stay valid. Does nothing if a truncation has replaced this segment.
+    /// Removes the files that exist. Any `Region` that a read has returned stays valid. Does nothing if a truncation
+    /// has replaced this segment.
     ///
     /// # Errors
     /// [`Error::Io`]

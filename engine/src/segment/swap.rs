@@ -1,7 +1,11 @@
 //! The rule for completing or undoing an interrupted segment replacement (Kafka's LogLoader).
 //!
+//! Compaction writes a new segment as `.cleaned` files, renames those to `.swap` when they are complete, and then
+//! replaces the old segments. After a crash:
+//!
 //! 1. A `.cleaned` file invalidates every `.swap` file at or after its base offset.
-//! 2. The remaining `.log.swap` files cover a range of offsets, and replace every live file in that range.
+//! 2. The remaining `.log.swap` files cover a range of offsets, and replace every live file in that range. A *live*
+//!    file is one without such a suffix.
 
 use super::name::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
@@ -20,7 +24,7 @@ pub(crate) fn resolve_swaps(
         name.state == SegmentFileState::Swap && cleaned.is_none_or(|from| name.offset < from)
     };
 
-    // Rule 2.
+    // Rule 2. `covered` starts as an empty range, and grows to span all valid swap files.
     let mut covered = Offset(i64::MAX)..Offset(0);
     for swap in files.iter().filter(|name| is_valid(name) && name.kind == SegmentFileKind::Log) {
         // An empty swap file still replaces the segment with its name.

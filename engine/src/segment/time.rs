@@ -1,5 +1,5 @@
-//! Finds a segment's records by timestamp. The time index gives the place to start, and the batches from there on are
-//! scanned.
+//! Finds a segment's records by timestamp. The time index gives the place to start, and the search scans the batches
+//! that follow.
 
 use super::segment::Segment;
 use crate::batch::cursor::{Frame, FrameAt};
@@ -52,8 +52,8 @@ impl Segment {
         self.first_record(from, |batch| batch == max, limits, |record, _| record == max)
     }
 
-    /// The first record from `from` on that `wants_record` accepts. A batch is decoded only if `wants_batch` accepts
-    /// its max timestamp.
+    /// Starts at the offset index entry for `from`, and returns the first record that `wants_record` accepts. A batch
+    /// is decoded only if `wants_batch` accepts its max timestamp.
     fn first_record(
         &self,
         from: Offset,
@@ -85,7 +85,7 @@ impl Segment {
             return Ok(hint.offset.max(start));
         }
 
-        // The entry is trusted only if its batch has its timestamp. Otherwise the search begins at `start`.
+        // Trust the index entry only if the batch at its offset has its timestamp. If not, search from `start`.
         let entry = self.index_entry(hint.offset)?;
         let bytes = self.bytes()?;
         let is_right = self.walk_from(&bytes, entry)?.skip_to(hint.offset)?.is_some_and(|found| {

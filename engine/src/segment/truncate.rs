@@ -30,7 +30,8 @@ const COPY: &str = "09223372036854775807.log.cleaned";
 pub(crate) enum RebuildFiles {
     /// The indexes, and the `.log` file only if it is truncated.
     AsNeeded,
-    /// All files, because after a failed sync even a successful one does not make the cached batches durable.
+    /// All files. This is for recovery after a failed sync. Even a later successful sync would not make the batches in
+    /// the page cache durable, so they must be written again.
     All,
 }
 
@@ -60,7 +61,8 @@ impl SegmentWriter {
         let log = if segment.file_size()? == kept {
             Arc::clone(&segment.log)
         } else {
-            // With a handle of its own, the storage can tell whether readers still have the old segment.
+            // Give the new segment a handle of its own. The storage can then tell whether readers still hold the old
+            // segment's handle.
             storage.open_writable(&location.path(SegmentFileKind::Log)).map_err(|e| segment.io("open", e))?
         };
         let prefix = self.prefix(log, offset, kept)?;
@@ -89,7 +91,7 @@ impl SegmentWriter {
     }
 
     /// The second half of [`truncate_to`](Self::truncate_to): removes the bytes after the segment's batches. Drop all
-    /// references to the old segment first, or this has to copy the file and replace the segment again.
+    /// references to the old segment first. If one remains, this has to copy the file and replace the segment again.
     pub(crate) fn truncate_file(&mut self) -> Result<(), Error> {
         let segment = &self.segment;
         let kept = self.size();
@@ -120,6 +122,7 @@ impl SegmentWriter {
         prefix.transactions.store(Some(Arc::new(segment.transactions()?.truncated(offset))));
 
         let max = segment.max_timestamp_so_far()?;
+        // Keep the largest timestamp, unless the batch that has it is removed.
         prefix.set_max_timestamp(if max.timestamp < 0 || max.offset < offset {
             max
         } else {
@@ -134,7 +137,9 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     let TimeIndexEntry { timestamp, offset } = segment.time_index()?.last_entry();
     let mut largest = TimestampOffset { timestamp, offset };
     let bytes = segment.bytes()?;
-    // Each offset index entry comes with a time index entry, unless the largest timestamp is unchanged.
+    // Each offset index entry comes with a time index entry, unless the largest timestamp is unchanged. So the time
+    // index covers all batches up to the last offset entry, and the scan can start there. With an empty time index,
+    // scan the whole segment.
     let index = segment.offset_index()?;
     let entry = index.lookup(if timestamp < 0 { offset } else { index.last_offset() });
     let mut walk = segment.walk_from(&bytes, entry)?;
@@ -162,7 +167,8 @@ pub(super) fn truncate_log_file(
     let location = segment.location();
     let copy_path = location.directory.join(COPY);
     let storage = &*segment.storage;
-    // A `.swap` file that a power loss brings back would replace the copy, so earlier renames must be durable.
+    // Make earlier renames durable first. A power loss could otherwise bring back a `.swap` file, and startup would
+    // then replace the copy with it.
     storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
 
     remove_if_there(storage, &copy_path).map_err(Error::io("remove", &copy_path))?;

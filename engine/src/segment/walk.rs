@@ -16,8 +16,8 @@ use crate::types::Offset;
 
 /// The distance between the entries of an index that is rebuilt in memory: Kafka's default.
 const INDEX_INTERVAL_BYTES: u64 = 4096;
-/// A search prefetches this far ahead. Each header gives the position of the next, so without it the cache misses could
-/// not overlap.
+/// A search prefetches this far ahead. Each header gives the position of the next, so without prefetching the cache
+/// misses could not overlap.
 const SEARCH_AHEAD_BYTES: usize = 1024;
 
 /// A position between two batches of a segment. Advancing it checks lengths and offsets, but no CRC.
@@ -34,7 +34,7 @@ impl<'a> SegmentWalk<'a> {
         self.cursor.position()
     }
 
-    /// The bytes from the next batch on.
+    /// The rest of the segment, starting with the next batch.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.cursor.rest()
     }
@@ -92,8 +92,8 @@ impl<'a> SegmentWalk<'a> {
             *self = ahead;
         };
 
-        // The target is in a gap between batches. A corrupt length or last offset delta in the previous batch could
-        // fake such a gap, so check that batch's CRC.
+        // The target may be in a gap between batches. A corrupt length or last offset delta in the previous batch could
+        // fake such a gap, so check that batch's CRC then.
         let is_in_gap = found.map_or(target <= self.order.last, |found| target < found.frame.base_offset());
         if is_in_gap && let Some(previous) = previous {
             self.segment.check_crc(&previous)?;
@@ -143,8 +143,8 @@ impl Segment {
             return Ok(walk);
         }
 
-        // The entry does not match its batch. Either is damaged, or an older broker has indexed the last offset of a
-        // whole append. Start from an earlier batch, so that the walk checks this batch against its predecessors.
+        // The entry does not match its batch. One of the two is damaged, or an older broker has indexed the last offset
+        // of a whole append. Start from an earlier batch, so that the walk checks this batch against its predecessors.
         let mut position = self.checked_start(bytes, entry);
         if position == walk.position() {
             position = self.checked_start(bytes, self.index_entry(Offset(entry.offset.0 - 1))?);
@@ -160,8 +160,9 @@ impl Segment {
             .map_err(|fault| self.corrupt(found.position, found.frame.base_offset(), fault.into()))
     }
 
-    /// The position from which to scan for the offset of an index entry. If the entry does not point at a suitable batch, a rebuilt
-    /// index is used. Kafka trusts the file, and misses the records that a wrong entry hides.
+    /// The position from which to scan for the offset of an index entry. That is the entry's position if a batch starts
+    /// there, at or below the entry's offset. If not, the position comes from an index that is rebuilt in memory. Kafka
+    /// trusts the file instead, and misses the records that a wrong entry hides.
     pub(super) fn checked_start(&self, bytes: &[u8], entry: OffsetIndexEntry) -> u64 {
         let Ok(position @ 1..) = u64::try_from(entry.position) else { return 0 };
         if let Ok(Some(first)) = BatchCursor::new(bytes, position).next()

@@ -26,7 +26,7 @@ pub(crate) enum Route<'a> {
     Direct,
     /// They may wait in memory until the next sync or read.
     Coalesced,
-    /// The journal's next flush writes them.
+    /// They wait in the queue of the store's journal, whose next flush writes them.
     Journal(&'a JournaledLog),
 }
 
@@ -384,8 +384,8 @@ impl SegmentWriter {
         }
     }
 
-    /// Splits the last element of `facts`, which describes a run of batches with `size` bytes each, one offset each,
-    /// and the same timestamp.
+    /// Splits the last element of `facts`. That element must describe a run of batches that each have `size` bytes and
+    /// one offset, and that all have the same timestamp.
     ///
     /// The result is the fewest elements that produce the same index entries as one element per batch would. The first
     /// batch gets an element of its own, and so does each batch that gets an index entry. The batches between those
@@ -399,6 +399,8 @@ impl SegmentWriter {
         let mut is_first = true;
 
         while left > 0 {
+            // A batch gets an index entry if more than `interval` bytes precede it since the last entry. `count` is 1
+            // for such a batch and for the first. For any other it is the number of batches until the next entry.
             let count = match interval.checked_sub(since) {
                 Some(space) if !is_first => (space / u64::from(size) + 1).min(left.into()) as u32,
                 _ => 1,
@@ -573,7 +575,7 @@ pub(super) fn seal(segment: &Segment) -> Result<(), Error> {
     segment.end_transactions()
 }
 
-/// Appends the closing time index entry, even if the index is full.
+/// Appends the *closing entry* to the time index, even if the index is full. It has the segment's largest timestamp.
 pub(super) fn append_closing_entry(segment: &Segment) -> Result<(), Error> {
     let max = segment.max_timestamp_so_far()?;
     let entry = TimeIndexEntry { timestamp: max.timestamp, offset: max.offset };

@@ -52,7 +52,8 @@ macro_rules! common_methods {
             Self { base_offset, capacity, entries: AppendOnlyVec::default(), skipped: AtomicUsize::new(0) }
         }
 
-        /// An index of `len` entries, of which only the last, `end`, are loaded. `end` must be in order, and not empty.
+        /// An index of `len` entries, of which only the last ones are loaded. `end` has those entries. They must be in
+        /// order, and there must be at least one.
         pub(in crate::segment) fn of_end(base_offset: Offset, len: usize, end: &[$entry]) -> Self {
             let skipped = len - end.len();
             let index = Self {
@@ -69,7 +70,8 @@ macro_rules! common_methods {
             self.skipped.load(Ordering::Acquire)
         }
 
-        /// Fills in the skipped entries from `start`. To be called by one thread at a time.
+        /// Fills in the skipped entries. `start` is an index that was loaded from the start of the same file. To be
+        /// called by one thread at a time.
         ///
         /// An entry that is missing or out of order is replaced with the last good entry. A search then starts earlier, and
         /// still finds the right batch.
@@ -82,6 +84,8 @@ macro_rules! common_methods {
 
             let mut last_good = Self::BEFORE_ALL;
             for number in 0..skipped {
+                // An entry must precede `next`, the first loaded one. The fields are the relative offset and the
+                // position, or in a time index the timestamp and the relative offset.
                 if let Some(entry) = start.entries.get(number).filter(|it| it.0 < next.0 && it.1 <= next.1) {
                     last_good = entry;
                 }
