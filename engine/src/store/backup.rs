@@ -1,11 +1,14 @@
-//! A consistent copy of a running store.
+//! Makes a consistent copy of a running store, in six steps:
 //!
-//! 1. With writes excluded, it takes a view of every log. Together they are a state that a crash could have left.
-//! 2. It copies the batches of those views, which retention and compaction cannot take away.
-//! 3. Crash recovery of the copy checks every CRC and builds the indexes and producer snapshots.
-//! 4. A closed journal records the logs' sizes and facts, so that damage to the copy shows as it does in a closed store.
-//! 5. The store's producer state replaces the last snapshots, which lack what retention and compaction have removed.
-//! 6. The settings file replaces the placeholder that has kept stores from opening the copy.
+//! 1. With writes excluded, take a *view* of every log: its segments and offsets at that moment. Together the views are
+//!    a state that a crash could have left.
+//! 2. Copy the batches of those views. A view keeps its segments readable during retention and compaction.
+//! 3. Run crash recovery on the copy, which checks every CRC and builds the indexes and producer snapshots.
+//! 4. Write a closed journal, which records the logs' sizes and the values that have no checksum elsewhere. Damage to
+//!    the copy is then detected as it is in a closed store.
+//! 5. Replace the last producer snapshots with the store's producer state. Recovery built them from the copied batches,
+//!    so they lack what retention and compaction have removed.
+//! 6. Write the settings file. Until then it is a placeholder, which keeps stores from opening the copy.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -34,13 +37,15 @@ use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// Few, because the store's own files may already take half of the process's descriptors.
+/// The most files of the copy that are open at once. It is low, because the store's own files may already take half of
+/// the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
 
 /// The store at the moment of the backup.
 struct BackupMoment {
     settings: ConfigFile,
-    /// The deleted topics whose positions the store has not removed yet. The copy does that when it is opened.
+    /// The deleted topics whose positions (consumer offsets) the store has not removed yet. The copy removes them when
+    /// it is opened.
     deletions: Vec<Change>,
     sources: Vec<Source>,
 }
@@ -51,9 +56,11 @@ struct Source {
     view: LogView,
     producers: ProducerStateManager,
     topic_id: Option<Uuid>,
+    /// The cleaner's checkpoint: the first offset that has not been compacted.
     first_dirty: Option<Offset>,
     /// The end of the compaction passes that may have changed the view, if that is after `first_dirty`.
     compacting_below: Option<Offset>,
+    /// Where the topic's logs ended when this partition was added, if it was the first of an addition.
     addition: Option<OffsetCheckpoint>,
 }
 
@@ -94,7 +101,7 @@ impl Store {
         let target = target.as_ref();
         let target = &std::path::absolute(target).map_err(Error::io("open", target))?;
         let storage = &*self.0.disk;
-        // Not `DiskFull`, whose remedy is for this store's disk.
+        // Report even a full target disk as `Storage`. The advice in `DiskFull` is about the store's own disk.
         let failed = |error| StoreError::Storage(Arc::new(error));
         check_target(storage, &self.0.path, target)?;
         create_directory(storage, target).map_err(failed)?;
@@ -107,7 +114,7 @@ impl Store {
             let synced = source.log.sync();
             context.watch(&source.log);
             match synced {
-                // Its topic was deleted since.
+                // The log's topic has been deleted since the view was taken.
                 Err(Error::Closed { .. }) if context.check().is_ok() => {}
                 // The store writes no more, so its segments stay as a crash would have left them.
                 Err(_) if had_stopped || matches!(context.check(), Err(StoreError::DiskFull(_))) => {}
@@ -119,11 +126,11 @@ impl Store {
         write(storage, &target.join(config_file::NAME), moment.settings.encode()).map_err(failed)
     }
 
-    /// Step 1.
+    /// Step 1: takes the views, and everything else that the copy needs from the running store.
     fn moment(&self) -> Result<BackupMoment> {
         let catalog = self.0.catalog();
         let mut logs = Vec::new();
-        // A deletion must not have removed a topic and not yet its positions.
+        // Exclude topic changes, so that no deletion has removed a topic but not yet its positions.
         let _changing = catalog.changing.lock();
         let directory = catalog.directory()?;
         for log in directory.root.logs() {
@@ -136,7 +143,8 @@ impl Store {
             }
             let topic_id =
                 stored.and_then(|topic| topic.id).or_else(|| catalog.topic(&name.topic)?.config.read().id);
-            // Read before the view, so that it never covers records that are still dirty there.
+            // Read the cleaner's checkpoint before taking the view. A later one could count records as compacted that
+            // the view still has uncompacted.
             logs.push((directory.root.cleaner_offset(name), topic_id, log));
         }
 
@@ -154,7 +162,8 @@ impl Store {
 
         for source in &mut sources {
             source.producers.read_all_idle()?;
-            // A pass stores its end in the checkpoint before it removes its marker, so one of the two has it.
+            // Find how far compaction may have changed the view. A running pass has a marker file with its end offset.
+            // It stores that end in the checkpoint before it removes the marker, so one of the two has it.
             let path = source.log.directory();
             let entries = catalog.context.options.storage.list(&path).map_err(Error::io("list", path))?;
             let end = compacting_below(&entries).max(directory.root.cleaner_offset(source.name()));
@@ -167,7 +176,7 @@ impl Store {
         Ok(BackupMoment { settings: directory.file.clone(), deletions, sources })
     }
 
-    /// Steps 2 to 5.
+    /// Steps 2 to 5: writes everything but the settings file.
     fn copy(&self, moment: &BackupMoment, target: &Path) -> Result<(), Error> {
         let BackupMoment { settings, deletions, sources } = moment;
         let context = self.0.context();
@@ -214,12 +223,14 @@ impl Store {
         let topic_ids = sources.iter().map(|source| (&*source.name().topic, source.topic_id));
         let topic_ids: BTreeMap<_, _> = topic_ids.cold_collect();
         new_journal::write_closed(journal, &root, settings, &|topic| *topic_ids.get(topic)?)?;
-        // The producer state is that of the view's end, which the copy of a stopped store may not reach.
+        // The producer state is that at the view's end. The copy of a stopped store may end earlier, so use the state
+        // only for the logs that were copied whole.
         let is_whole = |source: &&Source| {
             root.log(source.name())
                 .is_some_and(|log| log.log_end_offset() == source.view.offsets().log_end_offset)
         };
         let whole = Vec::from_iter(sources.iter().filter(is_whole));
+        // −1 is the broker epoch.
         root.close(-1)?;
         whole.into_iter().try_for_each(|source| source.write_producers(&*self.0.disk, target))
     }
@@ -240,12 +251,13 @@ impl Source {
         self.log.topic_partition()
     }
 
-    /// The log start offset, unless the first segment's name tells it.
+    /// The log start offset if it is above the first segment's base offset. Only then must a checkpoint record it.
     fn raised_log_start(&self) -> Option<Offset> {
         let start = self.view.offsets().log_start_offset;
         self.view.pinned_segments().first().filter(|first| first.base_offset() < start).map(|_| start)
     }
 
+    /// Step 5 for one partition: writes the producer state as a snapshot at the end of the copied log.
     fn write_producers(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
         let offset = self.view.offsets().log_end_offset;
         // The two differ if the caller has appended to the log directly since the view was taken.
@@ -260,7 +272,8 @@ impl Source {
         let snapshot = self.producers.snapshot();
         let mut open = snapshot.entries.iter().filter_map(|entry| entry.current_txn_first_offset);
         if open.any(|first| first < self.view.offsets().log_start_offset) {
-            // The snapshots that recovery has rebuilt lack that transaction, and would contradict this one.
+            // An open transaction began below the log start offset. The snapshots that recovery has rebuilt lack that
+            // transaction and would contradict this one, so remove them.
             for segment in self.view.pinned_segments() {
                 let path = path_at(segment.base_offset());
                 remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
@@ -322,7 +335,7 @@ impl Source {
 
 fn check_target(storage: &dyn Storage, store: &Path, target: &Path) -> Result<()> {
     let existing = target.ancestors().find_map(|path| storage.resolve(path).ok());
-    // A new ext4 volume has that.
+    // The root of a new ext4 volume has this directory, and still counts as empty.
     let is_lost_and_found = |entry: &Entry| entry.name == "lost+found" && entry.kind == EntryKind::Directory;
     let fault = match storage.list(target) {
         _ if existing.is_some_and(|path| path.starts_with(store)) => "is inside the store",

@@ -1,4 +1,5 @@
-//! State shared by all parts of a store.
+//! State shared by all parts of a store: its settings, scheduler and journal, and whether it has stopped. This is also
+//! the reference for the order of the store's locks.
 //!
 //! # The order of locks
 //!
@@ -9,19 +10,26 @@
 //! - the commit queue's `running` or an offsets partition's `state`, and `roles`;
 //! - the journal's `spare`, a log's locks, and the journal's `writer` and `queue`;
 //! - a log's compaction gate, `segment_files`, `writer`, `deferred_snapshot`, and `syncing` or `written_checkpoint`;
-//! - the id offsets' `writer`, their `progress`, and a log's locks.
+//! - the id offsets' `writer`, their `progress`, and a log's locks;
+//! - `roles` and a table's `progress`, in the check of a transaction's reads;
+//! - a table's `shared_keys` or a table partition's `maintaining`, and that partition's `progress`;
+//! - a topic's `table_files`, and `maintaining` or the store's `directory`.
 //!
-//! A compaction swap and retention rename and remove files under `segment_files`, which truncations, recovery checkpoints and a close also take.
-//! They hold `writer` only to publish the new segment list and record it in the journal.
+//! The scheduler's lock is taken last. The coordinator's shards are independent of each other.
 //!
-//! Appends share `roles`. A close, a change of a partition's `role` and the check of a transaction's reads take it exclusively. That check takes `roles` before a table's `progress`. An offsets partition's `state` is held while its
-//! records are appended, and a partition's `replicated` while its high watermark rises. Reads do not take a log's `writer`, and appends continue during
-//! a sync. The scheduler's lock is taken last. The coordinator's shards are independent of each other. Ticket callbacks run after the log's locks are released, and no callback runs
-//! under the coordinator's `partitions`.
+//! # Who holds which lock
 //!
-//! A table's `shared_keys` and a partition's `maintaining`, which is held during a rebuild or a checkpoint, are taken before its
-//! `progress`, which is held during a catch-up. A topic's `table_files` is held
-//! while a checkpoint is written, so a deletion and a close wait for that. It is taken before `maintaining` and the store's `directory`.
+//! - Appends share `roles`. A close, a change of a partition's `role` and the check of a transaction's reads take it
+//!   exclusively.
+//! - Compaction and retention rename and remove a log's files under `segment_files`. They hold `writer` only to publish
+//!   the new segment list and record it in the journal. Truncations, recovery checkpoints and a close also take
+//!   `segment_files`.
+//! - Reads do not take a log's `writer`, and appends continue during a sync.
+//! - An offsets partition's `state` is held while its records are appended.
+//! - A partition's `replicated` is held while its high watermark rises.
+//! - A table partition's `maintaining` is held during a rebuild or a checkpoint, and its `progress` during a catch-up.
+//! - A topic's `table_files` is held while a checkpoint is written, so a deletion and a close wait for that write.
+//! - Ticket callbacks run after the log's locks are released. No callback runs under the coordinator's `partitions`.
 //!
 //! `LogManager` holds the `.lock` file, as a Kafka broker does. The table of mapped byte ranges is global to the process, because any two
 //! handles may refer to one file.
@@ -51,13 +59,13 @@ use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, OnceLock, RwLo
 use crate::scheduler::{Due, Scheduler, WallClock};
 use crate::throttle::Throttle;
 
-/// The longest time from a change of a log until it is followed.
+/// The longest *tick*. Background work that a change of a log causes starts at the next tick.
 const TICK_MS_MAX: i64 = 100;
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
-    /// The storage of the options, which checks that the directory is still the store's.
+    /// The storage that `options` has. It checks that the directory is still the store's.
     guard: Arc<DirectoryGuard>,
     /// The storage of the logs.
     pub(crate) files: FileCache,
@@ -68,10 +76,11 @@ pub(crate) struct Context {
     pub(crate) garbage: Garbage,
     /// When the store was opened.
     pub(crate) opened: Instant,
-    /// The same as Unix time in ms.
+    /// When the store was opened, as Unix time in ms.
     opened_ms: i64,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
     pub(crate) journal: Option<Arc<Journal>>,
+    /// The state of the store's producers, by transactional id.
     pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
@@ -106,7 +115,8 @@ pub(crate) struct Stopped {
 }
 
 impl Stopped {
-    /// Only the first call has an effect. The caller may hold any lock, so a job ends the waits.
+    /// Stops the store. Only the first call has an effect. The caller may hold any lock, so this does not wake the
+    /// store's waiting calls itself, but schedules a job to do that.
     pub(crate) fn set(&self, reason: StoreError) {
         let is_first = self.get().is_none();
         self.reason.set(reason);
@@ -209,7 +219,8 @@ impl Context {
         if self.is_closing.load(Ordering::Acquire) { Err(StoreError::Closed) } else { Ok(()) }
     }
 
-    /// Whether the store was closed. `stopped` does not show that if the store had failed before.
+    /// Whether the store was closed. `stopped` alone cannot tell, because it keeps only the first reason, which may be
+    /// an earlier failure.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closing.load(Ordering::Acquire) && self.check().is_err()
     }
@@ -226,7 +237,8 @@ impl Context {
     }
 
     /// Runs steps of a commit, and stops the store if they panic, because their open transaction would hide all later
-    /// records. `thread::panicking` cannot tell that: a destructor may commit while an unrelated panic unwinds.
+    /// records. It catches the panic instead of testing `thread::panicking` in a guard. That test would also be true
+    /// for a destructor that commits while an unrelated panic unwinds.
     pub(crate) fn stop_on_panic<T>(&self, steps: impl FnOnce() -> T) -> T {
         catch_unwind(AssertUnwindSafe(steps)).unwrap_or_else(|panic| {
             self.stopped.set(StoreError::Background { task: "commit", reason: "a panic".to_owned() });
@@ -254,7 +266,7 @@ impl Context {
         tick(&self.settings)
     }
 
-    /// The time for work that follows a change, or that has found its partition busy.
+    /// The next tick. It is the time for work that a change has caused, or that has found its partition busy.
     pub(crate) fn next_tick(&self) -> Due {
         next_tick(self.opened, self.tick())
     }
@@ -265,7 +277,7 @@ impl Context {
             if Instant::now() >= deadline || self.stopped.get().is_some() {
                 return Some(());
             }
-            // Each time, because the job keeps only its earliest deadline.
+            // Schedule the job after every wake-up. It keeps only its earliest deadline, which may be another caller's.
             self.scheduler.schedule(&Job::WakeRequests, Due::At(deadline));
             None
         })
@@ -278,7 +290,8 @@ impl Context {
         Due::WallClock(self.opened_ms.min(self.now_ms()).saturating_add(interval_ms))
     }
 
-    /// Drops a reference in the background, after all others if they go soon.
+    /// Drops a reference in the background. The job waits a while for other references to be dropped first, so that it
+    /// is the one that frees the value.
     pub(crate) fn free_later(&self, value: Arc<dyn Send + Sync>) {
         self.garbage.push(value, Instant::now());
         self.scheduler.schedule(&Job::Free, Due::Now);
@@ -302,10 +315,10 @@ pub(crate) fn next_tick(opened: Instant, tick: Duration) -> Due {
 fn wall_clock(options: &StoreOptions, settings: &Settings) -> WallClock {
     let coordinator = &settings.coordinator;
     let sleep_max = if options.has_own_clock {
-        // It may run at any speed.
+        // The user's clock may run at any speed, so read it at every tick.
         tick(settings)
     } else {
-        // Work that a jump of the clock makes due still starts within its interval.
+        // Read the clock at least once per interval. If it jumps, the work that becomes due still starts that soon.
         let interval_ms = settings.retention_interval_ms.min(coordinator.remove_interval_ms);
         WallClock::SYSTEM_SLEEP_MAX.min(Duration::from_millis(interval_ms.unsigned_abs()))
     };

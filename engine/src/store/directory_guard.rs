@@ -1,8 +1,9 @@
-//! Keeps a store out of a directory that has taken the path of its own.
+//! Keeps a store from using another directory that has replaced its own at the same path.
 //!
-//! Open files stay with a directory that is moved or removed, but a store reaches all other files by their paths. If a backup or
-//! another store has taken the path, a checkpoint or a close would write into that one. So each access by path first compares the
-//! directory's identity with the one that it had at the open. A swap between that check and the access goes unnoticed.
+//! Open files stay with a directory that is moved or removed, but a store reaches all other files by their paths. If a
+//! backup or another store has taken the path, a checkpoint or a close would write into that directory. So each access
+//! by path first checks that the directory's identity is the same as when the store was opened. A replacement between
+//! that check and the access goes unnoticed.
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
@@ -13,7 +14,7 @@ use crate::error::Error;
 use crate::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile};
 use crate::machine::sync::OnceLock;
 
-/// A storage that refuses the paths in a store's directory, once that path leads elsewhere.
+/// A storage that refuses every path in a store's directory, once the directory has been removed or replaced.
 #[derive(Debug)]
 pub(crate) struct DirectoryGuard {
     storage: Arc<dyn Storage>,
@@ -26,8 +27,9 @@ impl DirectoryGuard {
         Self { storage, directory: OnceLock::new() }
     }
 
-    /// Starts to guard a directory that the store has locked. The lock keeps it open, so its inode is not reused. Taking the lock has
-    /// also copied it to the upper layer of an overlayfs, which changes its identity.
+    /// Starts to guard a directory. The store must have locked it, for two reasons. The lock keeps the directory open,
+    /// so its inode is not reused. And on overlayfs, taking the lock copies the directory to the upper layer, which
+    /// changes its identity.
     pub(crate) fn guard(&self, directory: &Path) {
         if let Ok(Some(id)) = self.storage.file_id(directory) {
             let _ = self.directory.set((directory.to_owned(), id));
@@ -42,6 +44,7 @@ impl DirectoryGuard {
         }
     }
 
+    /// Fails if `path` is in the store's directory, and that directory was removed or replaced.
     fn admit(&self, path: &Path) -> io::Result<()> {
         use ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
         let Some((directory, id)) = self.directory.get().filter(|(directory, _)| path.starts_with(directory))

@@ -1,4 +1,7 @@
 //! Starts and stops the parts of a store.
+//!
+//! `Engine::open` recovers the log directory, builds the coordinator and the cleaner, and starts the background jobs.
+//! `shut_down` waits for the commits in flight, gives some jobs a last run, and closes the files.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -38,10 +41,11 @@ use crate::types::ProducerId;
 /// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files alone.
 pub(crate) type SharedEngine = Arc<ProcessBound<Engine>>;
 
-/// Owned by the public handles only, so that dropping the last one closes the store.
+/// The parts of an open store. Only the public handles own it, so that dropping the last handle closes the store.
 pub(crate) struct Engine {
     pub(crate) path: PathBuf,
-    /// The storage for backups. That of a read-only store's options keeps all writes in memory.
+    /// The storage to which backups are written. A read-only store cannot use the storage in its options for that,
+    /// because that one keeps all writes in memory.
     pub(crate) disk: Arc<dyn Storage>,
     pub(crate) requests: Requests,
     pub(crate) commits: Arc<CommitQueue>,
@@ -106,7 +110,8 @@ impl Engine {
             let directory = engine.catalog().directory()?;
             new_journal::start(journal, &directory.root, &directory.file)?;
         }
-        // The jobs start only now, because after an interrupted open the segments must still match the old journal.
+        // Start the jobs only now. They change segments, and if this open were interrupted before the new journal
+        // starts, the segments would still have to match the old one.
         engine.start(syncer, phases, leftovers)?;
         Ok(engine)
     }
@@ -160,7 +165,8 @@ impl Engine {
         let context = self.context();
         let root = Arc::clone(&self.catalog().directory()?.root);
 
-        // A broker runs long enough for its background jobs.
+        // After a crash, do overdue compaction and retention during the open. A broker needs no such catch-up, because
+        // it runs long enough for its background jobs.
         let needs_catch_up =
             !root.was_clean() && !context.options.is_broker() && !context.options.is_read_only;
         if needs_catch_up {
@@ -189,7 +195,7 @@ impl Engine {
         phases.finish("start");
 
         if !context.options.keeps_open_transactions {
-            // This thread would only wait for the loads.
+            // Load the transactional ids on this thread, which would otherwise only wait for that load.
             context.scheduler.run_here(&Job::LoadIds, Occasion::Running);
             recovery::finish_transactions(&self.requests)?;
         }
@@ -199,7 +205,7 @@ impl Engine {
         if needs_catch_up {
             self.catch_up_after_crash();
         }
-        // After a crash, counting the ids may replay their log.
+        // Delay the metrics after a crash, because counting the transactional ids may then replay their log.
         #[cfg(feature = "metrics")]
         context.scheduler.schedule(
             &Job::PublishMetrics,
@@ -208,11 +214,12 @@ impl Engine {
         Ok(())
     }
 
-    /// Keeps the disk bounded for a program that always exits without a close, and before any background job has run.
+    /// Compacts overdue logs and schedules retention. This bounds the disk use of a program that always exits without a
+    /// close, and so soon that no background job has run.
     fn catch_up_after_crash(&self) {
         let logs =
             Vec::from_iter(self.catalog().partitions().iter().map(|partition| Arc::clone(partition.log())));
-        // The pass can only drop the ids that have their tombstones by then.
+        // Expire ids first. A compaction pass can drop only the ids that already have their tombstones.
         if self.catalog().state_partitions().iter().any(|partition| self.cleaner.is_overdue(partition.log()))
         {
             self.context().scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
@@ -233,12 +240,13 @@ impl Engine {
         &self.catalog().context
     }
 
+    /// The store's health. Fails if the store has stopped, or if the coordinator or a background task has failed.
     pub(crate) fn check(&self) -> Result<()> {
         let context = self.context();
         context.watch_directory();
         self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
         context.check()?;
-        // A write of facts, such as a log start offset, can make the journal fail without poisoning any log.
+        // The journal also stores values such as log start offsets. Such a write can fail without poisoning any log.
         context.journal.as_ref().map_or(Ok(()), |journal| context.stop_on(journal.check()))?;
         if let Some((_, reason)) = self.requests.coordinator.states().refused().pop_first() {
             return Err(StoreError::Unavailable(reason));
@@ -280,7 +288,8 @@ impl Engine {
         self.requests.offsets.stop(context);
 
         let directory = self.catalog().directory.lock().take().expect("only a close takes the directory");
-        // A deleted partition was not closed cleanly, but a broker would load it as if it had been.
+        // Remove the files of deleted topics now. Their partitions were not closed cleanly, but after this shutdown a
+        // broker would load them as if they had been.
         if !context.options.is_read_only
             && let Err(error) = maintenance::remove_deleted_topics(self.catalog(), &directory, i64::MAX)
         {
@@ -319,7 +328,7 @@ impl Engine {
             }
             log.leave_syncer();
         }
-        // A log that is still queued would keep itself alive.
+        // Empty the syncer's queue, because a log that is still in it would never be freed.
         syncer.sync_waiting();
         health.and(closed.map_err(StoreError::from))
     }
@@ -329,17 +338,19 @@ impl Engine {
         let context = self.context();
         // Once the logs are synced, they and the journal can be closed in either order.
         let journal = context.journal.as_ref();
+        // Queue for the journal each log's values that have no checksum elsewhere.
         let vouched = journal.map_or(Ok(()), |_| root.vouch());
         let synced = journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
         let close_journal = || journal.map_or(Ok(()), |journal| journal.close());
         match Arc::into_inner(root) {
             Some(root) if synced.is_ok() && vouched.is_ok() => root.close_beside(-1, &close_journal),
-            // The journal's failure repeats that of the sync. The directory stays locked until it is closed.
+            // The error of a failed sync is not lost: closing the journal repeats it. The directory stays locked until
+            // the journal is closed.
             _ => close_journal().and(vouched),
         }
     }
 
-    /// The last run of the jobs that bound the disk, for the logs that have grown. The store must still be running.
+    /// Gives the jobs that free disk space a last run, for the logs that have grown. The store must still be running.
     fn reclaim_disk_space(&self) {
         let scheduler = &self.context().scheduler;
         scheduler.retire(Job::frees_disk_space);
@@ -354,7 +365,7 @@ impl Engine {
                 self.run_last(partition, Work::Retention);
             }
         }
-        // A broker runs long enough for its background jobs.
+        // A broker leaves expiry and compaction to its background jobs, because it runs long enough for them.
         if !self.context().options.is_broker() {
             if partitions.iter().any(maintenance::is_expiration_due) {
                 scheduler.retire(|job| job.frees_disk_space() || *job == Job::ExpireIds);

@@ -37,7 +37,8 @@ pub enum StoreError {
     #[error("this store has no partition {} of topic {:?}; create or grow the topic", .0.partition, .0.topic)]
     UnknownPartition(TopicPartition),
     /// A reader's offset is beyond the end of the log. Reads and waits report this only with
-    /// [`strict_offsets`](super::StoreOptions::strict_offsets), and an [expected offset](super::Transaction::expect_no_records_from) always.
+    /// [`strict_offsets`](super::StoreOptions::strict_offsets). An
+    /// [expected offset](super::Transaction::expect_no_records_from) that is beyond the end always causes it.
     #[error(
         "offset {offset} is beyond the end of {partition}, which is {end}; the topic was recreated, restored or truncated, so read it from the start"
     )]
@@ -63,7 +64,8 @@ pub enum StoreError {
     },
     /// A key that the transaction has [read](super::Transaction::get) has changed. Nothing was committed.
     ///
-    /// If a client's open transaction has or hides a record of the key, the conflict recurs until that transaction ends.
+    /// The conflict may come from a client's open transaction that has a record of the key, or that holds back the last
+    /// stable offset before such a record. It then recurs until that transaction ends.
     #[error("key {} of topic {topic:?} has changed since it was read; run the transaction again", quoted(.key))]
     Conflict {
         /// The topic.
@@ -224,7 +226,8 @@ impl StoreError {
         }
     }
 
-    /// Converts an error from `log`. [`Error::Poisoned`] has its cause only as text, so the log is asked for that.
+    /// Converts an error from `log`. [`Error::Poisoned`] has its cause only as text, so this asks the log whether the
+    /// cause was a full disk.
     pub(crate) fn from_log(log: &Log, error: impl Into<Self>) -> Self {
         match error.into() {
             Self::Storage(error) if matches!(*error, Error::Poisoned { .. }) && log.is_disk_full() => {
@@ -304,7 +307,7 @@ fn quoted(key: &[u8]) -> String {
     format!("\"{}\"{rest}", shown.escape_ascii())
 }
 
-/// Being read-only is not a failure.
+/// Turns the error `ReadOnly` into success, for callers to which a read-only store is not a failure.
 pub(crate) fn ignore_read_only(result: Result<()>) -> Result<()> {
     if matches!(result, Err(StoreError::ReadOnly)) { Ok(()) } else { result }
 }

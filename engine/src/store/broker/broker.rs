@@ -174,8 +174,9 @@ impl Broker {
         Ok(self.coordinator().list(&self.requests.principal, filter)?)
     }
 
-    /// Appends a batch to one partition, and returns once it is written. For a client's request, use [`produce`](Self::produce):
-    /// this call also accepts `__consumer_offsets`, for a group coordinator.
+    /// Appends a batch to one partition, and returns once it is written. For a client's request, use
+    /// [`produce`](Self::produce) instead. This call also accepts `__consumer_offsets`, to which only a group
+    /// coordinator may write.
     ///
     /// `transaction` is the request's transactional id and version. Version 2 adds the partition to the transaction.
     /// Older versions get TransactionAbortable unless the client has added it (KIP-890).
@@ -188,6 +189,7 @@ impl Broker {
         partition.check_writable()?;
         let frame =
             BatchFrame::parse(batch).ok().map(|(frame, _)| frame).filter(BatchFrame::is_transactional);
+        // Only a transactional batch with a transactional id needs the coordinator.
         let Some((frame, (id, version))) = frame.zip(transaction) else {
             return partition.append(batch, None);
         };
@@ -197,7 +199,8 @@ impl Broker {
         partition.append(batch, guard)
     }
 
-    /// Checks with the coordinator that a batch may start a transaction in a partition, unless one is ongoing there.
+    /// Checks with the coordinator that a batch may start a transaction in a partition. Returns the guard to pass to
+    /// the append, or `None` without asking the coordinator if the transaction is already ongoing in that partition.
     pub(crate) async fn verify(
         &self,
         partition: &Partition,

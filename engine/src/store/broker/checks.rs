@@ -61,7 +61,7 @@ impl Broker {
         partitions: &[(&str, i32)],
         version: i16,
     ) -> Vec<Result<()>> {
-        // With a marker transport, the partitions may be in other stores.
+        // If the caller has its own transport for transaction markers, the partitions may be in other stores.
         let must_be_local = self.requests.catalog.context.options.markers.is_none();
         let mut checks = Vec::with_capacity(partitions.len());
         for (topic, index) in partitions {
@@ -95,7 +95,8 @@ impl Broker {
         partition: i32,
         commit: OffsetCommit,
     ) -> Result<(TopicPartition, OffsetCommit)> {
-        // In these requests, `UnknownPartition` would mean that the coordinator lacks its own topic.
+        // Use a `Protocol` error. For these requests, `UnknownPartition` would be taken to mean that the coordinator
+        // lacks its own topic.
         if self.partition(topic, partition).is_err() {
             let reason = "the offset is for a partition that does not exist";
             return Err(StoreError::Protocol { code: kafka::UNKNOWN_TOPIC_OR_PARTITION, reason });
@@ -107,8 +108,9 @@ impl Broker {
         Ok((TopicPartition::new(topic, partition), OffsetCommit { topic_id: self.topic_id(topic), ..commit }))
     }
 
-    /// Replaces the offsets of deleted topics with [`FetchedOffset::None`], for the response to OffsetFetch. Such offsets remain if a
-    /// leader fails between a topic's deletion and theirs, and would make a group skip records of a later topic with that name.
+    /// Replaces the offsets of deleted topics with [`FetchedOffset::None`], for the response to OffsetFetch. Such
+    /// offsets remain if a leader fails after deleting a topic and before deleting its offsets. They would make a group
+    /// skip records of a later topic with the same name.
     pub fn hide_stale_offsets(&self, offsets: &mut [(TopicPartition, FetchedOffset)]) {
         for (name, offset) in offsets {
             if let FetchedOffset::Committed(commit) = offset
@@ -133,7 +135,7 @@ impl Partition {
         let current = self.leader_epoch()?;
         let log_end = self.log().log_end_offset();
         let mut epochs = self.log().leader_epochs();
-        // The log learns an epoch only with the epoch's first batch.
+        // The log learns an epoch only with the epoch's first batch. Until then, add the current epoch to this copy.
         if epochs.latest_epoch() < Some(current) {
             epochs.assign(current, log_end).ok()?;
         }
@@ -151,7 +153,8 @@ impl Partition {
         if is_internal(topic) {
             return Err(StoreError::coordinator_only(topic));
         }
-        // That also refuses a topic from Kafka, which has no policy here and may have been compacted.
+        // This also refuses a topic that Kafka created. The store knows no cleanup policy for it, and it may be a
+        // compacted one.
         if !self.log().config().cleanup_policy.delete {
             let reason = "records can be deleted only from a topic with cleanup.policy=delete";
             return Err(StoreError::Protocol { code: kafka::POLICY_VIOLATION, reason });

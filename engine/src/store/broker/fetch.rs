@@ -93,7 +93,8 @@ impl Broker {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Cost: that of [`Log::fetch`](crate::log::Log::fetch) for each partition, again whenever one of them grows during the wait.
+    /// Cost: one [`Log::fetch`](crate::log::Log::fetch) for each partition. All are repeated whenever a partition grows
+    /// during the wait.
     ///
     /// # Errors
     /// Those of [`leader_partition`](Self::leader_partition) and [`Partition::fetch`]; [`StoreError::Protocol`] for an unknown
@@ -115,7 +116,8 @@ impl Broker {
 
             // The results pin their segments, which retention may want to free during the wait.
             drop(results);
-            // After the timeout, and after an error such as a change of leader, one more pass gives the response.
+            // Wait for growth, unless `max_wait` ends first. After the timeout, and after an error such as a change of
+            // leader, one more pass gives the response.
             may_wait = unless(&mut max_wait, pass.wait_for_growth()).await.is_some_and(|grown| grown.is_ok());
         }
     }
@@ -171,7 +173,7 @@ impl FetchPass {
         let limits = FetchLimits { bytes_max, at_least_one: self.bytes == 0 };
         let mut fetch = partition.fetch(Offset(wanted.fetch_offset), &limits, isolation)?;
 
-        // A read stops at the end of its segment, and waiting would not make an older segment grow.
+        // A read stops at the end of its segment. If that is not the active segment, it will not grow, so respond now.
         if let Some((base_offset, _)) = fetch.position {
             let view = partition.log().view();
             self.is_final |=

@@ -20,7 +20,8 @@ const MAX_TIMESTAMP_VERSION: i16 = 7;
 const LEADER_EPOCH_VERSION: i16 = 4;
 /// The replica id with which a tool asks any replica for its own offsets.
 const DEBUGGING_REPLICA_ID: i32 = -2;
-/// One more than the longest topic name. Comparing no more of a name bounds the work for a request with longer ones.
+/// The bytes of a topic name that are compared to find repeated partitions: one more than the longest valid name. The
+/// limit bounds the work for a request with very long names.
 const NAME_BYTES_COMPARED: usize = 250;
 
 /// The fields of a ListOffsets request that apply to all of its partitions.
@@ -48,7 +49,7 @@ pub struct ListOffsetsPartition<'a> {
 }
 
 impl ListOffsetsPartition<'_> {
-    /// Equal for two entries of the same partition.
+    /// A key that is equal for two entries of the same partition.
     fn key(&self) -> (i32, &[u8]) {
         let name = self.topic.as_bytes();
         (self.partition, &name[..name.len().min(NAME_BYTES_COMPARED)])

@@ -118,7 +118,7 @@ impl Broker {
         results
     }
 
-    /// Applies the rules that precede the coordinator's and the log's.
+    /// Checks one partition's batch by the rules that apply before the coordinator and the log check it.
     fn check_batch<'a>(
         &self,
         params: &ProduceParams<'_>,
@@ -155,8 +155,10 @@ impl Broker {
         Ok(CheckedBatch { partition, bytes: wanted.records, producer })
     }
 
-    /// Asks the coordinator about all of the producer's partitions at once, and fails their batches if it refuses. Otherwise each
-    /// append would wait for a coordinator record of its own, or be held for `redrive.hold.max.ms` again.
+    /// Asks the coordinator about all of the producer's partitions at once, and fails their batches if it refuses.
+    ///
+    /// Without this step, each append would ask by itself. Each would then wait for a coordinator record of its own.
+    /// And if the id is busy, each would be held for `redrive.hold.max.ms` in turn.
     async fn consult_coordinator(
         &self,
         id: &[u8],

@@ -1,4 +1,7 @@
-//! The coordinator's requests as futures. A request is held, and repeated, while its id is busy or its partition loads.
+//! The coordinator's requests as futures.
+//!
+//! A request is held, and repeated, while its partition of `__transaction_state` loads or its transactional id is
+//! *busy* with an earlier change. A *shard* is the part of the coordinator that serves one such partition.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -80,7 +83,8 @@ impl Requests {
         .await
     }
 
-    /// Repeats a request each time the id's partition makes progress, which is faster than any backoff.
+    /// Runs `attempt` on the id's shard, and repeats it while the id is busy or loading, for up to `retry_timeout`. It
+    /// repeats each time the id's partition makes progress, which is faster than any backoff.
     pub(crate) async fn retry<T, F>(&self, id: &[u8], attempt: impl Fn(&Shard) -> F) -> Result<T>
     where
         F: Future<Output = Result<T, CoordinatorError>>,
@@ -94,7 +98,8 @@ impl Requests {
             let result = match self.coordinator.hold(&self.principal, Some(id)).await {
                 Ok(shard) => {
                     if progress.is_some() {
-                        // The notification can arrive before the `Serve` job has seen the high watermark.
+                        // This is a retry. The notification can arrive before the background job `Serve` has shown the
+                        // shard the new high watermark, so do that here.
                         shard.acknowledge(context.now_ms());
                     }
                     attempt(&shard).await
@@ -114,7 +119,8 @@ impl Requests {
 
             // The first retry does not wait. It only starts listening, so that no progress during an attempt is missed.
             if let Some(progress) = progress.take() {
-                // Not every cause of an error ends with an event, and the timeout has none, so a job wakes the request too.
+                // Have a job wake the request too. Some causes of an error end without a notification, and nothing
+                // notifies when the timeout has passed.
                 context.scheduler.schedule(&Job::WakeRequests, context.next_tick());
                 progress.await;
             }
@@ -122,8 +128,8 @@ impl Requests {
         }
     }
 
-    /// Fails if a busy id waits for a high watermark that has not moved since `since`: that of its partition of
-    /// `__transaction_state`, which has this `number`, or that of a partition with one of its markers.
+    /// Fails if a busy id waits for a high watermark that has not moved since `since`. It checks the id's partition of
+    /// `__transaction_state`, which has this `number`, and each partition that gets one of the transaction's markers.
     fn check_replicating(&self, id: &[u8], number: i32, since: Instant) -> Result<()> {
         let check = |topic: &str, number| match self.catalog.partition(topic, number) {
             Ok(partition) => partition.check_replicating(since),
@@ -140,7 +146,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Fails if the id's partition is refused, and so writes no markers.
+    /// Fails if the coordinator has refused the id's partition, because its load or its log has failed. No markers are
+    /// then written for the id.
     pub(crate) fn check_served(&self, id: &[u8]) -> Result<()> {
         let context = &self.catalog.context;
         if !context.has_refused.load(Ordering::Acquire) {
@@ -150,7 +157,8 @@ impl Requests {
         self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable).map_or(Ok(()), Err)
     }
 
-    /// Replaces a generic error with its cause.
+    /// Replaces a generic error with its cause, if the store has stopped or has refused partition `number` of
+    /// `__transaction_state`.
     pub(crate) fn explain(&self, number: i32, error: CoordinatorError) -> StoreError {
         if !matches!(error, NotCoordinator | CoordinatorNotAvailable) {
             return error.into();

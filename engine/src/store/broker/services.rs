@@ -1,4 +1,7 @@
-//! Connects the coordinator to a store's partitions.
+//! Connects the transaction coordinator to a store's partitions.
+//!
+//! The coordinator needs several *services* from its host. This file supplies the store's own: producer ids from a
+//! file, markers that are appended to the local partitions, and the handling of the coordinator's events.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,14 +30,16 @@ use crate::store::topic::partition::{Partition, Role};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// The coordinator keeps one marker request in flight per broker id. Rotating through several ids lets new markers
-/// join the next sync instead of waiting for the previous request.
+/// The number of broker ids under which the store receives markers. The coordinator keeps one marker request in flight
+/// per broker id. Rotating through several ids lets new markers join the next sync instead of waiting for the previous
+/// request.
 const MARKER_CHANNELS: u32 = 8;
 pub(crate) const PRODUCER_IDS: &str = "redrive-producer-ids";
 
 /// Reads the file of producer ids.
 pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Result<ProducerIdFile, Error> {
-    // Far above the ids of a Kafka controller, which counts from 0, and above those of a lost file.
+    // The first id if there is no file. It is far above the ids of a Kafka controller, which counts from 0. It grows
+    // with the clock, so it is also above the ids that a lost file had handed out.
     let first = ProducerId((options.clock.now_ms().clamp(0, 1 << 50) << 10).max(OWN_IDS_FROM));
     ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)
 }
@@ -97,7 +102,8 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
     };
     let serve = waker(Job::Serve);
     let load = waker(Job::LoadIds);
-    // Only a partition moves its high watermark, because it may have become a follower that is truncating the log.
+    // After the coordinator appends, let the `Partition` raise the high watermark. Only it may do so, because it may
+    // have become a follower that is truncating the log.
     let appended = Box::new(move |log: &Log| {
         if (log.high_watermark() < log.log_end_offset() || log.is_poisoned())
             && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
@@ -121,7 +127,7 @@ impl CoordinatorObserver for LocalServices {
 
     fn refused(&self, partition: i32, error: &Error) {
         let context = &self.catalog.context;
-        // No other broker will write the markers that commits are waiting for.
+        // Stop the store, because no other broker will write the markers that its commits are waiting for.
         if !context.options.keeps_open_transactions && matches!(error, Error::Corrupt(_)) {
             context.stopped.set(StoreError::Unavailable(error.to_string()));
         }
@@ -173,10 +179,12 @@ pub(crate) fn write_markers(
         }
     }
 
-    // `roles` is held once for all partitions, so that a snapshot finds all of a transaction's markers or none.
+    // Hold the `roles` lock once for all partitions. A snapshot that takes it exclusively then finds all of a
+    // transaction's markers or none.
     let roles = context.check_process().is_ok().then(|| context.roles.read());
     let partitions =
         Vec::from_iter(by_partition.keys().map(|name| catalog.partition(&name.topic, name.partition)));
+    // A *marking* tells readers that a transaction's markers may so far be visible in only some of its partitions.
     let markings =
         if context.orders_commits() { Marking::begin(partitions.iter().flatten()) } else { Vec::new() };
     let mut appends = Vec::with_capacity(partitions.len());
@@ -208,7 +216,7 @@ pub(crate) fn write_markers(
     }
 }
 
-/// Ends the markings once each partition shows its last marker. They stay if the store stops before that.
+/// Ends the markings once each partition shows its last marker. If the store stops before that, they are never ended.
 async fn end_markings(context: Arc<Context>, markings: Vec<Marking>, last_markers: Vec<Option<LastMarker>>) {
     let mut are_all_visible = true;
     for last in last_markers {

@@ -5,7 +5,8 @@
 //! overlap a large commit on the same topic.
 //!
 //! Such commits first take a [`Claim`] on their topics. Claims are admitted in their order of arrival, so none starves.
-//! The usual commit, which is small and has read nothing, needs a claim only while an exclusive claim exists.
+//! The usual commit, which is small and has read nothing, needs a claim only while an exclusive claim exists. `Access`
+//! lists the kinds of claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -27,7 +28,7 @@ pub(crate) enum Access {
     Large,
     /// A small commit that has read, and whose reads must therefore be checked.
     Checked,
-    /// A large commit that has read, or a retry with priority.
+    /// A large commit that has read, or a transaction that is retried with priority after conflicts.
     Exclusive,
 }
 
@@ -82,8 +83,8 @@ impl Claims {
 
     /// Whether a claim must wait for a *rival*: a claim that excludes it and shares a topic with it.
     ///
-    /// Every earlier claim can be a rival. A later claim counts only if it is admitted, which can happen before the
-    /// claim `number` is [widened](Claim::widen).
+    /// Every earlier claim can be a rival. A later claim counts only if it is already admitted. That happens if it was
+    /// admitted first, and the claim `number` was then [widened](Claim::widen) to its topics.
     fn has_rival(&self, number: u64) -> bool {
         let ClaimEntry { access, topics } = self.long.get(&number).unwrap_or_else(|| &self.short[&number]);
         let is_rival = |(other_number, other): (&u64, &ClaimEntry)| {
@@ -93,6 +94,7 @@ impl Claims {
                     || *other_number > number && !self.waiting.contains_key(other_number))
         };
 
+        // Two short claims never exclude each other, so only a long claim is compared with the short ones.
         self.long.iter().any(is_rival) || access.is_large_or_exclusive() && self.short.iter().any(is_rival)
     }
 

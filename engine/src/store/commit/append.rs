@@ -1,7 +1,8 @@
 //! Appends the records of a large or replicated commit, which is step 2 of a [commit](super::commit).
 //!
 //! The next step, PrepareCommit, must never survive a crash that loses one of the records. So this step ends only when
-//! every record batch is durable or has its place in the journal.
+//! every record batch is durable or has its place in the store's *journal*, a queue that makes appends durable in their
+//! order. A large batch may *bypass* the journal, and then needs a sync of its segment.
 
 use std::collections::VecDeque;
 
@@ -38,8 +39,8 @@ enum UnsettledAppend {
 
 impl UnsettledAppend {
     fn append(partition: &Partition, batch: &mut [u8], verified: Verified, sync_by: SyncBy) -> Result<Self> {
-        // Committed offsets always ask for a sync, because their readers wait until the high watermark has reached the
-        // end of the log.
+        // Committed offsets always ask for a sync, which advances the high watermark. Their readers wait until that has
+        // reached the end of the log.
         if sync_by == SyncBy::GroupCommit || partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
             return partition.append_built(batch, verified).map(Self::Ack);
         }
@@ -98,8 +99,8 @@ pub(crate) async fn append_records(
             let append = || {
                 UnsettledAppend::append(&partition, &mut std::mem::take(&mut batch.bytes), verified, sync_by)
             };
-            // A panic must stop the store before unwinding drops `presence`, which wakes the commits that wait for this
-            // commit.
+            // A panic must stop the store at once. Unwinding drops `presence`, and that wakes the commits that wait for
+            // this one. They must then find the store stopped.
             let appended = partition.0.context.stop_on_panic(append);
             match appended {
                 Ok(ack) => {
@@ -138,7 +139,8 @@ pub(crate) async fn append_records(
 
 /// Registers a commit in a partition to which it is appending.
 ///
-/// Its open transaction hides the records of later commits, so those commits wait until this value is dropped.
+/// The commit's open transaction hides the records of later commits from readers. So those commits wait until this
+/// value is dropped.
 pub(crate) struct PartitionPresence {
     pub(crate) partition: Partition,
     pub(crate) role: Role,

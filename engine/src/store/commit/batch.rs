@@ -4,6 +4,9 @@
 //! The steps are: 1. Ongoing, 2. the records, 3. PrepareCommit, 4. the markers, 5. CompleteCommit. The
 //! [`commit`](crate::store::commit) module says why their order makes a commit atomic. Here, *batch* means the group of
 //! commits, and Kafka's batches are called *record batches*.
+//!
+//! Each step *queues* its appends in the store's *journal*, which makes appends durable in their order. A *shard* is
+//! the part of the coordinator that serves one partition of `__transaction_state`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -62,7 +65,7 @@ pub(crate) enum Submission {
     Check(Box<TransactionReads>),
 }
 
-/// The result of a batch for one commit.
+/// A *verdict*: the result of a batch for one commit.
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum CommitVerdict {
     /// All steps are durable. The commit's `result` says whether it was committed or aborted.
@@ -197,6 +200,7 @@ impl<'a> CommitBatch<'a> {
                     };
                     match begun {
                         Ok(begun) => {
+                            // The filter keeps the checker only if a later submission has reads.
                             if let Some(checker) = checker.as_mut().filter(|_| Some(index) < last_reader) {
                                 // Later commits of this batch must see these writes when their reads are checked.
                                 checker.add(&begun.writes);
@@ -222,12 +226,14 @@ impl<'a> CommitBatch<'a> {
     fn queue_records(&self, commits: &mut [BegunCommit], writes: &[WriteIndex]) -> Result<()> {
         for index in writes {
             let commit = &mut commits[index.commit];
-            // A record without Ongoing would never get a marker, and would hide all later records for ever.
+            // Recovery writes markers only for an Ongoing transaction. A record without Ongoing would never get one,
+            // and would hide all later records for ever.
             assert_eq!(commit.transaction.queued_state(), Some(Ongoing));
             if commit.result.is_ok() {
                 commit.result = queue_write(&mut commit.writes[index.write], &mut commit.placed, self.now_ms);
             }
-            // A rejected record batch aborts only its own transaction, but a failed log has stopped the store.
+            // A rejected record batch aborts only its own transaction. But if the log has failed, it has stopped the
+            // store, and the whole batch ends here.
             if commit.result.is_err() {
                 self.context.check()?;
             }
@@ -314,7 +320,8 @@ impl<'a> CommitBatch<'a> {
         }
     }
 
-    /// Only recovery can end the transactions of a batch that fails halfway, so nothing more may be written.
+    /// Runs `steps`, and stops the store if they fail. Only recovery can end the transactions of a batch that fails
+    /// halfway, so nothing more may be written.
     fn stop_on_error<T>(&self, steps: impl FnOnce() -> Result<T>) -> Result<T> {
         steps().map_err(|error| {
             self.context.stopped.set(error.clone());
@@ -367,7 +374,7 @@ impl<'a> CommitBatch<'a> {
         for (result, request) in results.into_iter().zip(markers) {
             match result {
                 Ok(offset) => end = Some(offset.next()),
-                // An ABORT marker may be rejected, because the partition has then rejected the records too.
+                // A rejected ABORT marker is harmless, because the partition has then rejected the records too.
                 Err(_) if !request.marker.end.committed => {}
                 Err(rejection) => {
                     let name = partition.topic_partition();
@@ -478,7 +485,7 @@ fn begin_markings(commits: &[BegunCommit]) -> Vec<Marking> {
     markings
 }
 
-/// Restores the order in which the commits were submitted.
+/// The verdicts of all submissions, in the order in which they were submitted.
 fn verdicts(commits: Vec<BegunCommit>, early: EarlyVerdicts) -> Vec<CommitVerdict> {
     let mut verdicts = Vec::from_iter(commits.into_iter().map(CommitVerdict::Ended));
     for (index, verdict) in early {

@@ -31,8 +31,9 @@ const RECORD_OVERHEAD: usize = 36;
 const HEADER_OVERHEAD: usize = 10;
 /// The bit of a batch's attributes that marks it as transactional.
 const TRANSACTIONAL: i16 = 0x10;
-/// An uncompressed batch ends once it has this size, because a reader of one record checks the CRC of its whole batch. The
-/// headers and index entries then add less than 1 %. Compressed batches stay large, since small ones compress worse.
+/// An uncompressed batch ends once it has this size. It is small, because a reader of one record checks the CRC of its
+/// whole batch. At this size, the headers and index entries add less than 1 %. Compressed batches stay large, since
+/// small ones compress worse.
 const BATCH_BYTES: Threshold<usize> = Threshold::new(8 << 10, &[1, 120]);
 
 /// Where a commit's records were appended: a partition and an offset range for each [`BatchRun`].
@@ -145,8 +146,8 @@ impl Write {
 
         // Start a new run if the record would make the last run too large for one append.
         if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
-            // Shrink the full run only if that frees much: glibc reuses a freed block only for a request that is no
-            // larger.
+            // Shrink the full run only if more than a sixteenth is unused. glibc reuses a freed block only for a
+            // request that is no larger, so a slightly shrunk block could not serve a later run.
             if let Some(BatchRun { bytes, .. }) = self.batches.last_mut() {
                 bytes.shrink_to(bytes.len() + bytes.len() / 16);
             }
@@ -161,6 +162,7 @@ impl Write {
         let run = &mut self.batches[index];
         let len = run.bytes.len();
         if len + size > run.bytes.capacity() {
+            // Add `spare`, but at least a sixteenth and at most three times the current size, and stay within `limit`.
             run.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
         }
 
@@ -311,6 +313,7 @@ impl BufferedBatch {
         // A record starts with the length of its body.
         let delta = timestamp - self.base_timestamp;
         let headers = record.headers;
+        // The size of the timestamp delta as a varint, which has seven bits in each byte.
         let zigzag = (delta << 1 ^ delta >> 63).cast_unsigned();
         let delta_len = (zigzag | 1).ilog2() as usize / 7 + 1;
         let body = ATTRIBUTES_LEN

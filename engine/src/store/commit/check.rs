@@ -1,8 +1,11 @@
 //! Decides whether what a transaction has read is still true at its place in the order of commits.
 //!
-//! The check runs in the commit's [batch](super::batch), which holds the store's `roles` lock exclusively until the
-//! commit's records and markers are in their logs. So no append comes between the check and the commit. The check must
-//! find every record that precedes the commit:
+//! The check runs in the commit's [batch](super::batch), the group of commits that are written together. That batch
+//! holds the store's `roles` lock exclusively until the commit's records and markers are in their logs. Every append
+//! needs that lock, so none comes between the check and the commit.
+//!
+//! A transaction reads keys from a *table*, the latest value of each key in a topic. It may also expect a partition to
+//! have no records at or after an offset. The check must find every record that precedes the commit:
 //!
 //! | the record | is found in |
 //! |---|---|
@@ -94,8 +97,8 @@ impl Checker {
             return Err(table.conflict(first_key));
         }
 
-        // Search the hidden end of each log first. The table, which is read afterwards, then has every record before
-        // that end.
+        // The table does not show the records after a log's last stable offset, so search those in the log first. The
+        // table is read afterwards, and then has every record below the offset at which that search began.
         for partition in &table.unsettled_partitions()? {
             partition.check_deletions_are_durable()?;
             partition.flush_appends()?;
@@ -115,7 +118,8 @@ impl Checker {
     fn check_end(&self, partition: &Partition, end: Offset, own: &OwnBatches) -> Result<()> {
         let conflict =
             || StoreError::OffsetConflict { partition: partition.topic_partition().clone(), offset: end.0 };
-        // An expected offset is never beyond the end of the log, so each record of this batch comes at or after it.
+        // An expected offset is never beyond the end of the log. So if an earlier commit of this batch has written to
+        // the partition, its records come at or after `end`.
         if partition.is_deleted() || self.written_partitions.contains(&partition.0.serial) {
             return Err(conflict());
         }
@@ -131,14 +135,16 @@ impl Checker {
     }
 }
 
-/// Whether an expected offset will conflict in every later commit, however the open transactions end.
+/// Whether expecting no records at or after `end` will conflict in every later commit, however the open transactions
+/// end.
 pub(crate) fn is_outdated_for_good(partition: &Partition, end: Offset) -> Result<bool> {
     Ok(partition.is_deleted()
         || partition.log().records(end, ReadCommitted).next()?.is_some()
         || has_lost_offsets(partition, end, &[])?)
 }
 
-/// Whether compaction or a deletion has removed an offset at or after `start`. The log cannot tell what such an offset held.
+/// Whether compaction or a deletion has removed an offset at or after `start`. That counts as a conflict, because the
+/// log cannot tell whether the offset held another commit's record.
 fn has_lost_offsets(partition: &Partition, start: Offset, own: &OwnBatches) -> Result<bool> {
     for range in ranges_of_others(partition, start, own) {
         let view = partition.log().view();
@@ -196,6 +202,7 @@ fn ranges_of_others(partition: &Partition, start: Offset, own: &OwnBatches) -> V
 
     let mut ranges = Vec::new();
     let mut next = start.0;
+    // Collect the gaps between the own ranges. The empty range at `end` closes the last gap.
     for skipped in own.map(|(_, offsets)| offsets).chain([&(end..end)]) {
         if next < skipped.start {
             ranges.push(next..skipped.start);

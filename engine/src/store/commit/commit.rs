@@ -6,14 +6,15 @@
 //! | [`commit_large`] | otherwise | the journal, and a sync of the records that bypass it |
 //! | [`commit_replicated`] | with replicas or a marker transport | each step waits for the previous one's acknowledgement |
 //!
-//! A [`CommitBatch`] is a group of concurrent commits that share one sync. If the transaction has read, the batch
+//! The *journal* is the store's queue in front of all logs, which makes appends durable in their order. A
+//! [`CommitBatch`] is a group of concurrent commits that share one sync. If the transaction has read, the batch
 //! [checks](super::check) the reads before step 1, or for a large commit before step 3.
 //!
 //! # Why a crash never shows half of a commit
 //!
 //! Readers see a transaction's records in a partition only once its COMMIT marker is there. The five steps are:
 //!
-//! | step | log | if it is the last that is durable, wholly or in part, recovery |
+//! | step | log | what recovery does if this is the last step that is wholly or partly durable |
 //! |---|---|---|
 //! | 1. Ongoing, which lists all partitions | `__transaction_state` | aborts |
 //! | 2. the records | each partition | aborts, in every listed partition |
@@ -29,9 +30,9 @@
 //! `Durability::PageCache` syncs nothing, so only a process crash keeps the order. After a power loss,
 //! [`open_root`](crate::store::recovery::open_root) refuses a directory whose logs do not match its journal.
 //!
-//! There is one exception. If another program, such as Kafka, appends to the logs after a power loss and before a store has
-//! recovered them, the journal can no longer be applied. The commits of its last frame may then be lost, or be in only some
-//! of their partitions.
+//! The guarantee has one exception. After a power loss, another program such as Kafka may append to the logs before a
+//! store has recovered them. The journal can then no longer be applied. The commits of its last write may be lost, or
+//! be in only some of their partitions.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -86,7 +87,7 @@ impl Buffered {
     }
 
     /// The topics that the transaction reads or writes, except for `__consumer_offsets`. No transaction can read that
-    /// topic, and a claim on it would hold up every commit that sets a position.
+    /// topic, and an admission claim on it would hold up every commit that sets a position.
     pub(crate) fn topics(&self) -> Topics {
         let partitions = self.writes.values().map(|write| &write.partition);
         let written =
@@ -129,12 +130,12 @@ impl CommitOutcome {
 
 /// Commits a transaction, by one of the three routes above.
 ///
-/// While `passes` are held, no topic in which the transaction sets a position can be deleted. `claim` is the exclusive
-/// claim of a transaction that has run with priority.
+/// While `passes` are held, no topic in which the transaction sets a position can be deleted. `claim` is given if the
+/// transaction already holds an exclusive admission claim, because it has run with priority.
 ///
 /// # Errors
-/// Only an error after which the producer cannot continue. Any other error is in the [`CommitOutcome`]. The three routes do
-/// the same.
+/// It returns `Err` only if the producer cannot continue. Any other error is in the [`CommitOutcome`]. The functions of
+/// the three routes follow the same rule.
 pub(crate) async fn commit(
     queue: &Arc<CommitQueue>,
     holder: &Holder,
@@ -266,8 +267,8 @@ async fn commit_large(
     Ok(wait_until_visible(ended).await)
 }
 
-/// Has the coordinator take the steps as for a Kafka client. Each starts only when the high watermark has passed the
-/// previous one, which therefore survives a crash and a change of leader.
+/// Has the coordinator take the steps as for a Kafka client. Each step starts only when the high watermark has passed
+/// the previous step's records. Those records then survive a crash and a change of leader.
 async fn commit_replicated(
     requests: &Requests,
     holder: &Holder,
@@ -285,8 +286,8 @@ async fn commit_replicated(
 
     // Step 2.
     let appended = append_records(producer, commit.writes.iter_mut().zip(guards), SyncBy::GroupCommit).await;
-    // The positions are in the log, where a deletion of their topic finds them. That deletion must not wait for the
-    // caller's marker transport.
+    // The positions are now in the log, where a deletion of their topic finds them. So let such a deletion proceed. It
+    // must not have to wait for the caller's marker transport.
     drop(passes);
 
     // Step 3. The decision is to commit only if every record was acknowledged.
@@ -306,7 +307,8 @@ async fn commit_replicated(
             Ok(CommitOutcome { result, next: Ok(next) })
         }
         None => {
-            // After a timeout, the coordinator still accepts the epoch that it has bumped.
+            // Get a producer id and epoch for the next transaction. If it was a timeout that aborted this one, the
+            // coordinator still accepts the producer's old epoch for that.
             let next = renew(requests, holder, producer).await?;
             Ok(CommitOutcome { result: Err(TransactionAbortable.into()), next: Ok(next) })
         }
@@ -321,7 +323,8 @@ async fn prepare_retry(
     attempts: usize,
 ) -> Result<NewCommit> {
     match error {
-        // A producer that was fenced during the commit must learn that, and not repeat its transaction.
+        // Return a conflict, unless the producer was fenced during the commit. It must then learn that instead, because
+        // after a conflict it would repeat its transaction.
         error if error.is_conflict() => return holder.check().and(Err(error)),
         error if attempts > ATTEMPTS => return Err(error),
 
@@ -369,7 +372,8 @@ async fn try_add_partitions(requests: &Requests, commit: &NewCommit) -> Result<V
     let ProducerIdAndEpoch { producer_id, producer_epoch } = commit.producer;
     let now_ms = requests.catalog.context.now_ms();
 
-    // The guards come first. A marker that arrives later voids them, so no record can follow an abort.
+    // Take the guards before adding the partitions. A marker that arrives later voids them, so no record can follow an
+    // abort. The arguments 0 and `true` are the first sequence number, and the use of transaction version 2.
     let mut guards = Vec::with_capacity(commit.writes.len());
     for Write { partition, .. } in &commit.writes {
         partition.check_writable()?;
@@ -389,7 +393,7 @@ async fn decide(
     producer: ProducerIdAndEpoch,
     is_committed: bool,
 ) -> Result<ProducerIdAndEpoch> {
-    // Aborting with a fenced epoch would look like a retry, and return the newer producer's epoch.
+    // The coordinator would take an abort with a fenced epoch for a retry, and return the newer producer's epoch.
     if !is_committed && is_fenced(requests, id, producer) {
         return Err(ProducerFenced.into());
     }
@@ -405,7 +409,7 @@ async fn decide(
 
     match with_retries(requests, end).await {
         // An attempt that timed out may have committed, and a newer producer may have taken the id before the next
-        // attempt. These errors would wrongly tell the caller that nothing was committed.
+        // attempt. These errors would wrongly tell the caller that nothing was committed, so report an unknown outcome.
         Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState | TransactionAbortable))
             if is_committed && may_be_written.load(Ordering::Relaxed) =>
         {

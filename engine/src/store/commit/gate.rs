@@ -1,6 +1,7 @@
 //! Orders the deletion of a topic against the commits that set positions (consumer offsets) in it.
 //!
-//! A deletion also removes the topic's positions, so no commit may write one afterwards.
+//! A deletion also removes the topic's positions, so no commit may write one afterwards. Each topic therefore has a
+//! *gate*. A commit enters it and holds a *pass*. The deletion closes the gate, and waits until all passes are dropped.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Commit batching: which commits share a [`CommitBatch`], and which thread runs it.
 //!
 //! One batch runs at a time. A blocking commit that finds no batch running runs alone, on its own thread. All other
-//! commits wait here, and the store's `commit` thread runs them together as the next batch.
+//! commits wait here, and the store's `commit` thread runs them together as the next batch. Each commit gets a
+//! *verdict*, its result in that batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -74,8 +75,8 @@ impl CommitQueue {
     ) -> Result<CommitVerdict> {
         let receiver = {
             let mut waiting = self.waiting.lock();
-            // Test this under the lock. A commit without a claim is then either sent back, or queued before everything
-            // that the holder of an exclusive claim submits.
+            // While a commit holds an exclusive admission claim, others need claims too. Test that under the lock. A
+            // commit without a claim is then either sent back, or queued before everything that the holder submits.
             let commit = match commit {
                 Submission::Small { commit, has_claim: false, .. } if self.admission.has_exclusive() => {
                     return Ok(CommitVerdict::NeedsClaim(Box::new(commit)));
@@ -145,7 +146,7 @@ impl CommitQueue {
         drop(waiting);
         let queue = Arc::clone(self);
         if !self.requests.catalog.context.executor.spawn(async move { queue.run_waiting() }) {
-            // The store is closed. A commit fails when its sender is dropped.
+            // The store is closed. Dropping the senders makes the waiting commits fail.
             *self.waiting.lock() = WaitingCommits::default();
         }
     }

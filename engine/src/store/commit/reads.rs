@@ -13,7 +13,8 @@ use crate::types::Offset;
 pub(crate) struct TransactionReads {
     /// The keys that were read from each table, by the serial number of its topic.
     pub(crate) tables: BTreeMap<usize, TableReads>,
-    /// By the serial number of a partition: the offset from which the transaction expects it to have no records.
+    /// By the serial number of a partition: an offset. The transaction expects that partition to have no records at or
+    /// after the offset.
     pub(crate) ends: BTreeMap<usize, (Partition, Offset)>,
     /// Set if the commit is already certain to fail, for example because a key has changed between two reads.
     pub(crate) conflict: Option<StoreError>,
@@ -60,6 +61,7 @@ impl TransactionReads {
             _ => None,
         };
         let own = own_writes.of_key(writes, key).filter(|record| record.partition != number);
+        // The highest timestamp among the transaction's own records and the stored ones. `None` compares lowest.
         Ok(own.map(|record| record.timestamp).max().max(stored))
     }
 }

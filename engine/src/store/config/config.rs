@@ -22,7 +22,7 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
-/// With the longest topic name, a six-digit partition number would not fit in a file name.
+/// Partition numbers stay below this. With the longest topic name, a six-digit number would not fit in a file name.
 const PARTITIONS_MAX: i32 = 100_000;
 const STATE_SEGMENT_BYTES: u32 = 100 << 20;
 const UNKNOWN: &str = "unknown property; see docs/reference/configuration.md for the supported ones";
@@ -301,7 +301,7 @@ impl Settings {
         self.standby.checkpoints != Checkpoints::Off
     }
 
-    /// The settings of a topic without a stored policy: nothing is compacted, deleted or expired.
+    /// The log settings of a topic that has no stored cleanup policy. Its records are never compacted or deleted.
     pub(crate) fn unmanaged(&self, topic: &str) -> LogConfig {
         let mut config = LogConfig {
             cleanup_policy: CleanupPolicy { compact: false, delete: false },

@@ -78,7 +78,7 @@ impl ConfigFile {
         if text.lines().next() != Some(HEADER) {
             return Err(format!("line 1 is not {HEADER}, so it is damaged or needs a newer release"));
         }
-        // A truncated number could shorten a retention time.
+        // Reject a truncated file, because a number that has lost digits could shorten a retention time.
         if !text.ends_with('\n') {
             return Err("the last line is incomplete".to_owned());
         }
@@ -104,8 +104,8 @@ impl ConfigFile {
         Ok(file)
     }
 
-    /// Returns the sections of a malformed file that are valid on their own. Returns `None` if the file is not damaged,
-    /// but belongs to an unfinished backup or to a later release.
+    /// Returns the sections of a malformed file that are valid on their own. Returns `None` for a file that belongs to
+    /// an unfinished backup or to a later release, because such a file is not damaged.
     pub(crate) fn intact_sections(text: &str) -> Option<Self> {
         let version = text.lines().next().and_then(|line| line.strip_prefix("version=")?.parse::<u32>().ok());
         if text == UNFINISHED_BACKUP || version > Some(1) {

@@ -30,7 +30,8 @@ pub struct StoreOptions {
     pub(crate) is_read_only: bool,
     pub(crate) accepts_data_loss: bool,
     pub(crate) has_strict_offsets: bool,
-    /// Lets the simulation make producers idle although there are only a few.
+    /// Overrides the number of producers that always stay active. A simulation lowers it, so that producers become idle
+    /// although there are only a few.
     pub(crate) active_producers_min: Option<usize>,
     pub(crate) on_append: Option<Arc<OnAppend>>,
     pub(crate) producer_ids: Option<Arc<dyn ProducerIds>>,
@@ -100,16 +101,17 @@ impl StoreOptions {
         self
     }
 
-    /// Makes every read and wait fail with [`OffsetBeyondEnd`](crate::store::StoreError::OffsetBeyondEnd) if its offset is beyond
-    /// the log end offset, as after a topic was recreated or a backup restored. Otherwise such a wait lasts until the log
-    /// has grown that far, and only [`Records::beyond_end`](crate::store::Records::beyond_end) tells.
+    /// Makes every read and wait fail with [`OffsetBeyondEnd`](crate::store::StoreError::OffsetBeyondEnd) if its offset
+    /// is beyond the log end offset, as after a topic was recreated or a backup restored. Without this option, such a
+    /// wait lasts until the log has grown that far. Only [`Records::beyond_end`](crate::store::Records::beyond_end)
+    /// then shows the problem.
     pub fn strict_offsets(mut self) -> Self {
         self.has_strict_offsets = true;
         self
     }
 
-    /// Leaves undecided transactions open, for a broker whose clients survive its restart. Opening then returns
-    /// without waiting for the coordinator to load and to complete the decided ones.
+    /// Leaves undecided transactions open, for a broker whose clients survive its restart. Opening then does not wait
+    /// for the coordinator to load, or to complete the transactions that were already decided.
     pub fn keep_open_transactions(mut self) -> Self {
         self.keeps_open_transactions = true;
         self
