@@ -4,6 +4,9 @@
 //! The index stores no keys, so a new key must be compared with that of the slot's older record. A *plain* record is
 //! read in place in the log. A *packed* record, in a compressed batch, takes a decompression, unless its slot has a
 //! *note* that points to a copy of the key in an arena. A slot never changes its key, so a note stays valid.
+//!
+//! A *candidate* is a scanned record that may be the latest of its key. A record's *location* is its *address*, a byte
+//! position, if it is plain. If it is packed, the location is its *ordinal*, a number that stands for its offset.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,7 +22,7 @@ use crate::machine::lines::WORDS;
 use crate::machine::mapping::Pattern;
 use crate::machine::prefetch::prefetch_at;
 
-/// The note of a key that is too long for the arena.
+/// The note of a key that is too long for the arena. A slot without a note has 0, and any other value names a copy.
 const NOT_COPIED: u64 = u64::MAX;
 
 /// What the loop did, besides changing slots.
@@ -35,13 +38,13 @@ pub(super) struct UpsertOutcome {
 
 /// The rules for one call of the upsert loop.
 pub(super) struct KeyRules<'a> {
-    /// Empty if there is no arena.
+    /// The note of each slot. Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
     pub(super) arena: Option<ArenaWriter<'a>>,
     pub(super) keys: KeyBuffers<'a>,
     pub(super) segments: &'a Segments,
     pub(super) cache: &'a BatchCache,
-    /// How older keys are read.
+    /// The access pattern, sequential or random, with which older keys are read from the log.
     pub(super) pattern: Pattern,
     /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start
     /// copying keys.
@@ -66,6 +69,7 @@ impl<'a> UpsertRules for KeyRules<'a> {
         }
     }
 
+    /// Prefetches the older key for the comparison: in the log if its record is plain, or else in the arena.
     #[inline(always)]
     fn locate(&self, slot: ProbedSlot, _: &KeyCandidate) -> &'a [u8] {
         let older = KeyLocation(slot.content());
@@ -86,6 +90,7 @@ impl<'a> UpsertRules for KeyRules<'a> {
         &[]
     }
 
+    /// The fast path of `is_key`, which uses only the bytes that `locate` has prefetched. False may also mean unknown.
     #[inline(always)]
     fn is_common_key(
         &self,
@@ -106,6 +111,7 @@ impl<'a> UpsertRules for KeyRules<'a> {
         has_key(self.segments, self.cache, self.pattern, KeyLocation(slot.content()), key, self.applied)
     }
 
+    /// Tries to `claim` an empty slot for a new key. The key is copied first, so that a full arena changes no slot.
     #[inline(always)]
     fn insert(
         &mut self,
@@ -128,6 +134,8 @@ impl<'a> UpsertRules for KeyRules<'a> {
         Insertion::Inserted
     }
 
+    /// Points the slot of the candidate's key at the candidate, if that is the newer record. Returns `None` if the
+    /// arena must grow first.
     #[inline(always)]
     fn update(&mut self, words: &mut impl Words, candidate: &KeyCandidate, slot: ProbedSlot) -> Option<()> {
         let location = candidate.location;
@@ -144,7 +152,8 @@ impl<'a> UpsertRules for KeyRules<'a> {
             location.0,
             #[inline(always)]
             |current| match KeyLocation(current) {
-                // Locations of one kind compare directly. A plain and a packed one compare by rank.
+                // Two plain or two packed locations compare directly. An address cannot be compared with an ordinal,
+                // so a mixed pair is compared through the candidate's rank.
                 current if current.is_packed() == location.is_packed() => current < location,
                 current => rank(segments, current) < candidate.rank,
             },
@@ -223,8 +232,10 @@ fn has_key(
     }
 }
 
-/// The number with which a candidate of the other kind compares its [rank](KeyCandidate::rank): the offset of a packed
-/// record, or the address of a plain one.
+/// The offset of a packed record, or the address of a plain one.
+///
+/// It is compared with the [rank](KeyCandidate::rank) of a candidate of the other kind. A plain candidate's rank is its
+/// offset, and a packed candidate's rank is the address of its batch, so both sides have the same unit.
 #[inline(never)]
 fn rank(segments: &Segments, location: KeyLocation) -> u64 {
     let number = location.number();

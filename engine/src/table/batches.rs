@@ -1,7 +1,8 @@
 //! Reads the batches that a table's locations point into, and caches the decompressed ones.
 //!
 //! A *plain* record is located by its *address*, a byte position in the concatenated segments. A *packed* record, in a
-//! compressed or old-format batch, is located by its *ordinal*: its offset, without the large gaps between segments.
+//! compressed or old-format batch, is located by its *ordinal*: its offset, renumbered so that large gaps between
+//! segments are left out. A *part* is the bytes of one segment that the table covers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -50,7 +51,7 @@ impl ReadBatch {
         Offset(self.frame().base_offset().0.wrapping_add(span.offset_delta.into()))
     }
 
-    /// The address after it.
+    /// The address after the batch's last byte.
     pub(super) fn end_address(&self) -> u64 {
         self.addresses.end
     }
@@ -77,7 +78,8 @@ impl ReadBatch {
         Ok((Arc::new(batch), span))
     }
 
-    /// Reads the batch of a location. If the batch `before` ends shortly before it, the search starts there.
+    /// Reads the batch of a location. `before` is the batch that was read last. If it ends shortly before the location,
+    /// the search walks on from its end instead of using the offset index.
     fn read(
         segments: &Segments,
         location: KeyLocation,
@@ -93,6 +95,7 @@ impl ReadBatch {
             Target::Position(number - part.address)
         };
 
+        // If the location is before the end of `before`, the difference wraps to a large number, which is not near.
         let is_near = |before: &&Self| match location.is_packed() {
             true => number.wrapping_sub(before.ordinals.end) < NEAR_OFFSETS.get(),
             false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES.get(),
@@ -248,7 +251,8 @@ impl RecordCursor {
         Self { batch: None, decompressor: Decompressor::default(), pattern }
     }
 
-    /// A record and its batch. A pass over many records should give no `cache`, so that it evicts nothing.
+    /// Reads a record, and returns it with its batch. A pass over many records should give no `cache`, so that it does
+    /// not evict the batches that lookups use.
     pub(super) fn read(
         &mut self,
         segments: &Segments,
@@ -262,6 +266,7 @@ impl RecordCursor {
             return Ok((self.batch.insert(batch), span));
         }
 
+        // Only the batches of packed records are cached. A plain record needs no decompression.
         let cache = cache.filter(|_| location.is_packed());
         let batch = match cache.and_then(|cache| cache.get(location.number())) {
             Some(batch) => batch,

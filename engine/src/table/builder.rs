@@ -3,6 +3,9 @@
 //!
 //! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable
 //! offset. So each batch's outcome is known when it is read, and chunks can be applied in any order.
+//!
+//! The scan delivers each record as a *candidate*, which may be the latest of its key. A `Filler` puts the candidates
+//! into the hash table. An *address* is a byte position in the concatenated segments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,9 +25,11 @@ use crate::scan::{MapBuilder, PartitionContext, ScannedChunk};
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
-/// The most keys for which a layer has capacity at first, in 8 MiB. A long log may have few keys.
+/// The highest initial capacity of a layer without an estimate of its keys, which takes 8 MiB. The length of the log
+/// alone does not justify more, because a long log may have few keys.
 const UNESTIMATED_KEYS_MAX: Threshold<u64> = Threshold::new(850_000, &[4]);
-/// The limit if a sample of the log shows more keys: 128 MiB, which bounds what a wrong estimate costs.
+/// The highest initial capacity if a sample of the log shows more keys. It takes 128 MiB, which bounds what a wrong
+/// estimate costs.
 const ESTIMATED_KEYS_MAX: u64 = 13_600_000;
 /// The first table gets capacity for one key per this many free bytes of the budget. A key takes at most 20 bytes, so
 /// that is at most an eighth of the free budget.
@@ -86,7 +91,8 @@ impl MapBuilder for LayerBuilder {
 
     fn new(partition: &PartitionContext<'_>, range: &ScannedRange) -> Result<Self, Error> {
         let PartitionContext { listing, context, start, charge, .. } = partition;
-        // Both the offsets and the bytes bound the number of records: few batches have more records than bytes.
+        // Estimate the most records that the range can have. Each takes an offset. Each usually also takes a byte or
+        // more, since few batches compress to less than that.
         let records = range.offsets.min(start.remaining(listing));
         let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
         if capacity > UNESTIMATED_KEYS_MAX.get() {
@@ -152,8 +158,9 @@ impl LayerBuilder {
             let candidates = &mut list[kept..kept + from.len()];
             kept += from.len();
 
-            // The scan gave every record a plain location, counted from the start of the scan. A packed record, in a
-            // compressed batch, needs its ordinal instead. A plain one needs its address in the whole table.
+            // The scan gave every record an address, counted from the start of the scan. A packed record, in a
+            // compressed batch, cannot be read at an address, so it gets an ordinal, which stands for its offset. The
+            // scan has left that offset in `rank`. A plain record needs its address in the whole table.
             if batch.is_packed {
                 let address = self.range.address + batch.address;
                 let part = self.filler.segments().part_at(address);

@@ -20,18 +20,19 @@ const SHORT_KEY: usize = 32;
 pub(super) struct KeyCandidate {
     pub(super) hash: u64,
     pub(super) location: KeyLocation,
-    /// Orders the record against one of the other kind, whose location it cannot be compared with directly. For a plain
-    /// record this is its offset, and for a packed record the address of its batch.
+    /// Decides whether this record is newer than one of the other kind. A plain record is located by byte position and
+    /// a packed one by offset, so their locations cannot be compared. The rank has the other kind's unit: for a plain
+    /// record it is the offset, and for a packed record the byte position of its batch.
     ///
-    /// A scan cannot compute final locations. So it gives every candidate a plain location and its offset, and the
-    /// builder corrects both.
+    /// A scan cannot compute final locations. So it gives every candidate a plain location, and its offset as the
+    /// rank. The builder corrects both.
     pub(super) rank: u64,
     /// The position of the key in the window or, with [`COPIED`], in the copies.
     pub(super) key_at: u32,
     pub(super) key_len: u32,
 }
 
-/// The window and the copies of keys.
+/// The two buffers that keys are in: the window at index 0, and the copies of keys at index 1.
 #[derive(Clone, Copy)]
 pub(super) struct KeyBuffers<'a>(pub(super) [&'a [u8]; 2]);
 
@@ -64,7 +65,7 @@ pub(crate) struct KeyCandidates {
     pub(super) batches: Vec<ScannedBatch>,
     /// Keys that are not in the window.
     pub(super) copied: Vec<u8>,
-    /// This thread's space in the arena of the current partition.
+    /// This thread's space in the arena, in which the current partition's index keeps copies of keys.
     pub(super) extent: ArenaExtent,
 }
 
@@ -96,7 +97,7 @@ impl KeyCandidates {
         self.copied.extend_from_slice(&[0; BLOCK]);
     }
 
-    /// Notes that the candidates since the last batch come from this one.
+    /// Records a batch as the owner of the candidates that were added since the last call.
     #[inline(always)]
     pub(super) fn end_batch(
         &mut self,
@@ -115,7 +116,7 @@ impl KeyCandidates {
         });
     }
 
-    /// Drops the candidates since the last batch.
+    /// Drops the candidates that were added since the last `end_batch`, because their batch was not accepted.
     pub(super) fn take_back(&mut self) {
         self.list.truncate(self.batches.last().map_or(0, |batch| batch.end));
     }

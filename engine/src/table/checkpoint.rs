@@ -1,4 +1,5 @@
-//! The checkpoint of a table: its layers merged into one, which a load maps and searches in place.
+//! The checkpoint of a table: the *layers* of its index merged into one hash table, which a load maps and searches in
+//! place. A *line* of that hash table is a group of slots that fills one cache line.
 //!
 //! ```text
 //! │ header │ checksums of the contents │ padding │ contents: the lines of the hash table, the blocks of the log │
@@ -14,9 +15,9 @@
 //!
 //! Integers are big-endian, and the segments are stored as in an
 //! [index checkpoint](crate::replay::transactions::resume::checkpoint). A load does not read the contents: each part is
-//! [checked when it is used](CheckedBlocks). Besides the hash table, they have a
-//! [checksum for each block of the log](super::log_blocks), so that the records which the load skipped can be checked
-//! too.
+//! [checked when it is used](CheckedBlocks). Besides the hash table, the contents have a
+//! [checksum for each block of the log](super::log_blocks). A load skips the log that the checkpoint covers, so those
+//! checksums let a later lookup check the record that it reads.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -53,6 +54,7 @@ const CHECKED_AT_ONCE_BYTES: Threshold<usize> = Threshold::new(32 << 10, &[0, 1]
 struct TableHeader {
     seed: Seed,
     is_read_committed: bool,
+    /// Log2 of the hash table's number of lines, and log2 of its initial number of lines.
     shape: [u8; 2],
     log_start_offset: Offset,
     end_offset: Offset,
@@ -199,8 +201,8 @@ pub(super) fn write(
     Ok((start.len() + contents.len()) as u64)
 }
 
-/// Returns the identity of each of a state's segments, and the encoded checksums of their blocks. It reads only the
-/// bytes that the last checkpoint did not cover.
+/// Returns what a new checkpoint stores about a state's segments: the identity of each, and the encoded checksums of
+/// their blocks. It reads only the bytes that the last checkpoint did not cover, and keeps the result for the next one.
 fn cover(state: &SnapshotState) -> Result<(Vec<CoveredSegment>, Region), Error> {
     let (files, infos) = state.segments.files(0, Arc::clone(&state.lineage.storage));
     let checks = &state.segments.checks;
@@ -208,7 +210,8 @@ fn cover(state: &SnapshotState) -> Result<(Vec<CoveredSegment>, Region), Error> 
     let mut segments = Vec::new();
     let mut all_blocks = Vec::new();
     for (number, info) in infos.iter().enumerate() {
-        // The last checkpoint may be of a later snapshot and cover too much. This segment is then read from its start.
+        // Continue from the part of this segment that the last checkpoint covered. That checkpoint may be of a later
+        // snapshot, and cover more than this state has. The segment is then read from its start.
         let start = earlier.segments.get(number).filter(|covered| covered.len <= info.len);
         let mut blocks = match (start, &earlier.blocks) {
             (None, _) => SegmentBlocks::new(checks.block_bits),
@@ -240,8 +243,8 @@ fn read_blocks_again(
     let info = SegmentInfo { len: covered.len, ..info.clone() };
     let mut blocks = SegmentBlocks::new(block_bits);
     let found = CoveredSegment::read_visiting(None, files, &info, UNPACED, &mut |batch| blocks.push(batch))?;
-    // Compare with the segment's checksum, because no scan has checked these batches' base offsets, which their own
-    // CRCs leave out.
+    // The load skipped these batches, so nothing has checked their base offsets, which a batch's CRC leaves out. The
+    // segment's checksum includes them.
     if found.crc != covered.crc {
         let reason = "the segment differs from the one that the table's checkpoint covers".to_owned();
         return Err(Error::Changed { path: info.path, position: 0, reason });
@@ -266,7 +269,7 @@ pub(super) struct LoadedCheckpoint {
     pub(super) end: ScanEnd,
     pub(super) coverage: Coverage,
     pub(super) status: CheckpointStatus,
-    /// Whether a new checkpoint of the same records would let a load and its lookups read less.
+    /// Whether the checkpoint should be written again although it has the right records, so that later loads read less.
     pub(super) needs_rewrite: bool,
     /// The partition number, and what is known about the partitioning of its keys.
     pub(super) placement: Option<(i32, Placement)>,
@@ -309,8 +312,9 @@ pub(super) fn read(
         return Err(Mismatch::Corrupt("the header is inconsistent"));
     };
 
-    // If the segments had to be compared in full, they were copied, and a new checkpoint would spare later loads that.
-    // It would not help on a storage that cannot identify files.
+    // A load recognizes a segment by the identity of its file. A copied segment has a new identity, so its bytes had to
+    // be compared in full. A new checkpoint would store the new identities, and spare later loads that comparison,
+    // unless the storage cannot identify files at all.
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
     let needs_rewrite = was_compared && has_identities;
     let index =

@@ -5,8 +5,11 @@
 //! else by the CRCs of its batches.
 //!
 //! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although its
-//! batches pass. The checksums are themselves checked, so a difference always means that the log has changed. It fails
-//! only the reads of that block.
+//! batches pass. The stored checksums are themselves checked before use, so such a difference always means that the log
+//! has changed. Only the reads of that block fail.
+//!
+//! A *part* is the bytes of one segment. A *position* is counted from the start of a part, and an *address* from the
+//! start of the first part.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -51,8 +54,10 @@ pub(super) struct Checks {
     pub(super) block_bits: u8,
     /// The blocks whose skipped bytes have been checked.
     passed: BlockSet,
-    /// The coverage of the last checkpoint that was read or written. The next one need not read those bytes again.
+    /// The coverage of the last checkpoint that was read or written. Writing the next checkpoint need not read those
+    /// bytes again.
     pub(super) coverage: ArcSwap<Coverage>,
+    /// Damage that was found in the checkpoint after the load.
     damage: Damage,
     /// The status that reports the damage.
     rejection: OnceLock<CheckpointStatus>,
@@ -134,8 +139,8 @@ impl Checks {
             return Err(part.changed(position));
         };
 
-        // Check the record's other blocks. Only a damaged length can reach past the skipped bytes, and then its own
-        // block fails first.
+        // Check the record's other blocks. A record that starts in the skipped bytes also ends in them, unless its
+        // length field is damaged. The check of the block with that field then fails, so `end` can safely be capped.
         let end = (span.end as u64).min(self.skipped_end - part.address);
         for block in first_block + 1..=(end - 1) >> self.block_bits {
             if !self.passed.contains(self.bit(part, block)) {
@@ -146,8 +151,8 @@ impl Checks {
         Ok(span)
     }
 
-    /// The index of a part's block in `passed`. Adding the part's number leaves space for the short block with which
-    /// each part may end.
+    /// The index of a part's block in `passed`. Each part may end with a short block, which dividing the address by the
+    /// block size does not count. So the part's number is added: one more index for each earlier part.
     #[inline(always)]
     fn bit(&self, part: &SegmentPart, block: u64) -> usize {
         ((part.address >> self.block_bits) + block) as usize + part.number
@@ -208,7 +213,7 @@ impl Checks {
             if comparison == ChecksumComparison::Different {
                 return Err(differs(part, positions.start));
             }
-            // The check also vouches for every other block that those batches fill.
+            // The batches have passed their CRCs, so every other block that they fill completely has passed too.
             let filled =
                 checked.start.div_ceil(1 << self.block_bits)..checked.end.min(skipped_len) >> self.block_bits;
             filled.for_each(|block| self.passed.insert(self.bit(part, block)));
@@ -237,7 +242,8 @@ impl Checks {
         Ok(())
     }
 
-    /// Finds the batch of the record at a position. Checks at least the batch's header and that record again.
+    /// Finds the batch of the record at a position. It checks at least the batch's header and that record, even if
+    /// their blocks have passed before.
     pub(super) fn batch_of_record<'a>(
         &self,
         part: &'a SegmentPart,
@@ -247,6 +253,7 @@ impl Checks {
         let bytes = part.bytes(Pattern::Lookup)?;
         let near = self.batch_near(part, position);
         let mut comparison = ChecksumComparison::Unknown;
+        // For a large batch, compare only the blocks of its header and of the record with their checksums.
         if let Some(near) = near
             && let Ok(found) = part.walk_to(near, target, Pattern::Lookup)
             && found.size > WHOLE_BATCH_BYTES_MAX.get()
@@ -262,10 +269,12 @@ impl Checks {
             }
         }
 
+        // In every other case, check the CRC of the whole batch.
         let found = part.find_batch(target, near, Pattern::Lookup)?;
         if comparison == ChecksumComparison::Different {
-            // This batch is intact. If a neighbour in the same blocks is damaged, that explains the difference and does
-            // not concern this record. Otherwise something outside the CRCs has changed.
+            // A block differs from its checksum, but this batch has passed its CRC. If another batch in the same blocks
+            // is damaged, that explains the difference, and this record can be used. If those batches all pass, a field
+            // outside the CRCs has changed, possibly in this batch.
             let start = found.position >> self.block_bits << self.block_bits;
             let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
             if part.check_batches(start..end, Pattern::Lookup).is_ok() {
@@ -275,7 +284,8 @@ impl Checks {
         Ok(found)
     }
 
-    /// The position of the batch in which the block of a position starts, if the checkpoint has it.
+    /// The position of the batch that holds the first byte of the block around `position`. A search can walk on from
+    /// there. Returns `None` if the checkpoint does not cover the block, or is damaged.
     fn batch_near(&self, part: &SegmentPart, position: u64) -> Option<u64> {
         let coverage = self.coverage.load();
         let blocks = coverage.blocks.as_ref()?;

@@ -1,6 +1,7 @@
 //! The counts of records that a table's scan keeps, from which a user can see how much of the log is live.
 
-/// The records that a table has read: those that its isolation level shows, from the log start offset on.
+/// Counts of the records that a table has read. It reads those that its isolation level shows, at or above the log
+/// start offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableCounts {

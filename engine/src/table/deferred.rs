@@ -4,7 +4,10 @@
 //! comparison is a random read from disk. So once those reads are seen to miss the cache, updates are collected with
 //! copies of their keys, sorted by the address of the older record, and applied in a *sweep* over the log.
 //!
-//! Only uncompressed records are deferred. Of two of those, the later one wins in whatever order they are applied.
+//! Only uncompressed records are deferred. Their byte positions show which of two is later, so the later record wins
+//! in whatever order they are applied.
+//!
+//! A *candidate* is a scanned record that may be the latest of its key. A *step* applies a group of candidates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,7 +25,7 @@ const SAMPLE_CANDIDATES: Threshold<usize> = Threshold::new(8192, &[1, 20]);
 /// Deferring starts once a step has waited for the disk this many times.
 const MISSES_MIN: Threshold<u64> = Threshold::new(4, &[0]);
 /// A sweep starts once the updates take twice the memory of the index, within these bounds. Each sweep may read the
-/// whole log, so their number must not grow with the table.
+/// whole log. With a fixed size, a larger table would need more sweeps, so the size grows with the index.
 const SWEEP_BYTES_MIN: u64 = 16 << 20;
 const SWEEP_BYTES_MAX: Threshold<u64> = Threshold::new(1 << 30, &[200, 1000]);
 /// The updates of a sweep that a thread takes at a time.
@@ -66,6 +69,7 @@ impl Deferred {
     #[inline]
     pub(super) fn watch<T>(&self, candidates: usize, step: impl FnOnce() -> T) -> T {
         let seen = self.candidates_seen.fetch_add(candidates, Ordering::Relaxed);
+        // Sample the step with which the total passes a multiple of `SAMPLE_CANDIDATES`.
         let is_sampled = seen % SAMPLE_CANDIDATES.get() + candidates >= SAMPLE_CANDIDATES.get();
         let before = is_sampled.then(major_faults);
         let result = step();
@@ -75,8 +79,11 @@ impl Deferred {
         result
     }
 
-    /// Collects updates, and starts a sweep once they are large for an index of `index_bytes`, or take a quarter of
-    /// `free_bytes`. Returns the updates whose keys it has no space to copy, which the caller must apply.
+    /// Collects updates, each with the location of the record that it probably replaces. Returns the updates whose
+    /// keys it has no space to copy, which the caller must apply.
+    ///
+    /// It starts a sweep once the collected updates take twice `index_bytes`, within the bounds above, or a quarter of
+    /// `free_bytes`.
     pub(super) fn add<'a>(
         &self,
         mut updates: &'a [(KeyLocation, KeyCandidate)],
@@ -130,6 +137,7 @@ impl Deferred {
 }
 
 impl UpdateSweep {
+    /// Whether threads have taken all updates. They may still be applying them.
     fn is_taken(&self) -> bool {
         self.next.load(Ordering::Relaxed) >= self.updates.list.len()
     }

@@ -1,8 +1,10 @@
 //! Estimates the number of keys in a long range of a log from a sample, so that the table's index need not grow.
 //!
-//! Growing moves every entry, and each doubling uses up one of the hash bits that tell keys apart. A false match then
-//! costs a decompression if its record is compressed. The estimate takes a few milliseconds, and only ever affects time
-//! and peak memory.
+//! Growing moves every entry. It also weakens the index: a slot stores only a few bits of its key's hash, and each
+//! doubling uses up one of them to choose the slot. More keys then match the wrong slot, and each such match costs a
+//! decompression if the slot's record is compressed.
+//!
+//! The estimate takes a few milliseconds. A wrong one affects only time and peak memory.
 
 use std::ops::Range;
 
@@ -16,7 +18,8 @@ const BATCHES: u64 = 192;
 const KEYS_PER_BATCH: usize = 128;
 const BYTES_MAX: usize = 16 << 20;
 
-/// The likely number of keys among some addresses. It is too low if a few keys have most of the records.
+/// The likely number of distinct keys in a range of byte addresses. It is too low if a few keys have most of the
+/// records.
 pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: Range<u64>) -> u64 {
     let stride = (addresses.end - addresses.start) / BATCHES;
     let mut decompressor = Decompressor::new();
@@ -25,7 +28,8 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
     let mut bytes = 0;
     let mut next_address = addresses.start;
     for number in 0..BATCHES {
-        // Vary the distances. Even ones could miss the repeats of a log that updates its keys in turn.
+        // Vary the distances between samples. If a log updates its keys in a cycle, evenly spaced samples could miss
+        // every repeated key.
         let address = addresses.start + number * stride + mix(number) % stride.max(1);
         if address < next_address || bytes > BYTES_MAX {
             continue;
@@ -49,7 +53,8 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
     let density = records_per_byte.iter().sum::<f64>() / records_per_byte.len().max(1) as f64;
     let records = density * (addresses.end - addresses.start) as f64;
 
-    // Among n draws from k keys, about n² / 2k repeat an earlier one.
+    // Among n draws from k keys, about n² / 2k repeat an earlier one. So k is about n² / (2 × repeats). One more
+    // repeat is assumed, which avoids a division by zero.
     let draws = hashes.len();
     hashes.sort_unstable();
     hashes.dedup();

@@ -6,7 +6,7 @@
 //!
 //! # The simple loop
 //!
-//! It has the effect of this loop, which is what [`read_batch`](Candidates::read_batch) runs:
+//! The fast path has the effect of this loop. The slow path, [`read_batch`](Candidates::read_batch), runs it as is:
 //!
 //! ```text
 //! while the next batch starts before the end of the chunk:
@@ -20,10 +20,11 @@
 //!
 //! - Records are read as [spans](crate::batch::all_spans), in one pass that is compiled for each CPU path. A key is
 //!   hashed with vector instructions, 64 bytes at a time, and a plain record's key stays in the window.
-//! - Each plain record prefetches the log ahead of it, and the CRC comes after the records, when their batch is in the
-//!   cache. So memory is read while records are parsed. A compressed batch is checked first, since a codec should not
-//!   see corrupt input. Its records prefetch the next batches.
-//! - It reports no errors: it stops at the first batch that it does not accept, and takes back that batch's candidates.
+//! - Each plain record prefetches the log ahead of it, so memory is read while records are parsed. The CRC is checked
+//!   after the records, when their batch is in the CPU cache. A compressed batch has its CRC checked first, since a
+//!   codec should not see corrupt input. Its records prefetch the next batches.
+//! - The fast path reports no errors. It stops at the first batch that it does not accept, drops that batch's
+//!   candidates, and leaves the batch to the slow path.
 //!
 //! # Why it cannot read past its chunk
 //!
@@ -45,7 +46,7 @@ use crate::scan::{BatchFailure, BatchScanner, Candidates, FastRead, ScanError, S
 
 /// How far ahead the log is prefetched.
 const AHEAD: usize = 4 << 10;
-/// The cache lines that are prefetched for each record. The hardware follows larger ones.
+/// The cache lines that are prefetched for each record. For a larger record, the hardware prefetcher loads the rest.
 const AHEAD_LINES: usize = 3;
 /// The candidates must be applied once there are this many, which take 8 MiB.
 const CANDIDATES_MAX: usize = 1 << 18;
@@ -105,7 +106,8 @@ impl Candidates for KeyCandidates {
             Ok(())
         });
 
-        // A batch that is not in the window may have been converted from an old format.
+        // A batch that is not in the window may have been converted from an old format. Its records could then not be
+        // read in place in the log, so they count as packed.
         let is_packed = frame.is_packed() || in_window.is_none();
         match read {
             Ok(()) => scan.found.end_batch(frame, batch_address, is_packed, counts),
@@ -138,7 +140,7 @@ struct ReadTableBatches<'a, 's> {
     scan: &'a mut BatchScanner<'s, KeyCandidates>,
     segment: &'a SegmentContext<'a>,
     window: &'a [u8],
-    /// The address of the window.
+    /// The byte position of the window in the concatenated segments of the scan.
     address: u64,
     positions: Range<usize>,
 }
@@ -230,7 +232,7 @@ struct RecordBytes<'a> {
     len: usize,
     /// The address of the buffer.
     address: u64,
-    /// The log after a packed batch.
+    /// The log after a packed batch, which is prefetched while the batch's records are parsed.
     next: &'a [u8],
 }
 

@@ -1,11 +1,19 @@
 //! Fills the hash table of one *layer*, the index of a range of a table's log, from any number of threads. It grows the
 //! table within the memory budget.
 //!
-//! An update must be compared with the older key. For a *packed* record, in a compressed batch, that takes either a
-//! decompression or a copy of the key. But copies take several times the memory of the table, and a compacted log has
-//! few updates that would need them. So at first an older packed key is read from its batch. Once that is frequent, all
-//! packed keys so far are copied, which decompresses each batch at most once more, and later keys are copied as they
-//! arrive.
+//! The threads bring *candidates*: scanned records, each of which may be the latest of its key. A slot of the table
+//! holds the location of a record and a few bits of its key's hash, but not the key. So if a candidate's hash matches a
+//! slot, the key of the slot's older record must be read from the log and compared. Two mechanisms keep that cheap:
+//!
+//! - *Copying keys.* Reading the key of a *packed* record, in a compressed batch, takes a decompression. Copies of the
+//!   keys avoid that, but take several times the memory of the table, and a compacted log has few updates that would
+//!   need them. So at first an older packed key is read from its batch. Once that is frequent, all packed keys so far
+//!   are copied into an *arena*, and later keys are copied as they arrive.
+//! - *Deferring updates.* If the log is not in the page cache, reading an older uncompressed key is a random read from
+//!   disk. Once that is observed, such updates are collected instead of applied. A *sweep* then applies many of them in
+//!   the order of their older records, so that the log is read sequentially. See `deferred.rs`.
+//!
+//! A `Charge` is the partition's share of the memory budget. The table is allocated in *lines*: 64-byte cache lines.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +40,8 @@ const READS_MAX: Threshold<usize> = Threshold::new(64, &[0, 2]);
 const BATCHES_PER_READ: usize = 8;
 /// Keys that are copied between checks of the budget.
 const COPIES_PER_CHARGE: Threshold<usize> = Threshold::new(1 << 10, &[2]);
-/// Up to 64 KiB, the system calls for a mapping would cost more than filling the table.
+/// A table of up to this many lines, 64 KiB, is allocated on the heap. The system calls for a mapping would cost more
+/// than filling so small a table.
 const HEAP_LINES_MAX: Threshold<usize> = Threshold::new(1 << 10, &[0]);
 
 /// The segments and the batch cache from which older keys are read.
@@ -50,14 +59,16 @@ pub(super) struct Filler {
     index: Growing<KeyIndex>,
     /// The number of entries that are tombstones.
     tombstones: AtomicIsize,
+    /// The number of packed batches that were scanned so far.
     packed_batches: AtomicUsize,
     /// The number of older keys that were read from packed batches.
     reads: AtomicUsize,
     deferred: Deferred,
-    /// How older keys are read.
+    /// The access pattern, sequential or random, with which older keys are read from the log.
     pattern: Pattern,
     /// False for the copy of a finished layer, which may have dropped the hash bits that growing needs.
     can_grow: bool,
+    /// Set once a table that cannot grow is full.
     has_overflowed: AtomicBool,
 }
 
@@ -91,7 +102,8 @@ impl KeyIndex {
         if let Some(arena) = self.arena.as_mut().filter(|arena| arena.is_full()) {
             return arena.grow().map_err(|source| charge.allocation_failed(keys, &source));
         }
-        // If the estimate exceeds the budget, only double.
+        // Grow straight to the expected number of keys if the budget allows it. If not, ask for a capacity of 0, for
+        // which the table takes its smallest step and doubles.
         let fits = self.table.bytes_to_grow(expected_keys) as u64 <= charge.budget.free();
         let capacity = if fits { expected_keys } else { 0 };
         charge.add(self.table.bytes_to_grow(capacity) as u64, keys)?;
@@ -110,7 +122,7 @@ impl KeyIndex {
         self.table.replace_notes(allocate(charge, self.table.lines().len()).map_err(failed)?);
         let arena = self.arena.insert(Arena::default());
 
-        // Read the keys in log order, so that each batch is decompressed once.
+        // List the packed entries with their slot numbers, in log order, so that each batch is decompressed once.
         let slots = self.table.contents().map(KeyLocation).zip(0..);
         let mut packed: Vec<(KeyLocation, usize)> =
             slots.filter(|(location, _)| location.is_packed()).collect();
@@ -148,14 +160,14 @@ fn allocate(charge: &Charge<'_>, lines: usize) -> io::Result<Lines> {
     }
 }
 
-/// Charges lines to the budget before allocating them, so that none above the budget become resident. Stores the
-/// budget's error in `refusal`.
+/// Charges lines to the budget before allocating them, so that memory above the budget never becomes resident. If the
+/// budget refuses, its error is stored in `refusal`, because the `io::Error` that is returned lacks the details.
 fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Error>) -> io::Result<Lines> {
     *refusal = charge.add((lines * size_of::<Line>()) as u64, 0).err();
     if refusal.is_some() { Err(io::ErrorKind::OutOfMemory.into()) } else { allocate(charge, lines) }
 }
 
-/// Releases `charge`, and builds a table with `make`, which gets an allocator that charges it.
+/// Resets `charge` to zero, and builds a table with `make`. `make` gets an allocator that adds to `charge`.
 fn charged_table(
     charge: &Charge<'_>,
     make: impl FnOnce(&mut dyn FnMut(usize) -> io::Result<Lines>) -> Result<SlotTable, GrowError>,
@@ -167,7 +179,8 @@ fn charged_table(
 }
 
 impl Filler {
-    /// An empty layer with room for `capacity` keys. It replaces whatever `charge` was for.
+    /// An empty layer with capacity for `capacity` keys. Any bytes that `charge` already holds are released, so that it
+    /// afterwards holds only the new table.
     pub(super) fn new(source: KeySource, capacity: usize, charge: &Charge<'_>) -> Result<Self, Error> {
         let table = charged_table(charge, |allocate| SlotTable::with_capacity(capacity, allocate))?;
         Ok(Self::around(table, source, charge))
@@ -188,6 +201,7 @@ impl Filler {
         Ok(Self { tombstones, pattern, can_grow: false, ..Self::around(table, source, charge) })
     }
 
+    /// A filler that starts with `table`, may grow it, and neither copies keys nor defers updates yet.
     fn around(table: SlotTable, source: KeySource, charge: &Charge<'_>) -> Self {
         Self {
             source,
@@ -206,7 +220,7 @@ impl Filler {
         self.has_overflowed.load(Ordering::Relaxed)
     }
 
-    /// Reads older keys in log order from now on, without waiting for misses in the page cache.
+    /// Starts deferring updates now. By default, deferring starts only after reads were seen to miss the page cache.
     pub(super) fn defer_all_updates(&self) {
         self.deferred.turn_on();
     }
@@ -215,8 +229,11 @@ impl Filler {
         &self.source.segments
     }
 
-    /// Applies candidates with their final locations, and returns the number of keys. `expected_keys` estimates the
-    /// final number from the current one.
+    /// Applies or defers the candidates of one chunk of the log, which `step` describes. Returns the number of keys in
+    /// the table.
+    ///
+    /// The candidates must have their final locations. `expected_keys` estimates the final number of keys from the
+    /// current one, for when the table must grow.
     pub(super) fn apply(
         &self,
         found: &mut KeyCandidates,
@@ -235,6 +252,7 @@ impl Filler {
             self.apply_now(&others, keys, &mut work)?;
             self.join_sweep(&mut work)?;
         } else {
+            // Apply all candidates now. `watch` turns deferring on if that has to wait for the disk.
             self.deferred.watch(list.len(), || self.apply_now(list, keys, &mut work))?;
         }
 
@@ -243,8 +261,8 @@ impl Filler {
         Ok(index.table.len())
     }
 
-    /// Defers the candidates that would be compared with an uncompressed record, and returns the others. It does not
-    /// read the log.
+    /// Defers each uncompressed candidate that would be compared with an uncompressed record. Returns the other
+    /// candidates, which the caller must apply. It does not read the log.
     fn defer_updates(
         &self,
         candidates: &[KeyCandidate],
@@ -255,6 +273,8 @@ impl Filler {
         let mut others = Vec::new();
         let index = self.index.read();
         for candidate in candidates {
+            // Take the first slot whose stored hash bits, its tag, match. Without comparing keys, that is only probably
+            // the record that the candidate replaces. A wrong guess affects only the order of the sweep.
             let same_tag = index.table.find(self.source.cpu, candidate.hash, |_| true);
             match same_tag.map(|slot| KeyLocation(slot.content())) {
                 Some(older) if !older.is_packed() && !candidate.location.is_packed() => {
@@ -271,7 +291,7 @@ impl Filler {
         others
     }
 
-    /// Helps with the running sweep of deferred updates until none are left to take.
+    /// Applies pieces of the running sweep, if there is one, until threads have taken all its updates.
     fn join_sweep(&self, work: &mut FillerContext<'_, '_>) -> Result<(), Error> {
         while let Some(sweep) = self.deferred.running() {
             self.apply_now(&sweep.take(), sweep.keys(), work)?;
@@ -294,7 +314,7 @@ impl Filler {
         })
     }
 
-    /// Applies candidates without deferring them.
+    /// Applies candidates without deferring them. It grows the index, or starts copying keys, when that is needed.
     fn apply_now(
         &self,
         candidates: &[KeyCandidate],
@@ -302,20 +322,24 @@ impl Filler {
         work: &mut FillerContext<'_, '_>,
     ) -> Result<(), Error> {
         let FillerContext { is_alone, charge, expected_keys, .. } = *work;
+        // Copying keys starts when no reads of older packed keys are left.
         let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
         let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
         let KeySource { segments, cache, cpu } = &self.source;
         let pattern = self.pattern;
 
+        // Runs the upsert loop once, and returns the number of candidates that it has applied before it stopped.
         let apply = |access: InsertAccess<'_, KeyIndex>, candidates: &[KeyCandidate]| {
             let mut outcome = UpsertOutcome::default();
             let applied = &mut outcome;
-            // The two branches differ only in the type of `words`.
+            // A thread has the table either to itself or shared with others, and `words`, the table's slots, has a
+            // different type in each case. The macro writes the same code for both types.
             macro_rules! upsert {
                 ($index:ident, $access:ident) => {{
                     let shape = $index.table.shape();
                     let (words, notes) = $index.table.$access();
                     let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
+                    // Once keys are being copied, there is no reason to stop the loop for its reads.
                     let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
                     let rules = KeyRules { notes, arena, keys, segments, cache, pattern, reads_max, applied };
                     cpu.run(Upsert { shape, words, candidates, rules })
@@ -330,7 +354,8 @@ impl Filler {
             outcome.error.map_or(Ok(count), Err)
         };
 
-        // The loop stops if it has read too many packed keys, or if the table or the arena is full.
+        // `apply_all` repeats `apply` until all candidates are in the table. Each time the loop stops early, the second
+        // closure removes the cause: too many packed keys were read, or the table or the arena is full.
         self.index.apply_all(candidates, is_alone, apply, |index| {
             if index.arena.is_none() && reads_left() == 0 {
                 index.copy_keys(charge, &self.source)
@@ -343,13 +368,15 @@ impl Filler {
             }
         })?;
 
+        // The reads may also have run out without stopping the loop.
         if reads_left() == 0 {
             self.copy_keys(charge)?;
         }
         Ok(())
     }
 
-    /// Copies the keys of packed records, those so far and all later ones.
+    /// Copies the keys of all packed entries, and makes later ones be copied as they arrive. Does nothing if copying
+    /// has already started.
     pub(super) fn copy_keys(&self, charge: &Charge<'_>) -> Result<(), Error> {
         while self.index.read().arena.is_none() {
             self.index.change(|index| {
@@ -366,7 +393,7 @@ impl Filler {
         index.arena = None;
         index.table.replace_notes(Lines::default());
         index.charge(charge)?;
-        // Without the memory for a smaller table, the larger one stays.
+        // Shrinking needs memory for the smaller table. If the budget refuses that, the larger table stays.
         index.table.shrink(charge.threads(), |lines| allocate_charged(charge, lines, &mut None));
         index.charge(charge)?;
 

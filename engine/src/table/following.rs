@@ -1,8 +1,12 @@
 //! The methods with which a store keeps a table's snapshot current, while it runs the slow work as background jobs.
 //!
-//! Unlike [`TableSnapshot::catch_up`], *following* only scans the new batches into a new layer. It neither merges
-//! layers nor loads the log again. After compaction it keeps reading the replaced segments, which give the same values.
-//! After the log start offset has risen, it hides the entries below that offset. Its snapshots have
+//! A snapshot's index is a stack of *layers*, each for one range of the log. Unlike [`TableSnapshot::catch_up`],
+//! *following* only scans the new batches into a new layer. It neither merges layers nor loads the log again. After
+//! compaction it keeps reading the replaced segments, which give the same values. After the log start offset has risen,
+//! it hides the entries below that offset.
+//!
+//! The last stable offset can *divide* a committed transaction, so that only its first records are below that offset.
+//! Following *completes* it with the remaining records, so that snapshots have
 //! [whole transactions](super::interleaved).
 
 use std::sync::Arc;
@@ -71,8 +75,8 @@ impl TableSnapshot {
         Ok(self.extend(&self.0, view)?.map(|state| Self(Arc::new(state))))
     }
 
-    /// A snapshot that also has the committed transactions above the last stable offset, which an open transaction
-    /// hides. The result must not be used to follow the log.
+    /// A snapshot that also has the transactions that were committed above the last stable offset. An earlier open
+    /// transaction hides those from consumers. The result must not be used to follow the log.
     pub(crate) fn with_hidden_commits(&self) -> Result<Self, Error> {
         let mut state = self.0.stable();
         add_hidden_commits(&mut state)?;
@@ -84,7 +88,8 @@ impl TableSnapshot {
         self.0.stable_segments.is_some()
     }
 
-    /// Like [`latest`](Self::latest), if that record is at or above an offset. An earlier batch is not read.
+    /// Like [`latest`](Self::latest), but returns `None` if that record is below `from`. If its location already shows
+    /// that, its batch is not read.
     pub(crate) fn latest_from(&self, key: &[u8], from: Offset) -> Result<Option<TableRecord>, Error> {
         let Some(location) = self.0.find(key, &mut RecordCursor::new(Pattern::Lookup))? else {
             return Ok(None);
@@ -114,8 +119,8 @@ impl TableSnapshot {
         Ok(Some(state))
     }
 
-    /// Whether the snapshot reads segments that the log has replaced or no longer needs. A load would reject its
-    /// checkpoint.
+    /// Whether the snapshot reads segments that the log has replaced or no longer needs. A checkpoint that is written
+    /// from such a snapshot would not match the log, and a load would reject it.
     pub(crate) fn has_old_segments(&self) -> bool {
         let view = &self.0.view;
         let parts = self.0.segments.parts();
@@ -129,7 +134,8 @@ impl TableSnapshot {
         self.has_old_segments() || self.0.segments.checks.is_rejected()
     }
 
-    /// Whether the load has used a checkpoint of an earlier format, or had to compare it with the whole log.
+    /// Whether the load had to compare its checkpoint with the whole log, which a new checkpoint would spare the next
+    /// load.
     pub(crate) fn checkpoint_needs_rewrite(&self) -> bool {
         self.0.lineage.checkpoint_needs_rewrite
     }
@@ -148,8 +154,8 @@ impl TableSnapshot {
         self.0.entries()
     }
 
-    /// Claims the layers that are due for a merge, up to `entries_max` entries. Only one thread at a time may claim
-    /// layers.
+    /// Reserves the layers that are due for a merge, up to `entries_max` entries, so that no other merge takes them.
+    /// Only one thread at a time may claim layers.
     pub(crate) fn claim_due_layers(&self, entries_max: usize) -> Option<Merge> {
         Merge::claim(&self.0, due_layers(self.0.stable_layers(), entries_max))
     }
@@ -179,10 +185,11 @@ impl TableSnapshot {
         Ok(true)
     }
 
-    /// Checks the keys between the snapshot's end and the high watermark, at a fraction of the cost of scanning them.
+    /// Tests each key between the snapshot's end and the high watermark with `accepts`, at a fraction of the cost of
+    /// scanning those records.
     ///
-    /// If `accepts` holds for all, returns the byte position after them, which a later call can pass as `from`. Returns
-    /// `None` if it does not hold, or if only a scan could tell.
+    /// If all keys are accepted, returns the byte position after them, which a later call can pass as `from`. Returns
+    /// `None` if a key is refused, or if only a scan could tell.
     pub(crate) fn check_new_keys(
         &self,
         log: &Log,
@@ -190,8 +197,8 @@ impl TableSnapshot {
         accepts: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
         let end = log.high_watermark();
-        // Check the segments after reading the offset, so that the offset is known to be in the snapshot's active
-        // segment.
+        // Read the offset first and check the segments second. If the segments are still those of the snapshot, no roll
+        // or truncation came before the read, so the offset is in the snapshot's active segment.
         if !log.has_segments_of(&self.0.view) || end < self.offset() {
             return None;
         }

@@ -5,12 +5,14 @@
 //!                     ^ last stable offset
 //! ```
 //!
-//! Here the open transaction B holds the last stable offset between the two records of A. A table that ended there
-//! would have half of A. One that ended before A1 would lack c, whose commit has already returned.
+//! A1 and A2 are the records of transaction A, B1 and B2 those of B, and c is a transaction of one record. B is still
+//! open, so it holds the last stable offset at B1, between the two records of A. A table that ended there would have
+//! half of A. A table that ended before A1 would lack c, although its producer already knows that it is committed.
 //!
-//! But every transaction that begins below the last stable offset has its marker below the high watermark. So the
-//! remaining records of the *divided* transactions, here A2, go into one more layer. The next catch-up drops that
-//! layer, and reads them again in their turn.
+//! But every transaction that begins below the last stable offset has its marker below the high watermark, so its
+//! outcome is known. The remaining records of such *divided* transactions, here A2, therefore go into one more *layer*
+//! of the table's index. The next catch-up drops that layer, and indexes those records again when the last stable
+//! offset has passed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -37,12 +39,14 @@ pub(super) fn complete_transactions(
     add_layer(state, last_offsets)
 }
 
-/// Adds the records of every committed transaction that has its marker below the high watermark.
+/// Adds the records at or above the state's offset of every committed transaction that has its marker below the high
+/// watermark. Consumers cannot see those yet, because an earlier transaction is open.
 pub(super) fn add_hidden_commits(state: &mut SnapshotState) -> Result<(), Error> {
     let mut open = BTreeMap::new();
     let mut last_offsets = BTreeMap::new();
     visit_transactional(&state.view, state.offset(), |frame| {
         if frame.is_control() {
+            // A marker ends its producer's open transaction. If it is an abort, `add_layer` leaves the records out.
             last_offsets.extend(open.remove_entry(&frame.producer_id()));
         } else {
             open.insert(frame.producer_id(), frame.last_offset());
@@ -86,6 +90,8 @@ fn divided_producers(
         return Ok(BTreeSet::new());
     }
 
+    // Find the transactions that are open at the state's offset. Start from those that were open at the earlier
+    // state's offset, and replay the batch headers in between.
     let from = earlier.map_or(state.view.offsets().log_start_offset, SnapshotState::offset);
     let mut open = earlier.map(|earlier| earlier.divided.clone()).unwrap_or_default();
     visit_transactional(&state.view, from, |frame| {
@@ -95,7 +101,8 @@ fn divided_producers(
         if frame.is_control() {
             open.remove(&frame.producer_id());
         } else if frame.records_count() > 0 {
-            // Ignore an empty batch, because compaction may keep it for longer than its marker.
+            // Ignore an empty batch. Compaction may keep it for longer than its marker, and its transaction would then
+            // look open for ever.
             open.insert(frame.producer_id());
         }
         ControlFlow::Continue(())

@@ -2,7 +2,8 @@
 //! of earlier ones.
 //!
 //! Its hash table was either built by a scan or is stored in a checkpoint. If a stored table turns out to be damaged,
-//! each method here falls back to a table that is rebuilt from the log.
+//! each method here falls back to a table that is rebuilt from the log: `slots.read` returns `None`, and the method
+//! continues with `slots.rebuilt()`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,9 +37,9 @@ pub(super) struct TableLayer {
     pub(super) end_offset: Offset,
     /// The entries that this layer supersedes, found on first use. A merge of the layers below does not change them.
     pub(super) shadowed: OnceLock<Shadowed>,
-    /// A cache of the last result of [`added_values`](Self::added_values), with the point that it was for.
+    /// The last argument `lowest` and the last result of [`added_values`](Self::added_values), as a cache.
     added_values: Mutex<Option<(Lowest, isize)>>,
-    /// Whether a merge has claimed it.
+    /// Whether a running merge has reserved the layer, so that no other merge takes it.
     pub(super) is_claimed: AtomicBool,
 }
 
@@ -63,7 +64,8 @@ impl TableLayer {
         }
     }
 
-    /// By how much the layer changes the number of keys with a value, counting only records after `lowest`.
+    /// By how much the layer changes the number of keys with a value: its own values, minus the values that it
+    /// supersedes. Records before `lowest`, the point at which the log now starts, do not count.
     pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> Result<isize, Error> {
         if lowest == Lowest::START {
             return Ok((self.entries - self.tombstones) as isize - shadowed.values as isize);
@@ -134,7 +136,8 @@ impl TableLayer {
         Ok(())
     }
 
-    /// The locations of all entries. The plain ones are in log order among themselves, and so are the packed ones.
+    /// The locations of all entries, sorted. That puts the plain (uncompressed) records in log order among themselves,
+    /// and the packed (compressed) ones among themselves.
     pub(super) fn sorted_locations(&self) -> Result<Vec<KeyLocation>, Error> {
         let mut locations = Vec::new();
         self.push_locations(&mut locations)?;

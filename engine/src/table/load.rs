@@ -63,7 +63,8 @@ pub(super) fn start_load(
         cache: Arc::new(BatchCache::new(settings.cache_bytes)),
         checkpoint: resumed.status,
         checkpoint_needs_rewrite: resumed.needs_rewrite,
-        // The placement holds only for the partition that it was written for, and the directory may have been renamed.
+        // The placement says whether all keys are where the default partitioner puts them. That holds only for the
+        // partition number in the checkpoint, and the directory may since have been renamed to another number.
         checkpointed_placement: resumed
             .placement
             .filter(|(number, _)| *number == partition.partition)
@@ -76,6 +77,7 @@ pub(super) fn start_load(
         state.scanned.layers.push(Arc::new(stored_layer(&state, index)));
     }
     let log_start = state.view.offsets().log_start_offset;
+    // If the checkpoint includes records that have since been deleted, hide their entries.
     if log_start != resumed.log_start_offset {
         state.lowest = state.segments.exact_lowest_from(log_start)?;
     }
@@ -96,7 +98,8 @@ fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end:
     }
 }
 
-/// The start of a load without a checkpoint.
+/// The stand-in for a checkpoint if there is no usable one: it covers nothing, so the scan starts at the log start
+/// offset. `rejected` is the reason why a configured checkpoint was not used.
 fn from_the_start(
     view: &LogView,
     segments: &Segments,
@@ -127,14 +130,14 @@ fn first_batch(segments: &Segments, log_start: Offset) -> Result<ScanEnd, Error>
     Ok(ScanEnd { part: 0, position: position.min(first.len), next_offset: base_offset })
 }
 
-/// The layer of the checkpoint that a state starts from. If it turns out to be damaged, it is rebuilt by scanning the
-/// log that it covers.
+/// Wraps a checkpoint's hash table as the first layer of a state's index. If the hash table turns out to be damaged, it
+/// is rebuilt by scanning the log that the checkpoint covers.
 fn stored_layer(state: &SnapshotState, index: CheckpointIndex) -> TableLayer {
     let CheckpointIndex { table, entries, tombstones } = index;
     let end_offset = state.lineage.checkpoint.end_offset;
     let lineage = Arc::clone(&state.lineage);
-    // The rebuild must use this view. A later one may lack aborted transactions whose records are still in these
-    // segments.
+    // The rebuild must use this view of the log. A later view may no longer list some aborted transactions whose
+    // records are still in these segments, and the rebuild would then take those records for committed.
     let view = state.view.clone();
 
     let rebuild = move || {

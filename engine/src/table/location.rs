@@ -16,7 +16,8 @@ const TOMBSTONE: u64 = 1;
 ///
 /// A *plain* record can be read in place, and is named by its *address*: its byte position in the concatenated
 /// segments. A *packed* record has no address, because its batch is compressed or of an old format. It is named by its
-/// *ordinal*: its offset, without the large gaps between segments.
+/// *ordinal*: its offset, renumbered so that it fits in 41 bits. Ordinals start at 0 in the first segment, and each
+/// segment takes at most 2³¹ of them, however far away the next segment's base offset is.
 ///
 /// Of two locations of one kind, the later record compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +40,8 @@ impl KeyLocation {
         self.0 >> FLAG_BITS
     }
 
-    /// A sort key with the same order as the locations of different records, and fewer bits.
+    /// A shorter sort key: the location without its constant bit and its tombstone bit. Two different records already
+    /// differ in the remaining bits, so they sort as their locations do.
     #[inline(always)]
     pub(super) fn rank(self) -> u64 {
         self.number() << 1 | u64::from(self.is_packed())

@@ -5,8 +5,8 @@
 //! │ n × CRC-32C of a block u32 │ n × position of the batch that holds the block's first byte u32 │
 //! ```
 //!
-//! Each covered segment is divided into blocks from its first byte on, so the blocks match its pages. Its last block
-//! may be shorter. The two arrays are separate because a lookup of a value needs only the first.
+//! The blocks of each covered segment are counted from its first byte, so they match its pages. Its last block may be
+//! shorter. The two arrays are separate because a lookup of a value needs only the first.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -120,6 +120,7 @@ impl SegmentBlocks {
     /// Adds the next batch.
     pub(super) fn push(&mut self, batch: &[u8]) {
         let position = u32::try_from(self.len).expect("a segment has less than 2 GiB");
+        // The start of the batch fills up the last block, and extends its CRC. The rest begins new blocks.
         let free = (self.len.next_multiple_of(1 << self.bits) - self.len) as usize;
         let (in_last_block, rest) = batch.split_at(free.min(batch.len()));
         if let Some(crc) = self.crcs.last_mut() {
@@ -132,7 +133,7 @@ impl SegmentBlocks {
         self.len += batch.len() as u64;
     }
 
-    /// Both arrays for some segments.
+    /// Encodes the two arrays of a checkpoint: the CRCs of all segments, and then their batch positions.
     pub(super) fn encode(segments: &[Self]) -> Region {
         let crcs = segments.iter().flat_map(|segment| &segment.crcs);
         let batches = segments.iter().flat_map(|segment| &segment.batches);

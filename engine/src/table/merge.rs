@@ -1,8 +1,10 @@
 //! Merges *layers*, the indexes of consecutive ranges of a table's log, so that a lookup has few to search.
 //!
 //! A layer stores no keys, so a merge reads them from the log, in log order. The later layers are applied to a copy of
-//! the first, so of the first layer's keys only the updated ones are read. If the copy becomes full, all keys are read
-//! into a new table.
+//! the first. That reads all keys of the later layers, but from the first layer only the keys that they update. If the
+//! copy becomes full, the merge starts again, and reads all keys into a new table.
+//!
+//! A `Filler` builds the new hash table from *candidates*: records that may be the latest of their key.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,12 +25,12 @@ use crate::threshold::Threshold;
 /// Merges keep each layer at more than this many times the entries of all layers above it. So 100 million keys take at
 /// most 12 layers, and an entry is merged a few times for each of them.
 const RATIO: usize = 4;
-/// The candidates that are applied together.
+/// The number of candidates that are applied together.
 const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
 /// The most memory that a table takes for each entry of its capacity.
 const ENTRY_BYTES_MAX: u64 = 20;
-/// With more updates than this, sorting them by their older records costs less than random reads would outside the page
-/// cache.
+/// A merge with more updates than this sorts them by the locations of the records that they replace. If the log is not
+/// in the page cache, the sort costs less than the random reads that it avoids.
 const UNSORTED_UPDATES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 3]);
 /// If the keys to read are further apart than this, read-ahead would mostly bring pages without one.
 const READ_AHEAD_DISTANCE_MAX: Threshold<u64> = Threshold::new(64 << 10, &[100]);
@@ -68,7 +70,7 @@ pub(crate) struct Merge {
     numbers: Range<usize>,
 }
 
-/// A layer, with the claim on those that it replaces.
+/// The result of a merge: the new layer, and the claim on the layers that it replaces.
 #[derive(Debug)]
 pub(crate) struct Merged {
     claim: Merge,
@@ -94,8 +96,9 @@ impl Merge {
         let layer = Arc::new(merge(&self.state, self.layers(), &MapBudget::new(memory_budget))?);
         let merged = Merged { claim: self, layer };
         let claim = &merged.claim;
-        // If these layers know what they supersede, the table's keys are being counted. Find that for the new layer
-        // now, or the next count would have to look up all its keys.
+        // A layer finds the entries that it supersedes only when the table's keys are counted or iterated over. If one
+        // of the old layers has done so, that is likely to happen again. Do it for the new layer now, or the next count
+        // would have to look up all its keys.
         if claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some())
             && let Some(state) = merged.applied_to(&claim.state)
         {
@@ -212,7 +215,7 @@ fn apply_layers(
         if has_packed {
             filler.copy_keys(charge)?;
             // Finish the deferred updates first. Between a plain and a packed record, the one that is applied last wins
-            // here.
+            // here, because of the rank below. So an earlier update that was still deferred would replace a later one.
             filler.apply_deferred(charge)?;
         }
         filler.apply(
@@ -234,8 +237,8 @@ fn apply_layers(
             let from_key = &bytes[span.key_at..];
             let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
             let key_at = found.copy_key(from_key, span.key_len);
-            // The layers come in log order and have each key once. So a candidate is later than any entry of its key,
-            // and gets the highest rank.
+            // The layers come in log order and have each key once. So a candidate is later than any entry of its key.
+            // The rank decides between a plain and a packed record, and the highest rank makes the candidate win.
             found.list.push(KeyCandidate {
                 hash,
                 location,

@@ -1,7 +1,7 @@
 //! A *part* is the bytes of one segment that a table's snapshot covers. This file maps them, and finds a batch in them.
 //!
 //! A table names a record by its *address*, a byte position in the concatenated parts. A compressed record has an
-//! *ordinal* instead: its offset, without the large gaps between segments.
+//! *ordinal* instead: its offset, renumbered so that large gaps between segments are left out.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +18,7 @@ use crate::types::Offset;
 /// too much.
 const PREFETCH_FROM_BYTES: usize = 16 << 10;
 
-/// The whole batches at the start of one segment.
+/// The covered bytes of one segment. They start at its first byte, and end with a whole batch.
 #[derive(Debug)]
 pub(super) struct SegmentPart {
     pub(super) segment: Arc<Segment>,
@@ -69,7 +69,8 @@ impl SegmentPart {
         Offset(self.segment.base_offset().0.wrapping_add_unsigned(ordinal - self.ordinal))
     }
 
-    /// The batch that holds a target, after a check of its CRC. `near` is the position of a batch shortly before it.
+    /// Finds the batch that holds a target, and checks its CRC. `near` is the position of a batch shortly before the
+    /// target. Without it, the search starts from the offset index.
     pub(super) fn find_batch(
         &self,
         target: Target,
@@ -99,8 +100,8 @@ impl SegmentPart {
         let offset = found.frame.base_offset();
         prefetch_if_long(&self.bytes(pattern)?[position as usize..][..found.size as usize], pattern);
         found.frame.verify().map_err(|fault| self.segment.corrupt(position, offset, fault.into()))?;
-        // A compressed message of an old format states only its last offset, so it cannot be shown to start past the
-        // target.
+        // If the batch starts after the target, the target is not in the log. That cannot be tested for an offset in an
+        // old message format, because a compressed message there states only its last offset.
         let is_past_target = match target {
             Target::Position(target) => target < position,
             Target::Offset(target) => target < offset && matches!(found.frame, Frame::Batch(_)),
@@ -108,7 +109,8 @@ impl SegmentPart {
         if is_past_target { Err(self.changed(position)) } else { Ok(found) }
     }
 
-    /// The first batch from a position on that reaches a target. It reads only headers, and checks no CRC.
+    /// Walks over the batches that start at or after `from`, and returns the first that ends after the target. It reads
+    /// only headers, and checks no CRC.
     pub(super) fn walk_to(&self, from: u64, target: Target, pattern: Pattern) -> Result<FrameAt<'_>, Error> {
         let mut cursor = BatchCursor::new(self.bytes(pattern)?, from.min(self.len));
         loop {
@@ -149,8 +151,8 @@ impl SegmentPart {
     }
 }
 
-/// Prefetches bytes that a lookup is about to read. Its mapping has no read-ahead, so each page would otherwise be a
-/// request of its own.
+/// Prefetches a long range of bytes that a lookup is about to read. The mapping for lookups has no read-ahead, so
+/// without this each page would be a separate read from disk.
 pub(super) fn prefetch_if_long(bytes: &[u8], pattern: Pattern) {
     if pattern == Pattern::Lookup && bytes.len() > PREFETCH_FROM_BYTES {
         prefetch_pages(bytes);

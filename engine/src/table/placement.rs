@@ -3,7 +3,8 @@
 //! If they are, a store can look up a key in only one partition. Finding that out takes a pass over all keys, so the
 //! table's checkpoint stores the answer.
 
-/// Where the default partitioner puts the keys of a partition.
+/// Whether a partition has only keys that the default partitioner sends to it, in a topic of `partition_count`
+/// partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Placement {
     pub(crate) partition_count: i32,

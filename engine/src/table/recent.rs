@@ -2,8 +2,8 @@
 //! snapshot's index.
 //!
 //! A new layer of the index costs microseconds to set up, and its readers wait for the thread that builds it. This list
-//! takes no lock: each reader that finds it outdated extends a copy. That makes the same checks as a scan, but reports
-//! no error. Any batch that is compressed, damaged or aborted is left to the scan.
+//! takes no lock: each reader that finds it outdated extends a copy. Extending the list makes the same checks as a
+//! scan, but reports no error. At a batch that is compressed, damaged or aborted, it gives up, and a scan is needed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::io::Region;
 use crate::log::Log;
 use crate::types::Offset;
 
-/// Records that take more of the log than this are worth a layer, however few they are.
+/// If the new records take more bytes than this, they get a layer instead of this list, however few they are.
 const BYTES_MAX: u64 = 4 << 20;
 
 impl TableSnapshot {
@@ -26,14 +26,14 @@ impl TableSnapshot {
         let state = &*self.0;
         let offsets = log.offsets();
         let end = offsets.high_watermark;
-        // Then every transaction among the new records has its marker among them too, and none of its records is in the
-        // snapshot.
+        // The list needs whole transactions. No transaction may be open now, so that every new one has its marker among
+        // the new records. And none may have been open at the snapshot's end, so that none is partly in the snapshot.
         let has_whole_transactions =
             offsets.last_stable_offset == end && state.divided.is_empty() && state.stable_segments.is_none();
         if !has_whole_transactions
             || offsets.log_start_offset != self.log_start_offset()
             || !(0..=offsets_max).contains(&(end.0 - self.offset().0))
-            // Check this after reading the offsets, so that they are known to be in the snapshot's active segment.
+            // Check this last. If the segments are unchanged now, the offsets above are in the snapshot's active one.
             || !log.has_segments_of(&state.view)
         {
             return None;
@@ -48,8 +48,8 @@ impl TableSnapshot {
                 extended
             }
         };
-        // Check again for a truncation, which replaces the segments before it lets other records take the bytes that
-        // were just read.
+        // Check the segments again, because a concurrent truncation may have let other records overwrite the bytes that
+        // were just read. A truncation replaces the segments first, so this check detects it.
         log.has_segments_of(&state.view).then_some(recent)
     }
 
@@ -84,8 +84,8 @@ fn range(positions: &Range<u32>) -> Range<usize> {
     positions.start as usize..positions.end as usize
 }
 
-/// Lists the records from the end of a state's layers up to `end`. `known` is an earlier list, which has the first of
-/// them.
+/// Lists the records from the end of a state's layers up to `end`. `known` is an earlier, shorter list, which this one
+/// continues. Returns `None` if those records need a scan.
 fn extended(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
     let scanned = state.scanned.end;
     let bytes = state.active_segment_below(end)?;
@@ -94,8 +94,8 @@ fn extended(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -
     }
 
     let mut position = known.map_or(scanned.position as usize, |known| known.bytes.len());
-    // The log can start inside a batch. Such a batch is refused below, because only a scan leaves out its earlier
-    // records.
+    // The log start offset can be inside a batch. The loop refuses such a batch, because it starts below
+    // `first_offset`. Only a scan can leave out the deleted records at its start.
     let first_offset = scanned.next_offset.max(state.view.offsets().log_start_offset);
     let mut next_offset = known.map_or(first_offset, |known| known.end);
     let earlier = known.map_or(&[][..], |known| &known.records);

@@ -23,10 +23,10 @@ use crate::machine::prefetch::prefetch_far;
 use crate::read_committed::RecordSink;
 use crate::types::Offset;
 
-/// The most bytes of log between the first and the last record that one call of `take_run` returns.
+/// One call of `take_run` returns records from at most this many bytes of log.
 const RUN_BYTES_MAX: u64 = 64 << 10;
-/// How many records ahead the log is prefetched, and the cache lines for each, which hold a small commit with its
-/// marker.
+/// The fast path prefetches the record that is this many records ahead. It loads `PREFETCHED_LINES` cache lines, which
+/// is enough for a small transaction with its commit marker.
 const PREFETCHED_RECORDS: usize = 64;
 const PREFETCHED_LINES: usize = 4;
 
@@ -39,7 +39,8 @@ pub struct TableRecords {
     state: Arc<SnapshotState>,
     /// Records below this offset are skipped.
     from: Offset,
-    /// Locations of different kinds have no order, so their records are merged by offset.
+    /// A plain location cannot be compared with a packed one, so the two kinds are read separately and merged by
+    /// offset.
     plain: RemainingRecords,
     packed: RemainingRecords,
     /// The addresses of the last batch that the fast path has checked.
@@ -59,7 +60,7 @@ impl RemainingRecords {
         Self { locations: locations.into_iter(), ..Self::default() }
     }
 
-    /// Reads the next record, unless it has been read.
+    /// Reads the next record at or above `from` into `next`, unless `next` already has one.
     fn fill(&mut self, state: &SnapshotState, from: Offset) -> Result<(), Error> {
         while self.next.is_none()
             && let Some(location) = self.locations.next()
@@ -83,6 +84,8 @@ impl TableRecords {
 
         radix_sort(&mut locations, KeyLocation::rank);
         radix_sort(&mut superseded, KeyLocation::rank);
+        // Both lists are sorted, so one pass removes the superseded locations. Then drop tombstones, and records below
+        // the log start offset.
         let mut superseded = superseded.into_iter().peekable();
         locations.retain(|location| superseded.next_if_eq(location).is_none() && !location.is_tombstone());
         locations.retain(|location| state.lowest.admits(*location));
@@ -120,8 +123,8 @@ impl TableRecords {
         }
     }
 
-    /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only at the end. The records
-    /// before an error were passed.
+    /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only at the end. After an
+    /// error, `sink` may already have received the records before it.
     pub(crate) fn take_run(&mut self, count_max: usize, sink: &mut impl RecordSink) -> Result<usize, Error> {
         let needs_merge =
             self.plain.next.is_some() || self.packed.next.is_some() || self.packed.locations.len() > 0;
@@ -212,6 +215,7 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
         }
 
         *checked = part.address + batch.start as u64..part.address + batch.end as u64;
+        // Consume the `count` locations that were passed to the sink.
         plain.locations.nth(count - 1);
         Ok(count)
     }

@@ -1,8 +1,9 @@
 //! The range of a log that a table's snapshot covers, as one [`SegmentPart`] for each segment.
 //!
 //! This file turns a record's location into its part. A *plain* record is located by its *address*, a byte position in
-//! the concatenated parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset, without
-//! the large gaps between segments.
+//! the concatenated parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset,
+//! renumbered so that it fits in a location. Ordinals start at 0, and each segment takes at most 2³¹ of them, however
+//! far away the next segment's base offset is.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ use crate::types::{Offset, TopicPartition};
 /// The offsets that one segment can hold.
 const SEGMENT_OFFSETS: u64 = 1 << 31;
 
-/// The batches of a log from the segment of its start offset up to some offset. There is at least one part.
+/// The batches of a log up to some offset. They begin with the segment that holds the log start offset. There is at
+/// least one part.
 #[derive(Clone, Debug)]
 pub(super) struct Segments {
     parts: Vec<Arc<SegmentPart>>,
@@ -33,8 +35,8 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// The batches of a view that end below `end`. With `earlier`, they continue its parts, and the view needs to have
-    /// only the last of those segments.
+    /// The batches of a view that end below `end`. If `earlier` is given, the result keeps its parts and continues
+    /// them. The view must then have the last segment of `earlier`, but may have lost those before it.
     pub(super) fn new(
         partition: &TopicPartition,
         view: &LogView,
@@ -96,7 +98,8 @@ impl Segments {
         &self.parts[self.parts.len() - 1]
     }
 
-    /// The files and the listing of the parts from index `first` on, in the form that a scan or a checkpoint needs.
+    /// The files and the listing of the parts, skipping the `first` parts, in the form that a scan or a checkpoint
+    /// needs.
     pub(super) fn files(&self, first: usize, storage: Arc<dyn Storage>) -> (PinnedFiles, Vec<SegmentInfo>) {
         let mut segments = Vec::new();
         let mut infos = Vec::new();
@@ -110,7 +113,7 @@ impl Segments {
 
     #[inline(always)]
     pub(super) fn part_at(&self, address: u64) -> &SegmentPart {
-        // Of parts with the same address, all but the last are empty.
+        // Several parts can have the same address. All but the last of them are then empty, so take the last.
         &self.parts[self.parts[1..].partition_point(|part| part.address <= address)]
     }
 
@@ -122,7 +125,8 @@ impl Segments {
         &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)]
     }
 
-    /// A point before the records at or above an offset. It may be earlier than necessary, at the start of their batch.
+    /// A point in the log that is before every record at or above an offset. Some lower records may also be after the
+    /// point, because for plain records it is the start of a batch.
     pub(super) fn lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
         let offset = offset.min(self.end_offset);
         let part = self.part_of_offset(offset);
@@ -141,6 +145,7 @@ impl Segments {
         let address = lowest.plain.number();
         let part = self.part_at(address);
         let position = address - part.address;
+        // If the point is at the start of a plain batch, move it past that batch's records below the offset.
         if position < part.len
             && let Frame::Batch(frame) =
                 part.find_batch(Target::Position(position), Some(position), Pattern::Scan)?.frame
@@ -158,8 +163,8 @@ impl Segments {
         Ok(lowest)
     }
 
-    /// The bytes from an address to the end of its part. They are empty if the part is not mapped yet, or if they may
-    /// need a check.
+    /// The bytes from an address to the end of its part. They are empty if the part is not mapped yet. They are also
+    /// empty if a checkpoint let the load skip the address, because such bytes must be checked before use.
     #[inline(always)]
     pub(super) fn mapped_from(&self, address: u64, pattern: Pattern) -> &[u8] {
         if self.checks.is_skipped(address) {

@@ -16,7 +16,7 @@ use crate::threshold::Threshold;
 /// groups, and at most [`GROUPS_MAX`] of them.
 const GROUP_KEYS: Threshold<usize> = Threshold::new(1 << 16, &[1, 3]);
 const GROUPS_MAX: usize = 8;
-/// A group also ends once its keys take this many bytes for each key that it may have.
+/// A group also ends once its copied keys take this many bytes, multiplied by its maximum number of keys.
 const GROUP_BYTES_PER_KEY: usize = 64;
 
 /// A key whose older record has not been found yet.
@@ -27,7 +27,7 @@ struct Sought {
     is_found: bool,
 }
 
-/// The entries that the layer with this index supersedes.
+/// The entries that layer `number` supersedes. The first call computes them, and the layer keeps the result.
 pub(super) fn shadowed_by(state: &SnapshotState, number: usize) -> Result<&Shadowed, Error> {
     let layer = &state.scanned.layers[number];
     if let Some(shadowed) = layer.shadowed.get() {
@@ -76,6 +76,7 @@ fn find_below(
         for (at, key) in sought.iter().enumerate() {
             layer.find(state.lineage.hasher.cpu(), key.hash, |location| {
                 matches.push((location, at));
+                // Reject the slot, so that the search goes on and offers every match.
                 false
             })?;
         }

@@ -23,8 +23,8 @@ use crate::scan::checkpoint::CheckpointStatus;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A longer value is returned from the mapping with read-ahead. Otherwise its reader would wait for each of its pages
-/// in turn.
+/// A value that is longer than this is returned from the mapping for scans, which has read-ahead. The mapping for
+/// lookups has none, so the caller would wait for each page of the value in turn.
 const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 
 /// The latest record of each key in one partition, up to an offset.
@@ -111,6 +111,7 @@ impl TableSnapshot {
         Self::with_tail(start_load(log, settings, false)?)
     }
 
+    /// Scans the log that a state does not cover yet, merges the layers that are due, and makes it a snapshot.
     fn with_tail(mut state: SnapshotState) -> Result<Self, Error> {
         let limit = state.lineage.settings.memory_budget;
         scan_tail(&mut state, limit)?;
@@ -122,7 +123,8 @@ impl TableSnapshot {
     /// Whether [`catch_up`](Self::catch_up) would change nothing. It costs a few atomic loads.
     pub fn is_current(&self, log: &Log) -> bool {
         let offsets = log.offsets();
-        // Check the segments last. A truncation replaces them before it lets these offsets mean other records.
+        // Check the segments last. After a truncation and new appends, the same offsets can mean other records. But a
+        // truncation replaces the segments first, so the last check detects it.
         visible_end(&offsets, self.0.lineage.settings.isolation) == self.offset()
             && offsets.log_start_offset == self.log_start_offset()
             && log.has_segments_of(&self.0.view)
@@ -256,7 +258,8 @@ impl TableSnapshot {
     }
 
     /// The latest record of each key that has changed at or above an offset, in offset order. It includes tombstones,
-    /// and may include superseded records. Amortized over the catch-ups, its cost follows the number of those keys.
+    /// and may include superseded records. Amortized over the catch-ups, its cost is proportional to the number of
+    /// those keys.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -301,6 +304,7 @@ impl TableSnapshot {
             if record.size() > threshold {
                 summary.largest.push(record);
             }
+            // Sort and trim the list only when it has grown to about twice the requested length.
             if summary.largest.len() / 2 > largest {
                 keep_largest(&mut summary.largest);
                 threshold = summary.largest.last().map_or(usize::MAX, TableRecord::size);
@@ -322,13 +326,13 @@ impl TableSnapshot {
         self.0.scanned_bytes
     }
 
-    /// The bytes of log that it covers, from the segment of the log start offset on.
+    /// The bytes of log that it covers, including the whole segment that holds the log start offset.
     pub fn log_bytes(&self) -> u64 {
         self.0.segments.parts().iter().map(|part| part.len).sum()
     }
 
-    /// Whether the last load started from a checkpoint in which no mismatch has been found since, and otherwise why
-    /// not.
+    /// The status of the checkpoint: whether the last load used one and, if not, why. Damage that is found in the
+    /// checkpoint after the load also makes it count as rejected.
     pub fn checkpoint(&self) -> &CheckpointStatus {
         self.0.segments.checks.rejection().unwrap_or(&self.0.lineage.checkpoint)
     }
@@ -355,7 +359,7 @@ impl TableSnapshot {
         checkpoint::write(&self.0, to, placement)
     }
 
-    /// The placement of the keys in the checkpoint that the load has used.
+    /// Whether all keys were in their default partition, according to the checkpoint that the load has used.
     pub(crate) fn checkpointed_placement(&self) -> Option<Placement> {
         self.0.lineage.checkpointed_placement
     }

@@ -24,7 +24,8 @@ use crate::read_committed::Isolation;
 use crate::scan::checkpoint::CheckpointStatus;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// What the snapshots that follow from one load have in common. Their logs start with the same bytes.
+/// The data that one load's snapshot shares with all snapshots that catch up from it. The log of each later snapshot
+/// starts with the same bytes.
 #[derive(Debug)]
 pub(super) struct Lineage {
     pub(super) settings: TableSettings,
@@ -44,8 +45,9 @@ pub(super) struct Lineage {
 /// The point up to which a log has been scanned.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScanEnd {
-    /// The index of a segment among the table's parts, and then the position of a batch boundary in it.
+    /// The index of the segment among those that the table covers.
     pub(super) part: usize,
+    /// The byte position of a batch boundary in that segment.
     pub(super) position: u64,
     /// The batches before this point are below this offset, and the later ones are at or above it.
     pub(super) next_offset: Offset,
@@ -80,8 +82,8 @@ pub(super) struct RecentRecord {
     pub(super) value: Option<Range<u32>>,
 }
 
-/// The last list of recent records that a reader has made. A copy starts empty, because its state may get further
-/// layers.
+/// The last list of recent records that a reader has made. A clone is empty, because a cloned state may get more
+/// layers, and the list must start where the layers end.
 #[derive(Debug, Default)]
 pub(super) struct RecentCache(pub(super) ArcSwapOption<RecentRecords>);
 
@@ -104,10 +106,11 @@ pub(super) struct SnapshotState {
     pub(super) scanned_bytes: u64,
     /// The entries before this point are below the log start offset, and do not count.
     pub(super) lowest: Lowest,
-    /// The producers whose transactions the state's offset [divides](super::interleaved), if they were looked for.
+    /// The producers whose transactions the state's offset [divides](super::interleaved): they have records below it
+    /// and their marker at or above it. Empty if this was not determined.
     pub(super) divided: BTreeSet<ProducerId>,
-    /// Set if the last layer and `segments` continue past the state's offset, with the rest of the divided
-    /// transactions. It then has the segments only up to that offset.
+    /// The segments up to the state's offset. Set only if the last layer and `segments` continue past that offset, to
+    /// include the rest of the divided transactions.
     pub(super) stable_segments: Option<Arc<Segments>>,
     pub(super) recent: RecentCache,
 }
@@ -129,6 +132,7 @@ impl SnapshotState {
     /// The layers up to the state's offset, without the one that completes divided transactions.
     pub(super) fn stable_layers(&self) -> &[Arc<TableLayer>] {
         let layers = &self.scanned.layers;
+        // That layer is the last one, and exists only if `stable_segments` is set.
         &layers[..layers.len() - usize::from(self.stable_segments.is_some())]
     }
 
@@ -142,8 +146,8 @@ impl SnapshotState {
         state
     }
 
-    /// Whether this state can be extended to a later view. The view must have the same segments from the end of the
-    /// scanned batches on, and must start before that end.
+    /// Whether this state can be extended to a later view of the log. The segment in which the scan has ended, and all
+    /// later ones, must not have been replaced. The view's log start offset must be before the end of the scan.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
         let change = view.version().change_since(&self.view.version(), self.offset());
         let unscanned_base =
@@ -159,7 +163,8 @@ impl SnapshotState {
         }
 
         let offsets = view.offsets();
-        // If every record was deleted, a roll puts the log start into the new segment.
+        // The log must not start in a later segment than the one in which the scan has ended. That happens if every
+        // record was deleted, and the log then rolled a new segment.
         view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned_base)
             && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset()
     }
@@ -189,7 +194,8 @@ impl SnapshotState {
         segment.first_bytes(segment.position_of_limit(end).ok()?).ok()
     }
 
-    /// The sorted entries of all layers, from the batch that holds an offset on.
+    /// The sorted locations of the entries at or above an offset, in all layers. They may include earlier records of
+    /// the batch that holds the offset.
     pub(super) fn locations_from(&self, from: Offset) -> Result<Vec<KeyLocation>, Error> {
         let mut locations = Vec::new();
         for layer in self.scanned.layers.iter().filter(|layer| layer.end_offset > from) {

@@ -46,8 +46,8 @@ impl StoredSlots {
         read(&self.stored).inspect_err(|reason| self.checks.reject(reason)).ok()
     }
 
-    /// Checks the whole table, and rebuilds it if necessary, so that no later read needs a rebuild. Only the first call
-    /// reads.
+    /// Checks the whole table, and rebuilds it if necessary, so that no later read needs a rebuild. After one call has
+    /// succeeded, later calls do nothing.
     pub(super) fn check_all(&self) -> Result<(), Error> {
         if !self.is_checked.load(Ordering::Relaxed) {
             if self.read(|table| table.visit_lines(|_| {})).is_none() {

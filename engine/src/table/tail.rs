@@ -41,11 +41,13 @@ pub(super) fn scan_tail(state: &mut SnapshotState, memory_budget: Option<u64>) -
     Ok(())
 }
 
-/// A budget that the state's layers are charged to.
+/// A new memory budget of `limit` bytes, from which the state's existing layers are already deducted. Fails if they
+/// alone exceed it.
 pub(super) fn budget_after(state: &SnapshotState, limit: Option<u64>) -> Result<MapBudget, Error> {
     let budget = MapBudget::new(limit);
     let charge = Charge::new(&budget, &state.lineage.partition, Threads::One);
     charge.add(state.memory_bytes(), state.entries())?;
+    // Detach the bytes, so that dropping the charge does not return them to the budget.
     charge.detach();
     drop(charge);
     Ok(budget)
