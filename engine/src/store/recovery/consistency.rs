@@ -1,7 +1,9 @@
-//! Finds data logs that are ahead of `__transaction_state`, in a directory that no journal vouches for.
+//! Finds data logs that are ahead of `__transaction_state`, and repairs them if the user accepts a loss. The check is
+//! for a directory in which the store's journal cannot show that the logs agree, such as one restored from copies.
 //!
-//! Left alone, a transaction that the coordinator does not know would hide all later records for ever, and an epoch
-//! that it has not issued would fence every new producer of that id.
+//! A *stray* producer has an open transaction or an epoch in a data log that the coordinator does not know. Left alone,
+//! such a transaction would hide all later records for ever, and such an epoch would fence every new producer of that
+//! transactional id.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -25,7 +27,7 @@ struct Known {
     transactional_id: Vec<u8>,
     partition: TopicPartition,
     epoch: i16,
-    /// Whether deciding a transaction raises the epoch.
+    /// Whether deciding a transaction raises the epoch, as it does from transaction version 2.
     is_bumped: bool,
     state: TransactionState,
 }
@@ -37,8 +39,8 @@ struct Stray {
     coordinator_epoch: i32,
 }
 
-/// Refuses such a directory, or returns a producer id above those of all transactional ids. Logs that cannot be read
-/// are left for recovery to report.
+/// Fails if a data log has a stray producer. If none has, returns a producer id above those of all transactional ids.
+/// Logs that cannot be read are left for recovery to report.
 pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<ProducerId, Error> {
     let Ok(known) = known_producers(dir.storage(), dir.root()) else { return Ok(ProducerId(0)) };
     for partition in partitions.iter().filter(|one| one.topic_partition.topic != TRANSACTION_STATE_TOPIC) {
@@ -104,20 +106,28 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
     Ok(ProducerId(highest.map_or(0, |highest| highest.0.saturating_add(1))))
 }
 
+/// The stray producers in one log. Only the store's own producer ids count, because a lower id may belong to the
+/// coordinator on another broker.
 fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Result<Vec<Stray>, Error> {
     let producers = log.try_producer_state()?;
     let strays = producers.snapshot_entries().filter(|entry| {
         let known = known.get(&entry.producer_id);
         let epoch = i32::from(entry.producer_epoch);
+        // `open` is the first offset of the producer's open transaction in this log, if it has one.
         let is_stray = match (known, entry.current_txn_first_offset) {
+            // A producer that the coordinator does not know must have no open transaction.
             (None, open) => open.is_some(),
-            // `redrive abort` may have ended it with the next epoch.
+            // In an ongoing transaction, the log must not have a later epoch. But if the transaction has ended in this
+            // log, one epoch more is allowed, because `redrive abort` may have ended it with the next epoch.
             (Some(known), open) if known.state == Ongoing => {
                 epoch > i32::from(known.epoch) + i32::from(open.is_none())
             }
+            // The transaction is decided. If the decision has raised the epoch, records that are still open must have a
+            // lower epoch than the coordinator.
             (Some(known), open) if known.state.is_pending_completion() => {
                 epoch + i32::from(open.is_some() && known.is_bumped) > i32::from(known.epoch)
             }
+            // The coordinator has no transaction, so the log must have neither an open one nor a later epoch.
             (Some(known), open) => open.is_some() || epoch > i32::from(known.epoch),
         };
         is_stray && entry.producer_id.0 >= OWN_IDS_FROM

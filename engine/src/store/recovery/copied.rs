@@ -1,7 +1,8 @@
 //! Makes a copied directory durable.
 //!
-//! Recovery trusts the clean shutdown marker and the recovery points to say which files are synced. A copy has the same marker
-//! and checkpoints, but `cp` and `tar` sync nothing. A power loss could then take the files on which new commits depend.
+//! Recovery trusts the clean shutdown marker and the recovery points to say which files are synced. A copy has the same
+//! marker and checkpoints, but `cp` and `tar` sync nothing. Files on which new commits depend could then be lost in a
+//! power failure. So the first open of a copy syncs all of it.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -14,7 +15,7 @@ use crate::log::note_if_failed_sync;
 use crate::log_dir::{LogDir, PartitionDir, sync_parent};
 use crate::pool::map_on_threads;
 
-/// Syncs the store's files and the names of a log directory and of its partitions.
+/// Syncs a log directory and its partitions: the store's files in them, and the directories themselves.
 pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize) -> Result<(), Error> {
     let storage = &**dir.storage();
     let sync_partition = |PartitionDir { path, .. }: &PartitionDir| {
@@ -28,7 +29,7 @@ pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize
 
 fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     for entry in list_names(storage, directory).map_err(Error::io("list", directory))? {
-        // Another program's file may be one that must not be opened, such as a running binary.
+        // Skip files that are not the store's. Some must not be opened for writing, such as a running binary.
         let Some(kind) = entry.name.to_str().and_then(StoreFile::of) else { continue };
         // Closing any descriptor of the lock file can release its lock, and the reserve's bytes do not matter.
         if matches!(kind, StoreFile::Lock | StoreFile::Reserve)
@@ -40,7 +41,8 @@ fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
         let path = directory.join(entry.name);
         match storage.open_writable(&path) {
             Ok(file) => file.sync_data().map_err(Error::sync(path))?,
-            // The store does not write to such a file. Another user may have left it, for example with a salvage.
+            // The store does not write to this file, so skip it. It may have been left by another user, for example by
+            // one who ran `redrive recover`.
             Err(error)
                 if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {}
             Err(error) => return Err(Error::io("open", path)(error)),

@@ -1,4 +1,7 @@
-//! What interrupted topic changes have left in a directory.
+//! Finds and removes what interrupted topic changes have left in a directory.
+//!
+//! A change is recorded in a file of changes before it begins. It is *decided* when the settings file is replaced. So
+//! recovery completes a change that the settings file shows, and undoes any other:
 //!
 //! | change | the settings file | recovery |
 //! |---|---|---|
@@ -9,8 +12,10 @@
 //! | deletion | has the topic | keeps it; nothing was deleted yet |
 //! | | lacks it | removes its partitions, and later its positions |
 //!
-//! A broker or an older release may have used the directory since, and ignored the change. So a new partition that has
-//! records is kept, and so is a deleted topic that has another id, or has records without the witness file.
+//! A broker or an older release may have used the directory since, and ignored the change. Its records must not be
+//! lost. So a new partition is kept if it has records. A deleted topic is kept if it now has another id, or if it has
+//! records but no *witness file*. A deletion puts that file in each partition, and any other program deletes it when it
+//! opens the partition.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -39,12 +44,12 @@ pub(crate) struct Interrupted {
     pub(crate) deletions: Vec<Change>,
     /// Their `-delete` directories.
     renamed: Vec<PathBuf>,
-    /// The partitions with an id that their topic did not get.
+    /// The partitions that may have been given a topic id which the settings file never got. Their ids are removed.
     identified: Vec<PathBuf>,
 }
 
 impl Interrupted {
-    /// It only reads.
+    /// Compares the recorded changes with the settings `file`, to find what must be removed. It changes nothing.
     pub(crate) fn find(dir: &LogDir, file: &ConfigFile) -> Result<Self, Error> {
         let storage = &**dir.storage();
         let Some(changes) = change_file::read(storage, dir.root())? else { return Ok(Self::default()) };
@@ -67,7 +72,8 @@ impl Interrupted {
                 Action::AssignId | Action::Delete => {}
             }
         }
-        // A creation can fail on a full disk, and its topic be deleted next.
+        // A partition can be listed twice: its creation may have failed on a full disk, and its topic then been
+        // deleted.
         found.partitions.cold_sort();
         found.partitions.dedup();
         Ok(found)
@@ -78,7 +84,7 @@ impl Interrupted {
         self.partitions.binary_search(partition).is_ok()
     }
 
-    /// The other partitions of a directory.
+    /// The partitions of a directory that are not going to be removed.
     pub(super) fn remaining(&self, dir: &LogDir) -> Vec<PartitionDir> {
         dir.partitions().iter().filter(|one| !self.has(&one.topic_partition)).cloned().collect()
     }
@@ -98,7 +104,7 @@ impl Interrupted {
             sync(directory)?;
         }
         for directory in &self.renamed {
-            // Under that name it only takes up space.
+            // A failure is only logged, because a `-delete` directory does no harm besides taking up space.
             if let Err(error) = remove_tree(storage, directory) {
                 tracing::warn!(%error, "cannot remove a partition of a deleted topic");
             }
@@ -110,6 +116,7 @@ impl Interrupted {
         sync(dir.root())
     }
 
+    /// Marks the new partitions for removal, unless any of them has records.
     fn undo_creation(&mut self, storage: &dyn Storage, partitions: Vec<PartitionDir>) -> Result<(), Error> {
         for partition in &partitions {
             if has_records(storage, &partition.path)? {
@@ -127,7 +134,7 @@ impl Interrupted {
         partitions: Vec<PartitionDir>,
     ) -> Result<(), Error> {
         for PartitionDir { path, .. } in partitions {
-            // One without an id is synced too, because an earlier recovery may have failed to do that.
+            // Include a partition without an id. An earlier recovery may have removed the id, but failed to sync that.
             if topic_id(storage, &path)?.is_none_or(|found| Some(found) == id) {
                 self.identified.push(path);
             }
@@ -135,6 +142,8 @@ impl Interrupted {
         Ok(())
     }
 
+    /// Marks a deleted topic's partitions and `-delete` directories for removal, unless another program has used the
+    /// topic since.
     fn complete_deletion(
         &mut self,
         dir: &LogDir,
@@ -167,7 +176,8 @@ fn has_been_opened(storage: &dyn Storage, partition: &Path) -> Result<bool, Erro
     let witness = partition.join(WITNESS);
     match storage.resolve(&witness) {
         Ok(_) => Ok(false),
-        // The deletion itself removes the witness after the records.
+        // The deletion itself removes the witness too, but only after the records. So if records are left, another
+        // program has removed it.
         Err(error) if error.kind() == ErrorKind::NotFound => has_records(storage, partition),
         Err(error) => Err(Error::io("open", witness)(error)),
     }
@@ -179,7 +189,8 @@ fn has_records(storage: &dyn Storage, partition: &Path) -> Result<bool, Error> {
         if !matches!(entry.kind, EntryKind::File { .. }) {
             return Ok(true);
         }
-        // A preallocated segment has only zeros, and a batch has a length after its offset.
+        // A preallocated segment without records has only zeros. A batch's first bytes include its length, which is
+        // never zero.
         let path = partition.join(&entry.name);
         let mut start = [0; LOG_OVERHEAD];
         let file = storage.open(&path).map_err(Error::io("open", &path))?;

@@ -14,9 +14,9 @@ use crate::segment::{SegmentFileName, SegmentFileState};
 use crate::threshold::Threshold;
 
 const FILE_BYTES_MIN: Threshold<u64> = Threshold::new(4 << 20, &[0, 1, 100]);
-/// Each takes a descriptor.
+/// The most files that are held open, because each takes a descriptor.
 const FILES_MAX: usize = 32;
-/// With less disk space, recovery or the first commits may need that of the files.
+/// With less free disk space than this, no files are held, because recovery or the first commits may need their space.
 const FREE_BYTES_MIN: Threshold<u128> = Threshold::new(4 << 30, &[0, 0]);
 
 pub(crate) type Leftovers = Vec<Box<dyn StorageFile>>;
@@ -47,7 +47,7 @@ fn is_leftover(name: &OsStr) -> bool {
     matches!(state, Some(SegmentFileState::Deleted | SegmentFileState::Cleaned))
 }
 
-/// 0 for a directory that is not in the operating system's file system.
+/// The free space on a directory's disk. It is 0 for a directory that is not in the operating system's file system.
 fn free_bytes(directory: &Path) -> u128 {
     statvfs(directory)
         .map_or(0, |disk| u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()))

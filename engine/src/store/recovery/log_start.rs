@@ -1,8 +1,11 @@
 //! Refuses a partition that was copied in without its log start offset.
 //!
-//! That offset is in a checkpoint of the log directory, so a copy of the partition alone would show deleted records again. The
-//! deletion has also moved the partition's first leader epoch. That file has no checksum, so it is reason enough to refuse the
-//! partition, but not to delete records.
+//! That offset is stored in a checkpoint file of the log directory, not in the partition. So a copy of the partition
+//! alone would show deleted records again.
+//!
+//! The partition does have one sign of a deletion: the start offset of its first leader epoch has been moved up. But
+//! the file of leader epochs has no checksum. So that sign is reason enough to refuse the partition, but not to delete
+//! records.
 
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
@@ -10,7 +13,8 @@ use crate::log_dir::files::layout::LOG_STARTS;
 use crate::log_dir::{Lengths, LogDir, PartitionDir};
 use crate::types::TopicPartition;
 
-/// Checks a partition that is in neither the settings, the journal nor the recovery points.
+/// Fails if a partition has deleted records, but no log start offset. It is for a partition that neither the settings,
+/// the journal nor the recovery points know, and that was therefore copied in.
 pub(super) fn check_copied_in(dir: &LogDir, partition: &PartitionDir) -> Result<(), Error> {
     let name = &partition.topic_partition;
     if dir.log_starts.get(name).is_some() {
@@ -23,8 +27,9 @@ pub(super) fn check_copied_in(dir: &LogDir, partition: &PartitionDir) -> Result<
         return Ok(());
     };
 
-    // An epoch starts with its first batch unless a deletion has moved it. Batches of earlier epochs show nothing, because the
-    // file may have been lost and begun again.
+    // An epoch starts at its first batch, unless a deletion has moved its start. So look for a batch of the first epoch
+    // below that start. Batches of earlier epochs prove nothing, because the file of epochs may have been lost and
+    // begun again.
     let mapped = dir.storage().open(&segment.path).and_then(|file| file.map());
     let bytes = mapped.map_err(Error::io("read", &segment.path))?;
     let mut cursor = BatchCursor::new(&bytes, 0);

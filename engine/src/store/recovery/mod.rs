@@ -1,12 +1,13 @@
 //! Opening a directory: the checks that refuse it, and the work that a crash left unfinished.
 //!
-//! Start with `recovery`, which has the steps. The comparison with the journal is in `log_dir/journal_recovery`.
+//! Start with `recovery`, which has the steps. The store's *journal* is a write-ahead log for all partitions, and shows
+//! how far each log must reach. The comparison with the journal is in `log_dir/journal_recovery`.
 //!
 //! | file | job |
 //! |---|---|
 //! | `recovery` | checks the directory and recovers its logs |
 //! | `interrupted`, `topics` | undo or complete topic changes, and match the logs with the settings file |
-//! | `consistency`, `copied`, `log_start` | deal with files that no journal vouches for, and with copies |
+//! | `consistency`, `copied`, `log_start` | check logs that the journal does not cover, and sync a copied directory |
 //! | `new_journal`, `policies` | start the next journal |
 //! | `transactions` | ends the unfinished transactions, once the store runs |
 //! | `offline`, `read_only` | close the directory instead of running a store, or recover it in memory |

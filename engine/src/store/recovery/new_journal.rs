@@ -1,4 +1,8 @@
 //! Starts the journal that takes over from the one of the previous run.
+//!
+//! Besides records, the journal stores *facts*: copies or checksums of small files, with which recovery checks those
+//! files. To *vouch* for a file is to queue its fact. The *witness* is a file that any other program deletes when it
+//! opens the log, so while it exists, the journal knows every write.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -12,7 +16,8 @@ use crate::store::config::file::ConfigFile;
 use crate::store::topic::additions;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
-/// Starts a journal to which all logs are attached, with the facts about their small files, and puts the witness file in place.
+/// Queues the facts, starts the journal, and puts the witness file in place. All logs must already be attached to the
+/// journal.
 pub(crate) fn start(journal: &Journal, root: &LogManager, settings: &ConfigFile) -> Result<(), Error> {
     root.vouch()?;
     policies::vouch(root, settings);
@@ -25,7 +30,8 @@ pub(crate) fn start(journal: &Journal, root: &LogManager, settings: &ConfigFile)
     }
 }
 
-/// Gives logs on which no store runs the journal that a store's open and close would leave.
+/// Writes a closed journal for logs on which no store is going to run. The result is the same as if a store had opened
+/// and closed them.
 pub(crate) fn write_closed(
     journal: Journal,
     root: &LogManager,
@@ -39,7 +45,7 @@ pub(crate) fn write_closed(
     }
     start(&journal, root, settings)?;
 
-    // The close releases the files even after a failed sync.
+    // Close the journal even after a failed sync, to release its files.
     let synced = journal.sync_logs(NonZero::<usize>::MIN);
     synced.and(journal.close())
 }

@@ -1,4 +1,4 @@
-//! A store's own recovery, followed at once by a clean close.
+//! Recovers a store's directory as an open does, and then closes it cleanly at once. `redrive recover` uses this.
 //!
 //! No coordinator and no background job runs in between. So nothing is compacted, deleted or expired, and every transaction
 //! stays as it is, for the next store or broker to end.
@@ -18,7 +18,7 @@ use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
 use crate::types::{Offset, TopicPartition};
 
-/// A store has no broker epoch for the marker of its clean shutdown.
+/// The broker epoch that a store writes in Kafka's clean shutdown marker, because it has none.
 const NO_BROKER_EPOCH: i64 = -1;
 
 /// The result of a store's recovery.
@@ -39,7 +39,8 @@ pub struct RecoveredLog {
     pub offsets: Range<Offset>,
     /// What crash recovery has done.
     pub recovery: LogRecovery,
-    /// Whether the journal shows that the log has every acknowledged record. A truncation has then removed only a torn write.
+    /// Whether the journal shows that the log has every acknowledged record. If so, a truncation by recovery has
+    /// removed only a torn write.
     pub is_complete: bool,
 }
 

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Each phase starts when the previous one ends. [`Metrics::open_phases`](crate::store::Metrics::open_phases) lists them.
+/// A stopwatch for consecutive phases, each of which starts when the previous one ends.
+/// [`Metrics::open_phases`](crate::store::Metrics::open_phases) lists them.
 pub(crate) struct Phases {
     started: Instant,
     pub(crate) finished: Vec<(&'static str, Duration)>,

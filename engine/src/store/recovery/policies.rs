@@ -1,4 +1,5 @@
-//! Gives the journal the facts about the settings that delete records or expire ids.
+//! Records in the journal the settings that delete records or expire ids, so that the next open can detect a damaged
+//! settings file before it acts on it. The journal calls such a record a *fact*, and `vouch` queues one.
 
 use crate::journal::Fact;
 use crate::log_dir::{LogManager, expirations, policy_checksum};
@@ -11,7 +12,8 @@ pub(crate) fn checksum(config: &TopicConfig) -> u32 {
     policy_checksum(config.id, &config.properties)
 }
 
-/// Queues the store's expiration times, and the checksum of every topic in the settings file.
+/// Queues the store's expiration times, and the checksum of every topic in the settings file. A topic's checksum is
+/// stored with its partition 0.
 pub(crate) fn vouch(root: &LogManager, file: &ConfigFile) {
     if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
     {

@@ -31,7 +31,7 @@ impl StoreOptions {
 }
 
 pub(crate) fn open(directory: &Path, options: StoreOptions) -> Result<Engine> {
-    // The overlay tells files apart by their paths.
+    // All writes go to an overlay in memory. It tells files apart by their paths, so the path must be canonical.
     let directory = options.storage.resolve(directory).map_err(Error::io("open", directory))?;
     let disk = Arc::clone(&options.storage);
     let overlay = Arc::new(Overlay::new(Arc::clone(&disk)));

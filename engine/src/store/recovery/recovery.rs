@@ -1,5 +1,13 @@
 //! Recovers the logs of a store's directory. An open, `redrive recover` and a salvage all go through [`open_root`].
 //!
+//! The *journal* is the store's write-ahead log. It shows how far each log must reach, and has copies of some small
+//! files. A *salvage* is a recovery that gives up damaged batches. The steps of `open_root` are:
+//!
+//! 1. Lock the directory, and check it against the journal and the settings file (`prepare`).
+//! 2. Repair the small files, and complete the logs from the journal.
+//! 3. Run crash recovery on each log, and sync it.
+//! 4. Check the recovered logs against the journal (`reconcile`), and find their topics.
+//!
 //! # When a directory is refused
 //!
 //! A store without replicas has no other copy of its records, and a transaction spans logs. So it refuses a directory
@@ -118,7 +126,7 @@ pub(crate) struct Recovered {
     pub(crate) files: FileCache,
     /// The new journal, which is not started yet.
     pub(crate) journal: Option<Journal>,
-    /// No lower id is unused.
+    /// The lowest producer id that is safe to assign. Any lower one may be in use.
     pub(crate) next_producer_id: ProducerId,
     /// The interrupted deletions of topics. Their partitions are removed, but not yet their positions.
     pub(crate) deletions: Vec<Change>,
@@ -138,12 +146,13 @@ pub(super) struct RecoveryWork {
 /// The result of one attempt to recover a directory.
 enum Attempt {
     Recovered(Box<Recovered>),
-    /// The settings file was among these repairs. No log was opened, because the wrong settings might expire producers.
+    /// Small files were repaired, including the settings file, so the attempt must be repeated. No log was opened,
+    /// because recovery with the wrong settings might expire producers.
     RepairedSettings(RepairReasons),
 }
 
-/// Recovers every log. Transactions span logs, so it fails if one is unreadable or incomplete, and what can be known of
-/// that in advance is checked before any file is changed.
+/// Locks a directory and recovers every log. Transactions span logs, so it fails if any log is unreadable or
+/// incomplete. As far as possible, it checks that before it changes a file.
 pub(crate) fn open_root(
     path: &Path,
     options: &StoreOptions,
@@ -155,6 +164,7 @@ pub(crate) fn open_root(
         Attempt::RepairedSettings(repairs) => repairs,
     };
 
+    // The first attempt has repaired the settings file, so start again with the right settings.
     phases.finished.clear();
     match attempt(path, options, purpose, phases)? {
         Attempt::Recovered(mut recovered) => {
@@ -182,15 +192,17 @@ fn attempt(
     }
     let mut settings = Settings::parse(&properties)?;
 
-    // Under the lock, the directory would look like a running broker's, which is checked less strictly.
+    // List the directory before locking it. With our own lock on it, it would look like a running broker's, which is
+    // checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
     reserve_descriptors_for(unlocked.as_ref().map_or(0, |dir| dir.partitions().len()), &settings);
 
     let mut prepared = Prepared::default();
     let mut leftovers = Leftovers::new();
     let mut has_repaired_settings = false;
+    // `open_with` calls this once it has locked the directory, before it recovers any log.
     let mut before_recovery = |dir: &LogDir| {
-        // `file` was read without the directory's lock.
+        // `file` was read without the directory's lock, so check that no other writer has changed it since.
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
@@ -225,7 +237,7 @@ fn attempt(
     let root = root.into_complete()?;
     phases.finish("logs");
 
-    // The new journal will start from the logs' ends, and the old one is then reused.
+    // The new journal will start from the logs' ends, and will overwrite the old one. So the logs must be durable.
     if options.durability.is_synced() || !options.is_replicated {
         sync_recovered(root.logs(), settings.recovery_threads)?;
     }
@@ -258,7 +270,8 @@ fn attempt(
     })))
 }
 
-/// Grows the process's table of descriptors now, while none of the store's threads exists.
+/// Grows the process's table of file descriptors now, while none of the store's threads exists. In a process with
+/// several threads, each growth of that table blocks for 10 to 20 ms.
 fn reserve_descriptors_for(partitions: usize, settings: &Settings) {
     if partitions >= PARTITIONS_PER_CHECKING_THREAD {
         let kept = (FILES_PER_PARTITION * partitions).min(settings.open_files_max.get());
@@ -280,7 +293,8 @@ fn open_options<'a>(
         now_ms: options.clock.now_ms(),
         progress: None,
     };
-    // The consistency check sees expired producers too, so the repair that answers it must not miss them.
+    // Keep all producers, by recovering at a time when none has expired. The consistency check sees expired producers
+    // too, so the repair after an accepted loss must not miss them.
     if options.accepts_data_loss && !options.is_replicated {
         open.now_ms = BEFORE_ANY_EXPIRATION_MS;
     }
@@ -288,7 +302,7 @@ fn open_options<'a>(
         open.threads = recover.threads.unwrap_or(open.threads);
         open.may_reset |= recover.may_reset;
         open.progress = recover.progress;
-        // Only a running store knows its clock.
+        // Expire no producer. That is left to the running store, because only it knows which clock it uses.
         open.now_ms = BEFORE_ANY_EXPIRATION_MS;
     }
     open
@@ -322,8 +336,8 @@ struct Prepared {
     acknowledged: AcknowledgedEnds,
 }
 
-/// Refuses the directory, or completes its logs from the journal and removes what topic changes have left. `unlocked`
-/// is `dir` as it was seen before it was locked.
+/// Checks the directory, and fails if it must be refused. If it passes, completes its logs from the journal, and
+/// removes what interrupted topic changes have left. `unlocked` is `dir` as it was seen before it was locked.
 fn prepare(
     dir: &LogDir,
     unlocked: &LogDir,
@@ -357,7 +371,7 @@ fn prepare(
     let unlocked = repaired.as_ref().unwrap_or(unlocked);
     let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan, threads) {
         Ok(unused_from) => Some(unused_from),
-        // These show no loss, and the directory may be whole once their cause is removed.
+        // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
         Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
         Err(error) if options.accepts_data_loss => {
             tracing::warn!(%error, "accepting data loss");
@@ -371,6 +385,7 @@ fn prepare(
 
     plan.apply()?;
     interrupted.remove(dir)?;
+    // A directory that the journal does not show to be the original may be a copy, which was never synced.
     if !options.is_read_only && !dir.partitions().is_empty() && !plan.is_original()? {
         copied::sync_all(dir, &interrupted.remaining(dir), settings.recovery_threads.get())?;
     }
@@ -416,7 +431,8 @@ fn check_directory(
         return Err(refusal);
     }
 
-    // A broker that has crashed may have had partitions that its checkpoints lack.
+    // Check the partitions that may have been copied in: those that no file of this directory knows. Skip that after a
+    // broker's crash, because its checkpoints may lack some of its partitions.
     let is_brokers_crash =
         !dir.is_clean_shutdown() && dir.recovery_points.is_readable() && !plan.has_witness();
     for partition in partitions.iter().filter(|one| !file.topics.contains_key(&one.topic_partition.topic)) {
@@ -433,7 +449,8 @@ fn check_directory(
     }
     let ids = dir.root().join(PRODUCER_IDS);
     let has_own_ids = exists(&**dir.storage(), &ids).map_err(Error::io("read", &ids))?;
-    // Logs that still lack the journal's records may well disagree.
+    // Compare the data logs with `__transaction_state`, unless the journal already shows that they agree. That works
+    // only if the logs have all of the journal's records, and if this store is their only coordinator.
     if !plan.is_vouched() && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir, &partitions)
     } else {
@@ -441,7 +458,7 @@ fn check_directory(
     }
 }
 
-/// After a process crash, recovered records may be in the page cache only. Syncs their logs in parallel.
+/// Syncs the recovered logs in parallel. After a process crash, their last records may be only in the page cache.
 fn sync_recovered(mut logs: Vec<Arc<Log>>, threads: NonZero<usize>) -> Result<(), Error> {
     logs.retain(|log| log.durable_offset() < log.log_end_offset());
     map_on_threads(&logs, threads.get(), |log| log.sync()).into_iter().collect()

@@ -1,4 +1,5 @@
-//! `redrive-reserve`: disk space that is given up when a full disk would keep a store from opening or deleting a topic.
+//! The *reserve*: the file `redrive-reserve`, which only occupies disk space. The store deletes it to get that space
+//! when a full disk would keep it from opening, or from deleting a topic.
 //!
 //! Only the file's length matters, so it is never synced or read.
 

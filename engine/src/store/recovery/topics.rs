@@ -30,7 +30,8 @@ pub(crate) struct FoundTopics {
     pub(crate) new_state_partitions: Option<i32>,
 }
 
-/// The partitions of stored topics that have no directory, unless the topic was recreated elsewhere.
+/// The partitions that the settings file has, but that have no directory. It leaves out a topic that another program
+/// has recreated, because the settings of the old topic do not apply to that.
 pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
     let found: HashMap<_, _> = dir.partitions().iter().map(|one| (&one.topic_partition, &one.path)).collect();
     let mut missing = Vec::new();
@@ -45,6 +46,7 @@ pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<
             Some(partition) => topic_id(&**dir.storage(), found[partition])?,
             None => None,
         };
+        // The topic was recreated only if both ids are known and they differ.
         if id.zip(stored.id).is_none_or(|(found, stored)| found == stored) {
             missing.extend(absent);
         }
@@ -52,7 +54,8 @@ pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<
     Ok(missing)
 }
 
-/// Fails if a broker has renamed a missing partition to `-stray`. Accepting a loss does not override this, because nothing is lost.
+/// Fails if a broker has renamed a missing partition to `-stray`. This applies even with `accept_data_loss`, because
+/// the records still exist in that directory and need not be given up.
 pub(crate) fn refuse_strays(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
     if !dir.notices().iter().any(|notice| notice.kind == NoticeKind::Stray) {
         return Ok(());
@@ -65,7 +68,8 @@ pub(crate) fn refuse_strays(dir: &LogDir, file: &ConfigFile) -> Result<(), Error
     Ok(())
 }
 
-/// Only the settings file requires the partition. That file may be wrong, or another program has deleted the topic.
+/// The error for a missing partition that only the settings file requires. It need not be a loss: that file may be
+/// wrong, or another program may have deleted the topic.
 pub(super) fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
     let topic = &partition.topic;
     let file = root.join(config_file::NAME);
@@ -77,13 +81,13 @@ pub(super) fn missing_partition(root: &Path, partition: &TopicPartition) -> Erro
     Error::Config { reason }
 }
 
-/// The journal shows that the partition must exist.
+/// The error for a missing partition that the journal lists, and that has therefore been lost.
 pub(super) fn lost_partition(root: &Path, partition: &TopicPartition) -> Error {
     let reason = format!("partition {partition} is missing");
     Error::Inconsistent { path: root.join(partition.to_string()), reason }
 }
 
-/// Creates the missing partitions empty.
+/// Creates an empty directory for each missing partition.
 pub(super) fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Error> {
     let missing = missing_partitions(dir, file)?;
     missing
@@ -91,7 +95,8 @@ pub(super) fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Erro
         .try_for_each(|partition| create_directory(&**dir.storage(), &dir.root().join(partition.to_string())))
 }
 
-/// Finds the topics of the recovered logs, and brings the settings and the record of topic changes up to date.
+/// The last step of recovery: groups the recovered logs by topic, and updates the settings file and the file of topic
+/// changes to match. `root` is the manager of the log directory, and has the open logs.
 pub(super) fn settle(
     root: &LogManager,
     options: &StoreOptions,
@@ -108,7 +113,8 @@ pub(super) fn settle(
 
     file.update(&*options.storage, root.path(), |file| *file = wanted)?;
     if interrupted.is_recorded {
-        // Only the positions of deleted topics are left, and they need a running store.
+        // Recovery has finished all interrupted changes, except that the consumer positions in deleted topics must
+        // still be deleted. That needs a running store, so the deletions stay recorded.
         change_file::write(&*options.storage, root.path(), &interrupted.deletions)?;
     }
     Ok(FoundTopics { logs, new_state_partitions: is_new.then_some(count) })
@@ -145,14 +151,15 @@ fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) ->
     Ok(topics)
 }
 
-/// Drops the checkpoint entries that deleted topics have left.
+/// Drops the entries of deleted topics from Kafka's checkpoint files.
 fn forget_deleted(
     root: &LogManager,
     topics: &TopicLogs,
     file: &ConfigFile,
     interrupted: &Interrupted,
 ) -> Result<()> {
-    // In a directory that is not wholly a store's, such an entry may be the only sign of a lost topic.
+    // If every topic has settings, the store manages the whole directory, and an entry for any other topic is from a
+    // deletion. If not, a broker may have used the directory, and such an entry may be the only sign of a lost topic.
     let has_all_settings = !topics.is_empty() && file.topics.len() == topics.len();
     let is_deleted = |partition: &TopicPartition| {
         interrupted.has(partition)
@@ -162,16 +169,17 @@ fn forget_deleted(
     Ok(root.forget_deleted(is_deleted)?)
 }
 
-/// Settles the partition count of `__transaction_state`, and returns it with whether the topic must be created.
+/// Determines the partition count of `__transaction_state`. Returns it, and whether the topic must still be created.
 fn state_partitions(topics: &mut TopicLogs, settings: &Settings, file: &ConfigFile) -> Result<(i32, bool)> {
     let Some((config, logs)) = topics.get_mut(TRANSACTION_STATE_TOPIC) else {
         return Ok((settings.state_partitions.unwrap_or(1), true));
     };
     let found = config.partitions;
     let is_stored = file.topics.contains_key(TRANSACTION_STATE_TOPIC);
-    // Gaps mean that this is one broker's share of a cluster.
+    // If partition numbers are missing, this is one broker's share of a cluster, which probably has Kafka's default.
     let inferred = if logs.len() == found as usize { found } else { found.max(KAFKA_STATE_PARTITIONS) };
     let count = settings.state_partitions.unwrap_or(inferred);
+    // The count can never be lower than what is there. It can be higher only if the store has not yet stored one.
     if count < found || count > found && is_stored {
         return Err(StoreError::InvalidConfig(format!(
             "transaction.state.log.num.partitions is {count}, but the log directory has {found}; the count cannot change"

@@ -34,7 +34,7 @@ pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
         left.extend(rows.into_iter().map(|row| (Arc::clone(&shard), row.transactional_id)));
     }
 
-    // The timeout restarts whenever a transaction ends, so that their number does not matter.
+    // The timeout restarts whenever a transaction ends, so that many transactions cannot cause a timeout.
     let mut progressed = Instant::now();
     while let Some((_, id)) = left.first() {
         if progressed.elapsed() > context.request_timeout() {
@@ -49,6 +49,7 @@ pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
                 false => left.push((shard, id)),
             }
         }
+        // If a log has refused a marker for its coordinator epoch, raise that epoch and start again.
         if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 && raise_epochs(requests)? {
             return finish_transactions(requests);
         }
@@ -66,6 +67,7 @@ fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
         return Ok(!found.state().is_pending_completion());
     }
     let version = shard.leadership().transaction_version;
+    // Abort it: `false` is for `committed`. The reply is ignored, because the caller polls the state.
     shard.end_transaction(
         id,
         found.producer(),
@@ -77,8 +79,11 @@ fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
     Ok(false)
 }
 
-/// Handles a coordinator that wrote markers under an epoch and crashed before its own log recorded that epoch. Returns whether
-/// any partition of `__transaction_state` got a higher epoch.
+/// Raises the leader epochs of `__transaction_state` to the highest coordinator epoch in any log, and returns whether
+/// any was raised.
+///
+/// A coordinator may have written markers under a new epoch, and crashed before its own log recorded that epoch. The
+/// logs with those markers then refuse markers with the older epoch.
 fn raise_epochs(requests: &Requests) -> Result<bool> {
     let mut newest = None;
     for partition in requests.catalog.partitions().iter() {

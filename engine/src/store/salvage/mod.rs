@@ -1,11 +1,12 @@
-//! The way back for a damaged store, behind `redrive recover --accept-data-loss`.
+//! *Salvage*: makes a damaged store usable again, for `redrive recover --accept-data-loss`.
 //!
-//! Kafka truncates a log at its first bad batch, because a replica has the rest. A store has no other copy, so a salvage drops
-//! only the damaged batches. An empty batch takes their offsets, so that every other record and every position keeps its own.
+//! Kafka truncates a log at its first bad batch, because a replica has the rest. A store has no other copy, so a
+//! salvage drops only the damaged batches. An empty batch takes their offsets, so that all other records keep their
+//! offsets, and consumers' positions stay valid.
 //!
 //! | file | job |
 //! |---|---|
-//! | `salvage` | `redrive recover` for a store; the steps of a salvage, and their order on the disk |
+//! | `salvage` | `redrive recover` for a store; the steps of a salvage, in an order that survives a crash |
 //! | `small_files` | replaces the settings and other small files that are malformed |
 //! | `scan` | finds the intact batches of a segment |
 //! | `survey` | finds the offsets that a log has lost, and those that the journal still has |

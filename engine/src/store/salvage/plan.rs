@@ -1,4 +1,8 @@
-//! A log as a salvage is going to leave it: its segments, and the edits of each.
+//! The plan for one log in a *salvage*, the repair of a damaged store: the segments that the log is going to have, and
+//! the edits of each.
+//!
+//! A *gap* is a range of offsets whose batches are lost. The new segment fills it with an empty batch, and with any new
+//! transaction markers.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -40,14 +44,15 @@ pub(super) struct SegmentPlan {
     pub(super) stamp: Stamp,
 }
 
-/// The fields that a new batch copies from the batch before it, which keeps leader epochs and retention as they were.
+/// The fields that a new batch copies from the batch before it, so that leader epochs and retention are not affected.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Stamp {
     pub(super) leader_epoch: i32,
     pub(super) timestamp: i64,
 }
 
-/// The replacement of some bytes of a segment: first a gap, and then whole batches. Any of the three may be empty.
+/// One change to a segment. It removes the bytes at the positions `removed`, and writes in their place first a gap for
+/// the offsets `gap`, and then `batches`. Any of the three may be empty.
 #[derive(Default)]
 pub(super) struct Edit {
     pub(super) removed: Range<usize>,
@@ -79,12 +84,12 @@ impl LogPlan {
         edits.find(|edit| !edit.removed.is_empty() && replaces_batch(edit)).map(|edit| Offset(edit.gap.start))
     }
 
-    /// Adds a gap after a segment, up to the offset `end`.
+    /// Adds a gap after the segment with index `number`, up to the offset `end`.
     pub(super) fn extend(&mut self, mut number: usize, end: i64) {
         let segment = &self.segments[number];
         let stamp = segment.stamp;
         let start = segment.offsets.end;
-        // A new segment saves the copy of an intact one.
+        // If the segment is intact, put the gap in a new segment, so that the intact one need not be copied.
         if segment.edits.is_empty() && !segment.offsets.is_empty() {
             number += 1;
             self.segments.insert(number, SegmentPlan::empty(&self.partition.path, start, stamp));
@@ -134,7 +139,8 @@ impl SegmentPlan {
         Ok(bytes)
     }
 
-    /// Visits the parts from `position` on, which is not after the first edit. `bytes` are those of the file.
+    /// Visits the batches and gaps that the segment is going to have. `bytes` are those of its current file. The visit
+    /// starts at byte `position`, which must not be after the first edit.
     pub(super) fn visit(
         &self,
         bytes: &[u8],

@@ -1,4 +1,4 @@
-//! The result of a salvage.
+//! The result of a *salvage*, which repairs a damaged store by giving up what cannot be recovered.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,7 +9,8 @@ use crate::types::TopicPartition;
 /// The changes to a store's directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SalvageReport {
-    /// Whether an interrupted salvage was completed. The report then has only the lost offsets, including those of earlier salvages.
+    /// Whether this run completed an interrupted salvage. If so, the report has only the lost offsets, and those
+    /// include the losses of earlier salvages.
     pub was_resumed: bool,
     /// Whether the store had crashed and its journal was damaged or missing, so that the latest commits may be lost.
     pub has_lost_journal: bool,
@@ -22,7 +23,8 @@ pub struct SalvageReport {
 /// The changes to a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SalvagedLog {
-    /// The offsets of the damaged or missing batches, in order. An empty range stands for an unknown number at the end of the log.
+    /// The offsets of the damaged or missing batches, in order. An empty range stands for an unknown number of offsets
+    /// at the end of the log.
     pub lost_offsets: Vec<Range<i64>>,
     /// For each transaction that was aborted because its outcome is unknown, the offsets from its first record to its last.
     pub aborted_offsets: Vec<Range<i64>>,

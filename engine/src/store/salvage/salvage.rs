@@ -1,12 +1,17 @@
 //! `redrive recover` for a store's directory, and the steps of a salvage.
 //!
-//! Without an accepted loss, the logs are searched for damage, and the store's own recovery follows. A salvage has these steps:
+//! If the user has not accepted a loss, the logs are searched for damage, and if there is none, the store's own
+//! recovery follows. If the user has, a *salvage* first replaces the damaged parts. It has these steps:
 //!
-//! 1. The small files are repaired, every log is read, and the new segments are staged. No log has changed yet.
+//! 1. The small files are repaired, every log is read, and the new segments are *staged*: written under temporary
+//!    names. No log has changed yet.
 //! 2. The empty file `redrive-salvaging` is created. From here on no store opens, and another salvage starts at step 3.
 //! 3. The staged files are renamed, and the journal and all derived files are removed.
 //! 4. The store's own recovery rebuilds the indexes, brings the coordinator's log into line with the others, and writes a journal.
 //! 5. `redrive-salvaging` is removed.
+//!
+//! The *witness* is a file that a store keeps in `__transaction_state`, and that any other program deletes when it
+//! opens that log. While it exists, the store's journal knows every write.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -46,7 +51,7 @@ fn is_unfinished(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
     file_exists(storage, &path).map_err(Error::io("read", path))
 }
 
-/// Fails for a directory whose salvage was interrupted, because only some of its segments may be replaced.
+/// Fails for a directory whose salvage was interrupted, because some of its segments may be replaced and others not.
 pub(crate) fn refuse_unfinished(storage: &dyn Storage, root: &Path) -> Result<(), Error> {
     if !is_unfinished(storage, root)? {
         return Ok(());
@@ -67,7 +72,8 @@ pub fn can_salvage(dir: &LogDir) -> Result<bool, Error> {
         return Ok(false);
     }
     let has_journal = JournalFiles::list(dir.storage(), dir.root())?.exist();
-    // A broker that has taken the directory over has left the store's files, except the witness.
+    // A journal alone does not prove that this is a store's directory. A broker that has taken it over leaves the
+    // journal, but has a `meta.properties` there and deletes the witness.
     Ok(has_journal && !dir.has_file(META_PROPERTIES)?
         || has_witness(dir)?
         || is_unfinished(&**dir.storage(), dir.root())?)
@@ -136,14 +142,15 @@ pub fn recover_store(
     sync_directory(&**storage, root)?;
 
     recovery.repairs.extend(repairs);
-    // The salvage has removed every index itself, so rebuilding them is no finding about a log.
+    // The salvage has removed every index itself, so do not report their rebuilding as if a log had been damaged.
     for log in recovery.logs.values_mut().filter(|log| !log.recovery.lost_records()) {
         log.recovery = LogRecovery::default();
     }
     Ok((recovery, report))
 }
 
-/// Leaves a store that opens and reads to its end, without its damaged batches. After an error or a crash, call it again.
+/// Drops a store's damaged batches, so that it opens and can be read to its end. After an error or a crash, call it
+/// again.
 ///
 /// # Errors
 /// The directory is locked, is an unfinished backup or needs a newer release; any I/O error.
@@ -152,8 +159,8 @@ pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport>
     Ok(recover_store(storage, root, &options)?.1)
 }
 
-/// Fails if an acknowledged batch is damaged, and the journal cannot replace it. An open reads only the ends of the logs, and
-/// this reads them whole. Missing segments and partitions are left to the open.
+/// Fails if an acknowledged batch is damaged, and the journal cannot replace it. It reads the logs whole, whereas an
+/// open reads only their ends. It does not look for missing segments and partitions, which the open detects.
 ///
 /// # Errors
 /// [`Error::Inconsistent`]; [`Error::Config`] after an interrupted salvage; [`Error::Io`]
@@ -184,7 +191,7 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
     Ok(())
 }
 
-/// Steps 1 to 3. It releases the directory's lock, which the recovery takes itself.
+/// Steps 1 to 3. It holds the directory's lock only until it returns, because the recovery takes that lock itself.
 fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageReport, RepairReasons)> {
     let _lock = lock_root(&**storage, root)?;
     let dir = LogDir::open_root_for_store(Arc::clone(storage), root)?;
@@ -211,7 +218,8 @@ fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageRe
     }
     report.logs.retain(|_, log| *log != SalvagedLog::default());
 
-    // Only now, because without these files another program would scan every segment, and truncate a damaged one.
+    // Remove the journal and the log directory's derived files last. Without them, another program would scan every
+    // segment, and would truncate a damaged one that had not been replaced yet.
     remove_journal(storage, root)?;
     staging::install(&**storage, root)?;
     Ok((report, repairs))
@@ -232,7 +240,8 @@ fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
         }
         StoredJournal::Unreadable { .. } | StoredJournal::Absent => return Ok(None),
     };
-    // The witness file is lost together with its partition.
+    // The journal is current if the witness exists. If `__transaction_state` has lost its segments, the witness was
+    // lost with them, so its absence proves nothing. Failing both, the journal must match the logs.
     let has_state = state_files(dir)?.contains(&StoreFile::Segment);
     let is_current = has_witness(dir)? || !has_state || JournalRecovery::plan(dir, false)?.is_vouched();
     Ok(is_current.then_some(contents))
@@ -246,7 +255,7 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     let whole_journal = journal.filter(|journal| journal.damage.is_none());
     let has_lost_journal = whole_journal.is_none() && !dir.is_clean_shutdown();
 
-    // A damaged settings file is repaired next.
+    // Ignore an error in the settings file here, because the next step repairs that file.
     refuse_strays(dir, &ConfigFile::read(storage, dir.root()).unwrap_or_default())?;
 
     let files = SmallFiles { storage, root: dir.root() };
@@ -256,7 +265,7 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     files.repair_producer_ids(journal)?;
     dir.partitions().iter().try_for_each(|partition| files.repair_partition(partition, &settings))?;
 
-    // A deletion can be completed only while its witness files exist.
+    // Finish interrupted topic deletions now. That needs their witness files, which step 3 removes.
     Interrupted::find(dir, &settings)?.remove(dir)?;
     for topic_partition in missing_partitions(dir, &settings)? {
         let path = dir.root().join(topic_partition.to_string());
@@ -298,7 +307,8 @@ fn survey(dir: &LogDir, journal: Option<&Contents>, settings: &ConfigFile) -> Re
     Ok(logs)
 }
 
-/// The files of a crashed store are kept under other names, because they may have records that no log could take.
+/// Removes the journal. Unless it was closed cleanly, its files are kept under other names, because they may have
+/// records that could not be restored to any log.
 fn remove_journal(storage: &Arc<dyn Storage>, root: &Path) -> Result<(), Error> {
     let files = JournalFiles::list(storage, root)?;
     if !matches!(StoredJournal::read(&files)?, StoredJournal::Readable(Contents { is_closed: true, .. })) {

@@ -1,4 +1,8 @@
-//! Finds the intact batches of a damaged segment.
+//! Finds the intact batches of a damaged segment, and plans the edits that drop or repair everything else.
+//!
+//! The scan keeps each batch that passes its CRC. After damage, it searches byte by byte for the next *run*: a sequence
+//! of intact batches. A record's value can itself contain whole batches, so a run must also be shown to belong to the
+//! log.
 //!
 //! A batch's CRC leaves out its first four fields. So a batch that passes may still need a repair:
 //!
@@ -35,7 +39,8 @@ pub(super) struct Surroundings<'a> {
     pub(super) is_active: bool,
     /// The positions in the segment's offset index, in order.
     pub(super) indexed: &'a [usize],
-    /// The position from which the file has only zeros, as after a power loss or with `preallocate`. The last batch may end later.
+    /// The position after the file's last byte that is not zero. Zeros may follow after a power loss or with
+    /// `preallocate`. The last batch may end later, if its own last bytes are zeros.
     pub(super) data_end: usize,
 }
 
@@ -96,7 +101,7 @@ struct Scan<'a> {
     offset_limit: i64,
     /// The position after the last batch that was kept.
     kept_end: usize,
-    /// The result of the last search for intact batches.
+    /// The position that the last search for a run of intact batches has found.
     run_start: usize,
 }
 
@@ -130,6 +135,7 @@ impl Scan<'_> {
         if let Some(header) = self.intact_at(position) {
             return self.keep(position, header);
         }
+        // A message in an old format is kept only if it directly follows the last kept one, and needs no repair.
         if let Ok(legacy @ Frame::Legacy(_)) = Frame::parse(&self.bytes[position..], true)
             && legacy.verify().is_ok()
             && position == self.kept_end
@@ -140,17 +146,19 @@ impl Scan<'_> {
             return self.kept_end;
         }
         let Some(header) = UncheckedHeader::at(self.bytes, position) else { return self.bytes.len() };
-        // One search serves all damaged batches before its result, which keeps the scan linear.
+        // The batch is damaged, so search for the next run, unless an earlier search has found one that is still ahead.
+        // Reusing that result keeps the scan linear.
         if self.run_start <= position {
             self.run_start = self.next_run(position + 1);
+            // If only the length is damaged, the batch passes its CRC when it is taken to end where that run starts.
             let resized = UncheckedHeader { end: self.run_start, ..header };
             if self.passes_crc(position, &resized) {
                 return self.keep(position, resized);
             }
         }
 
-        // The base offset and magic are plausible, so trust the length. Batches inside it are record data, unless the index
-        // points at one.
+        // If the base offset and magic are plausible, trust the length and skip the batch. A run inside it is then
+        // record data, unless the offset index points into that run. In any other case, continue at the run.
         let indexed = self.surroundings.indexed;
         let next_indexed = indexed.get(indexed.partition_point(|start| *start < self.run_start));
         if self.is_plausible(position, &header)
@@ -186,6 +194,8 @@ impl Scan<'_> {
                 position += 1;
                 continue;
             }
+            // Follow the run. It belongs to the log if the offset index points at one of its batches, or if it ends as
+            // a part of the log would.
             let mut last = header;
             let mut is_indexed = self.surroundings.indexed.binary_search(&position).is_ok();
             while !is_indexed && let Some(next) = self.intact_at(last.end) {
@@ -200,8 +210,9 @@ impl Scan<'_> {
         self.bytes.len()
     }
 
-    /// A record's value can hold whole batches, but the rest of that record follows them. After a run of the log itself comes
-    /// the end of the file, a damaged batch, or zeros.
+    /// Whether the bytes after a run, whose last batch is `last`, show that the run is part of the log. Such a run is
+    /// followed by the end of the file, zeros or a damaged batch. A run inside a record's value is followed by the rest
+    /// of that record instead.
     fn ends_like_a_log(&self, last: &UncheckedHeader) -> bool {
         let rest = &self.bytes[last.end..];
         let is_zeroed =
@@ -213,7 +224,8 @@ impl Scan<'_> {
                 .is_some_and(|next| self.is_plausible(last.end, &next))
     }
 
-    /// Keeps a batch that passes its CRC, unless its offsets are unknown. Returns its end.
+    /// Keeps a batch that passes its CRC, and repairs its header if necessary. If its base offset cannot be determined,
+    /// it is skipped instead. Returns the position after it.
     fn keep(&mut self, position: usize, found: UncheckedHeader) -> usize {
         let Some(base_offset) = self.base_offset(position, &found) else { return found.end };
         if position > self.kept_end || self.surroundings.is_dense && base_offset > self.next_offset() {
@@ -237,12 +249,14 @@ impl Scan<'_> {
         right.end
     }
 
-    /// Drops the bytes and offsets between the last kept batch and the given ones.
+    /// Plans to drop the bytes from the last kept batch up to `position`, and to fill the offsets up to `offset` with a
+    /// gap.
     fn drop_up_to(&mut self, position: usize, offset: i64) {
         let removed = self.kept_end..position;
         let is_one_batch =
             UncheckedHeader::at(self.bytes, removed.start).is_some_and(|header| header.end == removed.end);
-        // At the end of the file, later batches or segments may be missing as well.
+        // Note if the loss is exactly one data batch, because then no marker was lost. That is not certain at the end
+        // of the file, where later batches or segments may be missing as well.
         let is_one_data_batch = is_one_batch && removed.len() != MARKER_LEN && position < self.bytes.len();
         let gap = self.next_offset()..offset;
         self.segment.edits.push(Edit {
@@ -263,7 +277,8 @@ impl Scan<'_> {
         self.intact_at(batch.end).map(|next| next.base_offset)
     }
 
-    /// The base offset that agrees with the batch's neighbours.
+    /// The base offset that agrees with the batch's neighbours, or `None` if that cannot be determined. It is either
+    /// the stored one or `lowest`, which directly follows the last kept batch.
     fn base_offset(&self, position: usize, batch: &UncheckedHeader) -> Option<i64> {
         let lowest = self.next_offset();
         let lowest_end = lowest.checked_add(batch.offset_count).filter(|end| *end <= self.offset_limit)?;
@@ -273,24 +288,29 @@ impl Scan<'_> {
         let stored = (batch.base_offset > lowest && batch.end_offset() <= self.offset_limit)
             .then_some(batch.base_offset);
         let next = self.intact_at(batch.end);
-        // The batch after the next one confirms this one, so any overlap is the fault of the batch between them.
+        // If the batch after the next one agrees with this batch's stored offset, keep that. Any overlap with the next
+        // batch is then due to damage in that one.
         if next.is_some_and(|next| {
             self.offset_after(&next) == Some(batch.end_offset().saturating_add(next.offset_count))
         }) {
             return stored;
         }
+        // Take `lowest` if no bytes were dropped before this batch, and either the offset after it confirms `lowest`,
+        // or the log has no gaps here and nothing confirms the stored offset.
         let after = self.offset_after(batch);
         let has_no_gaps = self.surroundings.is_dense || self.surroundings.is_active;
         let is_unconfirmed = has_no_gaps && next.is_none() && after != Some(batch.end_offset());
         if position == self.kept_end && (after == Some(lowest_end) || is_unconfirmed) {
             return Some(lowest);
         }
+        // In the remaining cases, keep the stored offset unless it overlaps the next batch.
         let overlaps_next =
             next.is_some_and(|next| (lowest_end..batch.end_offset()).contains(&next.base_offset));
         stored.filter(|_| !overlaps_next)
     }
 
-    /// Leader epochs never fall, so an epoch outside those of the neighbours is wrong.
+    /// The leader epoch to keep for a batch. Epochs never fall, so one outside the range of its neighbours is wrong,
+    /// and the previous batch's epoch replaces it.
     fn leader_epoch(&self, batch: &UncheckedHeader) -> i32 {
         let previous = self.segment.stamp.leader_epoch;
         if batch.leader_epoch == previous {

@@ -1,4 +1,5 @@
-//! Replaces the small files that would stop an open and that the logs cannot rebuild. Each replacement is atomic.
+//! The part of a salvage that repairs a store's small files, such as its settings and checkpoints. It handles those
+//! whose damage would make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -36,9 +37,10 @@ impl SmallFiles<'_> {
         replace_file(self.storage, path, bytes).map_err(Error::replace(path))
     }
 
-    /// Saves a file, and then replaces or removes it.
+    /// Saves a copy of a file under another name, and then replaces it, or removes it if there is no `replacement`.
     fn set_aside(&self, path: &Path, replacement: Option<&str>) -> Result<(), Error> {
-        // The copy is staged, so that the next attempt still reports the file if this one is interrupted.
+        // The copy keeps a temporary, *staged* name until the salvage completes. If this attempt is interrupted, the
+        // next one recognizes the copy by that name, and still reports the file.
         self.write(&staged_path(&removed_path(self.storage, path)?), &self.read(path)?.unwrap_or_default())?;
         if let Some(text) = replacement {
             return self.write(path, text.as_bytes());
@@ -47,7 +49,8 @@ impl SmallFiles<'_> {
         sync_directory(self.storage, path.parent().unwrap_or(self.root))
     }
 
-    /// Keeps the intact sections of the settings, without any partitions that neither the directory nor the journal has.
+    /// Repairs the settings file, and returns its new contents. It keeps the intact sections. If there is a journal, it
+    /// also drops the last partitions of a topic if neither the directory nor the journal has them.
     pub(super) fn repair_settings(&self, dir: &LogDir, journal: Option<&Contents>) -> Result<ConfigFile> {
         let path = self.root.join(config_file::NAME);
         let stored = ConfigFile::read(self.storage, self.root);
@@ -70,7 +73,8 @@ impl SmallFiles<'_> {
             }
             file.topics.retain(|_, config| config.partitions > 0);
 
-            // A damaged policy could delete records, whereas a topic without settings keeps them all.
+            // Drop a topic's settings if they do not match the checksum in the journal. A damaged policy could delete
+            // records, whereas a topic without settings keeps them all.
             for log in journal.logs.values() {
                 let topic = &log.entry.partition.topic;
                 if log.facts.policy.is_some()
@@ -106,7 +110,8 @@ impl SmallFiles<'_> {
         }
     }
 
-    /// Raises the file to the journal's next id, because the journal is going to be removed.
+    /// Repairs the file with the next producer id. If the journal has a higher id, that is written to the file, because
+    /// the journal is going to be removed.
     pub(super) fn repair_producer_ids(&self, journal: Option<&Contents>) -> Result<(), Error> {
         let path = self.root.join(PRODUCER_IDS);
         let bytes = self.read(&path)?;
@@ -115,7 +120,7 @@ impl SmallFiles<'_> {
         let next = journal.map_or(0, |journal| journal.next_producer_id);
         match stored {
             Some(stored) if stored < next => self.write(&path, format!("{next}\n").as_bytes()),
-            // Without a file, the ids continue from the clock.
+            // The file is malformed, so remove it. The next ids are then derived from the clock.
             None if bytes.is_some() => self.set_aside(&path, None),
             _ => Ok(()),
         }
@@ -143,7 +148,8 @@ impl SmallFiles<'_> {
         Ok(())
     }
 
-    /// Drops a malformed file, and each offset after the end of its log, which would empty that log.
+    /// Repairs the checkpoint of log start offsets. It removes the file if that is malformed. It also removes each
+    /// offset that is after the end of its log, because recovery would empty that log.
     pub(super) fn repair_log_starts(&self, logs: &[LogPlan]) -> Result<(), Error> {
         let path = self.root.join(LOG_STARTS);
         let Some(bytes) = self.read(&path)? else { return Ok(()) };

@@ -1,9 +1,10 @@
-//! Writes the files of a plan under names that nothing reads, and later moves them into place.
+//! Writes the new files of a salvage, and later moves them into place. Until then they are *staged*: they have names
+//! that no store or broker reads. The bytes that a salvage drops are saved in files too.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `redrive-staged-NAME.new` | the future file `NAME` |
-//! | `redrive-removed-offsets-F-E` | the bytes in place of the offsets from F up to E, if any were left |
+//! | `redrive-removed-offsets-F-E` | whatever was left of the lost batches, from offset F up to E |
 //! | `redrive-removed-bytes-F` | other bytes that were replaced, at offset F |
 //! | `redrive-removed-NAME` | a malformed small file, or the journal |
 //!
@@ -26,7 +27,7 @@ use crate::segment::SegmentFileName;
 use crate::types::Offset;
 
 const STAGED: &str = "redrive-staged-";
-/// A broker takes every name that ends with `.log` for a segment.
+/// Staged files need a suffix, because a broker takes every name that ends with `.log` for a segment.
 const STAGED_SUFFIX: &str = ".new";
 const REMOVED: &str = "redrive-removed-";
 const LOST_OFFSETS: &str = "offsets-";
@@ -53,7 +54,7 @@ fn target_of(name: &str) -> Option<&str> {
     name.strip_prefix(STAGED)?.strip_suffix(STAGED_SUFFIX)
 }
 
-/// The name of the small file of which a staged file is the saved copy.
+/// If `name` is the staged copy of a small file that was set aside, returns the name of that small file.
 fn original_of(name: &str) -> Option<&str> {
     let original =
         target_of(name)?.strip_prefix(REMOVED)?.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
@@ -92,7 +93,8 @@ pub(super) fn lost_offsets(storage: &dyn Storage, directory: &Path) -> Result<Ve
     Ok(lost)
 }
 
-/// Durably stages the changed segments of a log and the bytes that they lose, in place of those of an interrupted attempt.
+/// Durably stages the changed segments of a log, and copies of the bytes that they lose. It first removes what an
+/// interrupted attempt has staged, except for its copies of small files.
 pub(super) fn stage(storage: &dyn Storage, log: &LogPlan) -> Result<(), Error> {
     let directory = &log.partition.path;
     remove_files(storage, directory, &|name| name.starts_with(STAGED) && original_of(name).is_none())?;
@@ -101,7 +103,8 @@ pub(super) fn stage(storage: &dyn Storage, log: &LogPlan) -> Result<(), Error> {
             stage_segment(storage, log, segment)?;
         }
     }
-    // The cleaner offsets are removed, and the gaps of compaction must not look like lost segments then.
+    // The salvage removes the cleaner's checkpoint. So leave a file that says how far the log was compacted, or the
+    // gaps from compaction would look like lost segments.
     if let Some(end) = log.compacted_below {
         stage_file(storage, &marker_path(directory, end), &[])?;
     }
@@ -110,7 +113,7 @@ pub(super) fn stage(storage: &dyn Storage, log: &LogPlan) -> Result<(), Error> {
 
 fn stage_file(storage: &dyn Storage, target: &Path, bytes: &[u8]) -> Result<(), Error> {
     let path = staged_path(target);
-    // Two edits at one offset share a file.
+    // Append if the file exists, because two edits at one offset share a file.
     let file = storage
         .open_writable(&path)
         .or_else(|_| storage.create_file(&path))
@@ -134,6 +137,7 @@ fn stage_segment(storage: &dyn Storage, log: &LogPlan, segment: &SegmentPlan) ->
     }
 
     let path = staged_path(&segment.path);
+    // The bytes before the first edit are copied as they are, unless a new marker comes before that edit.
     let is_first_change =
         |edit: &&Edit| log.markers.range(segment.offsets.start..edit.gap.start).next().is_none();
     let unchanged_bytes = segment.edits.first().filter(is_first_change).map_or(0, |edit| edit.removed.start);
@@ -192,17 +196,19 @@ fn encode_marker(offset: i64, marker: &TransactionMarker, stamp: Stamp, out: &mu
     out.extend_from_slice(batches.bytes());
 }
 
-/// Removes the files of a directory that describe the old segments, and moves the staged ones into place. It can be repeated.
+/// Removes the files of a directory that describe the old segments, such as indexes, and moves the staged files into
+/// place. It is safe to repeat after an interruption.
 pub(super) fn install(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let names = names_in(storage, directory)?;
     let targets = Vec::from_iter(names.iter().filter_map(|name| target_of(name)));
     let offset_of = |name: &str| SegmentFileName::parse(name).map(|name| name.offset);
     let first_changed = targets.iter().copied().filter_map(offset_of).min();
     remove_files(storage, directory, &|name| match StoreFile::of(name) {
-        // The earlier ones know the producers of deleted segments.
+        // Keep the snapshots up to the first changed segment, because only they know the producers of deleted segments.
         Some(StoreFile::ProducerSnapshot) => first_changed.is_some() && offset_of(name) > first_changed,
         Some(StoreFile::Witness | StoreFile::CleanShutdown) => true,
-        // Recovery decides on an unfinished swap by the suffixes of its files.
+        // Keep `.cleaned` files. Recovery needs them to decide whether to complete or undo compaction's interrupted
+        // replacement of segments.
         Some(kind) => kind.facts().after_damage == AfterDamage::Rebuilt && !name.ends_with(".cleaned"),
         None => false,
     })?;

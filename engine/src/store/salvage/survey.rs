@@ -1,7 +1,9 @@
-//! Finds the offsets that a log has lost. It only reads.
+//! The first look at a log in a salvage: finds the offsets that it has lost, and returns the plan for its repair. It
+//! only reads.
 //!
-//! Damaged bytes show their own loss. A truncated or missing segment leaves only a gap, as compaction does, so in a compacted
-//! log another file must show that the gap had batches.
+//! Damaged bytes are evidence of a loss in themselves. A truncated or missing segment leaves only a *gap* in the
+//! offsets. In a *dense* log, which was never compacted, every gap is a loss. But compaction leaves gaps too, so in a
+//! compacted log another file, such as an index or the store's journal, must show that the gap had batches.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -25,12 +27,12 @@ use crate::types::Offset;
 
 const INDEX_BYTES_MAX: usize = 1 << 30;
 
-/// A log, and the records that other files have of it.
+/// A log to examine, and what the journal and the settings say about it.
 pub(super) struct Survey<'a> {
     pub(super) dir: &'a LogDir,
     pub(super) partition: &'a PartitionDir,
     pub(super) journal: Option<&'a Expected>,
-    /// Whether no acknowledged record is after the journal's end.
+    /// Whether the journal is undamaged, so that no acknowledged record is after its end.
     pub(super) is_journal_whole: bool,
     /// Whether the topic's settings rule out compaction.
     pub(super) keeps_all_keys: bool,
@@ -42,13 +44,15 @@ impl Survey<'_> {
         let (listing, ..) = self.dir.list_segments(self.partition, Lengths::OfLogs)?;
         let files = self.dir.list_names(&self.partition.path)?;
         let last_base = listing.segments.last().map(|last| last.base_offset);
-        // An older journal says nothing about these segments.
+        // Use the journal's entry for this log only if it reaches the last segment. An older one does not describe it.
         let entry = self.journal.map(|log| &log.entry).filter(|entry| Some(entry.end.offset) >= last_base);
         let whole_entry = entry.filter(|_| self.is_journal_whole);
+        // `shown` collects offsets that other files show to have existed. `start..end` is the range that the log is
+        // known to have had.
         let mut shown = Vec::new();
         let mut start = entry.map(|entry| entry.first);
         let mut end = entry.map_or(Offset(0), |entry| entry.end.offset);
-        // Kafka's files have no checksums, so they count only in the absence of the journal.
+        // Kafka's files have no checksums, so they count only if there is no undamaged journal entry.
         if whole_entry.is_none() {
             end = end.max(listing.recovery.recovery_point.as_broker());
             match self.dir.missing_records(self.partition) {
@@ -72,11 +76,13 @@ impl Survey<'_> {
             report: SalvagedLog::default(),
         };
         log.report.repaired_batches = edits(&log).filter(|edit| !edit.batches.is_empty()).count();
+        // An offset index without its segment shows that the segment existed.
         let is_orphan = |base: &i64| {
             listing.segments.binary_search_by_key(base, |segment| segment.base_offset.0).is_err()
         };
         shown.extend(files.iter().filter_map(index_base).filter(is_orphan));
         let lacks_bytes = whole_entry.map(|entry| lacks_sealed_bytes(&listing, entry));
+        // Add gaps for what is missing at the start, between segments, and at the end.
         add_lost_start(
             &mut log,
             start.map(|start| start.max(listing.log_start_checkpoint.unwrap_or_default())),
@@ -88,14 +94,16 @@ impl Survey<'_> {
         if let Some(journal) = self.journal {
             log.segments.iter_mut().for_each(|segment| restore_from_journal(segment, &journal.tail));
         }
-        // Another program may have appended to a closed log.
+        // The journal's end is the acknowledged end, unless the log is longer although the journal expects no further
+        // appends. Another program may then have appended to it.
         let last_entry =
             whole_entry.filter(|entry| entry.is_open_ended || log.end_offset() <= entry.end.offset.0);
         self.report_losses(&mut log, last_entry.map(|entry| entry.end.offset.0))?;
         Ok(log)
     }
 
-    /// Adds to `shown` the last offsets that the indexes of each segment have.
+    /// Scans each segment for damage, and returns their plans. It also adds to `shown` the last offset in each
+    /// segment's offset index and transaction index.
     fn scan_segments(
         &self,
         listing: &LogListing,
@@ -140,11 +148,14 @@ impl Survey<'_> {
         Ok(segments)
     }
 
-    /// Damage after `acknowledged_end` is a torn write, which loses nothing.
+    /// Lists the plan's gaps as lost offsets in its report. It leaves out those after `acknowledged_end`, because
+    /// damage there is a torn write, which loses nothing.
     fn report_losses(&self, log: &mut LogPlan, acknowledged_end: Option<i64>) -> Result<(), Error> {
         let gaps = edits(log).map(|edit| edit.gap.clone()).filter(|gap| !gap.is_empty());
         log.report.lost_offsets =
             gaps.filter(|gap| acknowledged_end.is_none_or(|end| gap.start < end)).collect();
+        // Without that end, damaged bytes after the last batch may have been acknowledged. Their offsets are unknown,
+        // which the report shows as an empty range.
         if acknowledged_end.is_none()
             && let Some(segment) = log.segments.last()
             && let Some(tail) = segment.edits.last().filter(|edit| edit.gap.start == log.end_offset())
@@ -179,7 +190,7 @@ fn first_leader_epoch(storage: &dyn Storage, segment: &Path) -> Result<Option<i3
     Ok((read.map_err(Error::io("read", segment))? == epoch.len()).then_some(i32::from_be_bytes(epoch)))
 }
 
-/// A missing index is empty.
+/// Reads one of a segment's indexes. A missing or oversized index counts as empty.
 fn read_index(
     storage: &dyn Storage,
     directory: &Path,
@@ -203,8 +214,9 @@ pub(super) fn indexed_aborts(
     Ok(TransactionIndex::new(base_offset, &index).entries().map_while(Result::ok).collect())
 }
 
+/// Whether the segments before the active one are smaller in total than the journal says.
 fn lacks_sealed_bytes(listing: &LogListing, entry: &LogEntry) -> bool {
-    // During a swap, the journal may have the size from before the pass.
+    // A `.swap` file means that compaction was replacing segments. The journal may then have their size from before.
     let has_swap = listing.segments.iter().any(|segment| segment.path.extension() == Some("swap".as_ref()));
     let sealed = listing
         .segments
@@ -225,13 +237,14 @@ fn add_lost_start(log: &mut LogPlan, start: Option<Offset>) {
     }
 }
 
-/// Adds the gaps between segments that are losses. Other files have `shown` that some offsets existed, and the journal may know
-/// whether the sealed segments lack bytes.
+/// Adds to the plan those gaps between segments that are losses. In a dense log, all are. In a compacted log, the
+/// journal decides if it knows whether bytes are missing (`lacks_bytes`). If it does not know, a gap is a loss if it
+/// contains one of the offsets in `shown`.
 fn add_lost_segment_ends(log: &mut LogPlan, is_dense: bool, lacks_bytes: Option<bool>, shown: &[i64]) {
     let between = log.segments.windows(2).map(|pair| pair[0].offsets.end..pair[1].offsets.start);
     let mut gaps = Vec::from_iter(between.enumerate().filter(|(_, gap)| !gap.is_empty()));
     if !is_dense {
-        // The journal does not show where the bytes were, so they may have been in any gap.
+        // The journal does not show where the missing bytes were, so if any are missing, every gap counts.
         gaps.retain(|(_, gap)| {
             lacks_bytes.unwrap_or_else(|| shown.iter().any(|offset| gap.contains(offset)))
         });

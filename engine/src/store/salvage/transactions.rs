@@ -1,10 +1,14 @@
-//! Ends the transactions that a loss has left in doubt.
+//! The part of a salvage that ends the transactions which a loss has left in doubt, by planning new markers.
 //!
-//! Without its marker, a transaction would share the outcome of its producer's next one. Without its coordinator's records, an
-//! open transaction could get the markers of the previous one. Either could commit aborted records.
+//! If a transaction has lost its marker, it would share the outcome of its producer's next one. If an open transaction
+//! has lost its coordinator's records, it could get the markers of the previous one. Either could commit aborted
+//! records. A *gap* is a range of lost offsets, and a *run* is a producer's transactional records with no marker or gap
+//! between them.
 //!
-//! Under transaction version 2, each transaction has its own epoch, and its markers and its decision have the next. So any of
-//! those that is intact, in any log, gives the outcome. Every other transaction in doubt is aborted.
+//! Under transaction version 2, each transaction has its *own* producer epoch. Its markers, and the coordinator's
+//! record of its decision, have the next epoch. So any of those that is intact, in any log, gives the outcome. Under
+//! earlier versions, an epoch is *shared* by several transactions and identifies none. A transaction in doubt whose
+//! outcome is not known is aborted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -24,15 +28,16 @@ use crate::transaction_log::TransactionState::{
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
 use crate::types::{Offset, ProducerId};
 
-/// Records of one transaction that no marker follows before a gap or the end of their log.
+/// A run of records whose marker is in doubt, because a gap or the end of the log comes before any marker.
 struct Doubt {
     producer_id: ProducerId,
     epoch: i16,
     /// From the first record to the end of the last.
     offsets: Range<i64>,
-    /// The numbers of the gaps between the records and the producer's next batch.
+    /// The gaps between the records and the producer's next batch, as indexes into `LogDoubts::gaps`.
     gaps: Range<usize>,
-    /// The epoch of the producer's next batch, less one if that is a marker.
+    /// The epoch of the producer's next batch. For a marker it is one less, which under version 2 is the epoch of the
+    /// records that the marker ends.
     next_epoch: Option<i16>,
     /// The producer's next marker, with its offset.
     next_marker: Option<(i64, TransactionMarker)>,
@@ -43,7 +48,7 @@ struct Doubt {
 #[derive(Default)]
 struct LogDoubts {
     doubts: Vec<Doubt>,
-    /// The unused offsets of each gap that may have had a marker.
+    /// The gaps that may have had a marker. Each shrinks as new markers take its offsets.
     gaps: Vec<Range<i64>>,
 }
 
@@ -62,7 +67,8 @@ struct Evidence {
 
 type Producers = HashMap<ProducerId, Evidence>;
 
-/// Adds markers to the plans. With `has_lost_ends`, any log may lack its last records without showing it.
+/// Adds a marker to the plans for each transaction in doubt. `has_lost_ends` means that the journal was lost, so any
+/// log may lack its last records without a gap that shows it.
 pub(super) fn end_doubtful(
     storage: &dyn Storage,
     logs: &mut [LogPlan],
@@ -127,6 +133,7 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
 
         let runs = open.entry(producer_id).or_default();
         if let Some(last) = runs.last_mut() {
+            // Records continue the last run if no gap has come since it began.
             if !batch.is_control() && last.gaps.start == gap_count {
                 last.offsets.end = offsets.end;
                 return Ok(());
@@ -167,6 +174,7 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
     Ok(found)
 }
 
+/// Collects what the markers in a data log say about the producers in doubt.
 fn read_markers(storage: &dyn Storage, log: &LogPlan, producers: &mut Producers) -> Result<(), Error> {
     // The epoch of each producer's records since the last gap or marker.
     let mut open = HashMap::new();
@@ -181,9 +189,10 @@ fn read_markers(storage: &dyn Storage, log: &LogPlan, producers: &mut Producers)
             open.insert(batch.producer_id(), epoch);
         } else if let Some(TransactionMarker { producer_id, end, .. }) = marker_of(&batch) {
             evidence.add_outcome(epoch, end.committed);
+            // A marker with the epoch of its records shows a shared epoch. A commit with another epoch shows version 2.
             match open.remove(&producer_id) {
                 Some(records_epoch) if records_epoch == epoch => evidence.add_shared_epoch(epoch),
-                // Earlier versions also raise the epoch for an abort that fences.
+                // An abort proves nothing, because earlier versions also raise the epoch when an abort fences.
                 Some(records_epoch) if end.committed => evidence.add_own_epoch(records_epoch),
                 _ => {}
             }
@@ -220,7 +229,8 @@ fn read_decisions(
             if is_commit || matches!(state, PrepareAbort | CompleteAbort) {
                 evidence.add_outcome(epoch, is_commit);
             }
-            // The version in an abort may be the coordinator's own.
+            // Trust the version only in a commit or an ongoing transaction. In an abort, it may be the coordinator's
+            // version instead of the client's. A commit has the epoch after that of its records.
             if is_version_2 && (is_commit || state == Ongoing) {
                 evidence.add_own_epoch(epoch.saturating_sub(is_commit.into()));
             }
@@ -233,6 +243,7 @@ fn read_decisions(
 }
 
 impl Evidence {
+    /// Notes an outcome for an epoch. If the evidence disagrees, the abort wins.
     fn add_outcome(&mut self, epoch: i16, is_commit: bool) {
         *self.outcomes.entry(epoch).or_insert(true) &= is_commit;
     }
@@ -250,7 +261,9 @@ impl Evidence {
         self.last_shared_epoch < Some(epoch) && Some(epoch) <= self.last_own_epoch
     }
 
-    /// Whether the records get their true outcome without a new marker, from the log or from the coordinator.
+    /// Whether the records need no new marker, because the producer's next batch, or else the coordinator's current
+    /// transaction, belongs to the same transaction. With its own epoch, equal epochs show that. With a shared epoch,
+    /// it is certain only if no gap is in between.
     fn is_continued(&self, doubt: &Doubt) -> bool {
         let continuing_epoch = match (doubt.next_epoch, self.current) {
             (Some(epoch), _) | (None, Some((Ongoing, epoch))) => epoch,
@@ -269,13 +282,15 @@ fn add_markers(
     producers: &Producers,
 ) -> Result<(), Error> {
     let LogDoubts { mut doubts, mut gaps } = found;
+    // The transaction indexes may still list aborts whose markers were in the gaps.
     let mut aborts = Vec::new();
     for segment in &log.segments {
         aborts.extend(indexed_aborts(storage, &log.partition.path, Offset(segment.offsets.start))?);
         aborts.retain(|abort| gaps.iter().any(|gap| gap.contains(&abort.last_offset.0)));
     }
 
-    // A transaction with its own epoch has certainly lost its marker, so the gaps have an offset for it.
+    // The gaps may have too few offsets for all new markers. Serve the transactions with their own epoch first: each
+    // has certainly lost a marker, so the gaps have an offset for it.
     doubts
         .cold_sort_by_key(|doubt| (!producers[&doubt.producer_id].is_own_epoch(doubt.epoch), doubt.gaps.end));
 
@@ -309,11 +324,13 @@ fn add_markers(
         } else if let Some(offset) = own_gaps.iter_mut().find_map(Range::next_back) {
             log.markers.insert(offset, marker);
         } else if let Some((offset, next)) = doubt.next_marker {
-            // The gaps are full, so the records up to the next marker must share one outcome.
+            // The gaps have no offset left. So this run must share the outcome of the records up to the producer's next
+            // marker, and that marker is replaced by an abort.
             marker = TransactionMarker { end: EndTransactionMarker { committed: false, ..next.end }, ..next };
             ended.end = offset;
             log.markers.insert(offset, marker);
         } else {
+            // There is neither an offset nor a later marker, so abort all the producer's records at the end of the log.
             marker.end.committed = false;
             ended.end = log.end_offset();
             at_end.insert(producer_id, marker);
