@@ -1,4 +1,7 @@
 //! Runs the store's own futures to completion, so that they do not depend on a caller polling them.
+//!
+//! The executor has no thread of its own. Waking a task puts it in a queue and schedules one background job, which
+//! polls the queued tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,7 +37,7 @@ struct Task {
     shared: Arc<ExecutorState>,
 }
 
-/// Counts a task until its future is dropped.
+/// Keeps a task counted in `unfinished`. It is dropped together with the task's future.
 struct Unfinished(Arc<ExecutorState>);
 
 impl Drop for Unfinished {
@@ -48,7 +51,8 @@ impl Drop for Unfinished {
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
         let shared = &self.shared;
-        // After the close, the queue would keep an ended task, and through it itself.
+        // If all tasks have ended, this wake-up is late. After the close, nothing would take the task out of the queue.
+        // The queue and the task refer to each other, so both would leak.
         if shared.unfinished.load(Ordering::SeqCst) == 0 {
             return;
         }
@@ -72,7 +76,7 @@ impl Executor {
         }))
     }
 
-    /// Drops the future and returns false if the executor is closed.
+    /// Starts a task, and returns true. If the executor is closed, it drops the future and returns false.
     pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> bool {
         // Counted before the check, so that a close either waits for this task or refuses it.
         self.0.unfinished.fetch_add(1, Ordering::SeqCst);
@@ -100,7 +104,8 @@ impl Executor {
                 }
             }
             shared.is_scheduled.swap(false, Ordering::SeqCst);
-            // A task that was woken just now has found the flag set.
+            // A task that was woken just before the flag was cleared has not scheduled the job. So look at the queue
+            // again, and continue here, unless a later wake-up has already scheduled another run.
             if shared.woken.is_empty() || shared.is_scheduled.swap(true, Ordering::SeqCst) {
                 break;
             }
@@ -117,16 +122,18 @@ impl Executor {
         self.0.woken.pop()
     }
 
-    /// Refuses new tasks, and waits for the others. The caller must have ended their waits.
+    /// Refuses new tasks, and waits until the running ones have ended. The caller must already have ended whatever
+    /// those tasks wait for.
     pub(crate) fn close(&self) {
         let shared = &self.0;
         shared.is_closed.store(true, Ordering::SeqCst);
-        // A task may have dropped the store's last handle. The others then run after it.
+        // This call may be inside a task, which has dropped the store's last handle. Waiting would then deadlock,
+        // because the other tasks run on this thread after that task.
         if *shared.thread.lock() != Some(thread::current().id()) {
             block_on(until(&shared.finished, || {
                 (shared.unfinished.load(Ordering::SeqCst) == 0).then_some(())
             }));
-            // Late wake-ups of ended tasks.
+            // Drop the ended tasks that a late wake-up has queued.
             while shared.woken.pop().is_some() {}
         }
     }

@@ -1,15 +1,18 @@
 //! Frees large things in the background, so that no reader has to.
 //!
-//! Unmapping an index, or closing a file that has no name left, takes about half a second per GiB.
+//! Unmapping an index, or closing a file that has no name left, takes about half a second per GiB. The thread that
+//! drops the last reference pays that cost. So this list holds an extra reference to each such value, and a background
+//! job drops it once all readers have dropped theirs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::machine::sync::Mutex;
 
-/// The first wait for a reader to let go.
+/// The shortest time between two checks of whether an item's readers are done.
 const WAIT_MIN: Duration = Duration::from_millis(20);
-/// A reader that holds something for longer frees it itself. No event tells when it lets go.
+/// After this time the list drops its reference even if a reader still has one, and that reader frees the value. The
+/// list has to poll, because no event tells when a reader is done.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -34,7 +37,7 @@ impl Garbage {
         };
         let mut items = self.0.lock();
         let freed = Vec::from_iter(items.extract_if(.., is_over));
-        // Each wait doubles an item's age.
+        // Wait for as long as the item has waited so far, so that the checks back off exponentially.
         let next_look = |item: &Item| age(item).map_or(item.not_before, |age| now + age.max(WAIT_MIN));
         let next = items.iter().map(next_look).min();
         drop(items);

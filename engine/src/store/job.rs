@@ -1,4 +1,10 @@
-//! The background jobs of a store.
+//! The background jobs of a store, and the policy with which the scheduler runs each.
+//!
+//! A *lane* is a queue of jobs with threads of its own, so a long job delays only the jobs of its lane. *Ids* are
+//! transactional ids. The *id offsets* are a file that maps each id to the offset of its newest record.
+//!
+//! A job also has one of three roles. A `Queue` job empties a queue of its own. A `Duty` keeps a promise to the user,
+//! so its failure is reported. A `Cache` job only makes later work faster, so its failure is only logged.
 //!
 //! | lane | job | started by | work |
 //! |---|---|---|---|
@@ -54,7 +60,8 @@ pub(crate) enum Job {
     ExpireIds,
     /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
     CheckpointDirectory,
-    /// Writes the recovery checkpoints of the logs with the longest tails, if many short ones add up.
+    /// Writes recovery checkpoints for the logs with the most bytes since their last one, if those bytes add up to too
+    /// many in all logs together.
     CheckpointLongestLogs,
     /// Removes the directories of deleted topics.
     RemoveTopics,
@@ -77,11 +84,11 @@ pub(crate) enum Work {
     /// Checks the CRCs that a checkpoint has let a load skip.
     VerifyIds,
     CheckpointIds,
-    /// Adds the new records to the id offsets, which bound the load after a crash.
+    /// Adds the new records to the file of id offsets, which shortens the load after a crash.
     CheckpointIdOffsets,
     /// Loads the committed offsets for a new leadership, which requests wait for.
     LoadOffsets,
-    /// Loads the committed offsets that could not follow their log.
+    /// Loads the committed offsets again, after their state in memory could not be kept up to date with the log.
     RebuildOffsets,
     MergeOffsets,
     CheckpointOffsets,
@@ -163,7 +170,7 @@ impl Work {
             Self::RebuildIds => policy("rebuilding the index of ids", Lane::IdRebuilds, Duty),
             Self::VerifyIds => policy("index maintenance", Lane::IdCheckpoints, Duty),
             Self::CheckpointIds => policy("index checkpoint", Lane::IdCheckpoints, Cache),
-            // The job is throttled, so it must not share a lane with the recovery checkpoints.
+            // The job is throttled, so it would delay the recovery checkpoints if it shared their lane.
             Self::CheckpointIdOffsets => {
                 Policy { lane: Lane::IdOffsets.thread_name(), ..flush_policy("id offsets", settings) }
             }

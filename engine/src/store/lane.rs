@@ -27,7 +27,8 @@ pub(super) enum Lane {
 }
 
 impl Lane {
-    /// The name of its threads after `redrive-`. Users see it in profiles, and Linux keeps only 15 bytes of the whole name.
+    /// The name of the lane's threads, without the prefix `redrive-`. Users see it in profiles. It must be short,
+    /// because Linux keeps only 15 bytes of the whole name.
     pub(super) fn thread_name(self) -> &'static str {
         match self {
             Self::Commits => "commit",

@@ -1,4 +1,8 @@
-//! The upkeep of the logs and their directory. Each function is a job, and returns when it is next due.
+//! The upkeep of the logs and their directory: retention, removing deleted files, expiring producers, and checkpoints.
+//! A function that returns a `Due` is a background job, and the result says when it should run again.
+//!
+//! A log's *tail* is the bytes after its last recovery checkpoint, which crash recovery has to scan. *The minimum* in
+//! the constants below is the setting `redrive.checkpoint.min.bytes`.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,17 +19,19 @@ use crate::scheduler::{Due, Occasion};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
+/// A running store writes a recovery checkpoint only once the tail has this multiple of the minimum, because the
+/// checkpoint delays commits by several syncs.
 const RECOVERY_STEP: u64 = 4;
 /// The tails of all logs may add up to this multiple of the minimum. Beyond it, the longest get a checkpoint sooner.
 const ALL_TAILS_FACTOR: Threshold<u64> = Threshold::new(16, &[1]);
-/// A tail below the minimum divided by this is scanned faster than its log is opened.
+/// A tail below the minimum divided by this gets no early checkpoint. Scanning it takes less time than opening its log.
 const SHORT_TAIL_DIVISOR: u64 = 4;
-/// The most of those checkpoints in one run, which bounds the syncs that they add.
+/// The most early checkpoints that one run of `checkpoint_longest_logs` writes, which bounds the syncs that they add.
 const EARLY_CHECKPOINTS_MAX: usize = 32;
-/// The fewest records of a partition of `__transaction_state` between two closes that expire ids.
+/// The fewest records in a partition of `__transaction_state` between two closes that expire transactional ids.
 const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
-/// A close that expires ids may read the whole log, so it needs a new record for at most this many bytes of it.
+/// A close that expires ids may read the whole log. So between two such closes, the log must also gain one record for
+/// every this many of its bytes.
 const EXPIRATION_BYTES_PER_RECORD: u64 = 512;
 
 /// Deletes the segments that are below the log start offset or exceed the limits.
@@ -46,14 +52,15 @@ pub(crate) fn apply_retention(
     Ok(log.next_retention_ms()?.map(Due::WallClock))
 }
 
-/// When to remove the files of a log's deleted segments, of which the next is due at `next_removal_ms`.
+/// When to run the job that removes the files of a log's deleted segments. `next_removal_ms` is the earliest time at
+/// which the `file.delete.delay.ms` of such a segment ends.
 pub(crate) fn removal_due(log: &Log, next_removal_ms: Option<i64>) -> Option<Due> {
     let due_ms = next_removal_ms?;
     // Readers hold their files open, and so need no delay.
     Some(if log.reclaim().skips_delete_delay { Due::Now } else { Due::WallClock(due_ms) })
 }
 
-/// Removes the names of deleted segments.
+/// Unlinks the files of the deleted segments that are due, and leaves freeing their disk space to another job.
 pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due>, Error> {
     let now_ms = if log.reclaim().skips_delete_delay { i64::MAX } else { context.now_ms() };
     let mut unlinked = Vec::new();
@@ -65,7 +72,7 @@ pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due
     }
     result?;
     match log.needs().next_removal_ms {
-        // A swap was running.
+        // A segment is still due, because compaction was replacing segment files and nothing was unlinked. Retry soon.
         Some(due_ms) if due_ms <= now_ms => Ok(Some(context.next_tick())),
         due_ms => Ok(due_ms.map(Due::WallClock)),
     }
@@ -76,8 +83,11 @@ pub(crate) fn expire_producers(context: &Context, log: &Log) -> Option<Due> {
     log.next_producer_expiry_ms().map(Due::WallClock)
 }
 
-/// Whether a close has to expire ids, because runs may be too short for the background job. That is so whenever the log's
-/// end passes a multiple of a step, which needs no memory of earlier runs.
+/// Whether a close has to expire transactional ids. A store that is only ever open for a short time would never run the
+/// background job for that.
+///
+/// It is due if the log end offset has passed a multiple of a step since the store was opened. This rule spaces the
+/// expirations out without storing when the last one happened.
 pub(crate) fn is_expiration_due(partition: &Partition) -> bool {
     let log = partition.log();
     let step =
@@ -92,7 +102,8 @@ pub(crate) fn remove_deleted_topics(
     directory: &Directory,
     now_ms: i64,
 ) -> Result<Option<Due>, Error> {
-    // A broker's `-delete` directories stay until the caller has taken over every topic or deletes one.
+    // The `-delete` directories may have been left by a broker, and are then not ours to remove. They stay until
+    // the caller has configured every topic, or has deleted a topic itself.
     if !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len() {
         return Ok(None);
     }
@@ -133,7 +144,8 @@ pub(crate) fn may_have_long_tail(context: &Context, log: &Log) -> bool {
     context.settings.has_checkpoints() && log.appended_size() >= long_tail_bytes(context)
 }
 
-/// Bounds the bytes that crash recovery has to scan in all logs together.
+/// Bounds the bytes that crash recovery has to scan in all logs together. It checkpoints the logs with the longest
+/// tails until the sum of all tails is within the limit.
 pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, Error> {
     let context = &catalog.context;
     let bytes_min = long_tail_bytes(context);
@@ -161,10 +173,11 @@ pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, 
             Err(error) => _ = failure.get_or_insert(error),
         }
     }
+    // If this run has stopped at its limit of checkpoints, run again at once.
     failure.map_or(Ok((written == EARLY_CHECKPOINTS_MAX).then_some(Due::Now)), Err)
 }
 
-/// Writes nothing if no offset has changed.
+/// Writes Kafka's checkpoint files of the log directory. It writes nothing if no offset has changed.
 pub(crate) fn checkpoint(catalog: &Catalog) -> Result<()> {
     Ok(catalog.directory()?.root.checkpoint()?)
 }

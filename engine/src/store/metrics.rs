@@ -1,4 +1,4 @@
-//! A store's metrics.
+//! Collects a snapshot of a store's metrics, formats it for Prometheus, and publishes it through the `metrics` crate.
 
 use std::fmt;
 use std::time::Duration;
@@ -44,7 +44,8 @@ pub struct Metrics {
     pub load_records: u64,
     /// `txnlog_load_bytes_total`: the size of those records' batches.
     pub load_bytes: u64,
-    /// `txnlog_standby_lag`: the most offsets that electing one of the followers would have to read.
+    /// `txnlog_standby_lag`: the largest number of offsets that a follower partition would have to read if it were
+    /// elected now.
     pub standby_lag: u64,
     /// `txnlog_checkpoint_bytes_total`: the size of the index checkpoints written.
     pub checkpoint_bytes: u64,
@@ -81,10 +82,10 @@ pub struct Metrics {
     pub state_append: Durations,
 }
 
-/// A metric's name without the prefix, its type and its samples.
+/// One metric. The fields are its name without the `txnlog_` prefix, its Prometheus type, and its samples.
 struct Family(&'static str, &'static str, Vec<Sample>);
 
-/// A name suffix, a label and a value.
+/// One line of a metric. The fields are a suffix for its name such as `_sum`, a label's name and value, and the number.
 struct Sample(&'static str, Option<(&'static str, String)>, f64);
 
 impl Metrics {

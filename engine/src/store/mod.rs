@@ -9,9 +9,11 @@
 //!
 //! # Crash safety
 //!
-//! A transaction spans several logs, and no step may become durable before the previous one. A journal keeps that
-//! order with one sync, which concurrent commits share (commit batching). With replicas, each step waits for the high
-//! watermark instead.
+//! A transaction spans several logs, and takes the steps below. No step may become durable before the previous one. The
+//! store's journal, a write-ahead log for all partitions, keeps that order with one sync, which concurrent commits
+//! share (commit batching). With replicas, each step waits for the high watermark instead.
+//!
+//! The last column says what recovery does with the transaction if that step was the last to become durable.
 //!
 //! | step | log | after a crash |
 //! |---|---|---|

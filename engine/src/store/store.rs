@@ -1,4 +1,4 @@
-//! The entry point.
+//! `Store`, the entry point of the engine: opening and closing a log directory, and getting its topics and producers.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -185,8 +185,9 @@ impl Store {
         maintenance::checkpoint(self.0.catalog())
     }
 
-    /// Deletes `redrive-reserve`, for a caller that needs the space of a full disk for its own files, such as a
-    /// replication log. It is not written again until [`restore_reserve`](Self::restore_reserve) or the next open.
+    /// Deletes `redrive-reserve`, the file with which the store sets disk space aside for recovery. This is for a
+    /// caller that needs space on a full disk for its own files, such as a replication log. The file is not written
+    /// again until [`restore_reserve`](Self::restore_reserve) or the next open.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
@@ -250,7 +251,7 @@ impl Store {
         Self(Arc::new(ProcessBound::new(engine)))
     }
 
-    /// Also for a store that has failed, as on a full disk.
+    /// Locks the directory for a change. It also works in a store that has failed, as on a full disk.
     fn writable_directory(&self) -> Result<MappedMutexGuard<'_, Directory>> {
         if self.0.context().options.is_read_only {
             return Err(StoreError::ReadOnly);

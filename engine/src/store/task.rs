@@ -1,4 +1,4 @@
-//! Runs futures without an async runtime.
+//! Runs futures without an async runtime, and has the small tools for waiting that the store's futures use.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -39,6 +39,7 @@ pub(crate) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>
         if let Some(value) = check() {
             return value;
         }
+        // After registering a listener, check once more before waiting, so that no notification is missed in between.
         match listener.take() {
             None => listener = Some(event.listen()),
             Some(listener) => listener.await,
@@ -46,7 +47,7 @@ pub(crate) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>
     }
 }
 
-/// Runs `work` until `interruption` is ready, and then returns `None`.
+/// Returns the result of `work`, or `None` if `interruption` is ready first.
 pub(crate) async fn unless<T>(interruption: impl Future, work: impl Future<Output = T>) -> Option<T> {
     let mut interruption = pin!(interruption);
     let mut work = pin!(work);
@@ -70,7 +71,8 @@ pub(crate) async fn yield_now() {
     .await;
 }
 
-/// The sending half of [`oneshot`].
+/// The sending half of [`oneshot`]. It shares a slot for the value, and a promise that is set when the sender is
+/// dropped. `send` consumes the sender, so it also wakes the receiver.
 #[derive(Debug)]
 pub(crate) struct Sender<T>(Arc<(Mutex<Option<T>>, Promise<()>)>);
 

@@ -1,4 +1,8 @@
 //! Runs the store's [jobs](super::job), and decides which of them a change of a log has made due.
+//!
+//! Each change of a log schedules the partition's `Follow` job. That job applies the new records to the state in memory
+//! that depends on them, and schedules any longer job that is now due. A *tick* is the short interval at which such
+//! work is batched or retried.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,11 +22,12 @@ use crate::error::Error;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::{Due, Failure, Occasion, Runner};
 
-/// Heavy work that can wait leaves the cores to the loads for this long after a start.
+/// Heavy work that can wait does not start until this long after the store has opened, so that the loads get the cores.
 pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The result of a job: when it should run again, if at all.
 type Next = Result<Option<Due>, Failure>;
 
 pub(crate) struct Upkeep {
@@ -49,20 +54,21 @@ impl Runner<Job> for Upkeep {
         }
 
         let next = self.run_job(job, occasion);
-        // Commits write to open files, and so cannot notice that the directory is gone. `Follow` runs soon after each.
+        // Check that the store's directory still exists. Commits write to open files, and so cannot notice that it is
+        // gone. But `Follow` runs soon after each commit.
         if next.is_err() || matches!(job, Job::Partition(Work::Follow, _)) {
             context.watch_directory();
         }
         match next {
-            // The store's own error says why.
+            // The store has stopped, and its own error explains this failure, so do not report another.
             Err(_) if !is_running() => Ok(None),
             next => next,
         }
     }
 
-    /// A job may have left its state halfway through a change, so nothing more is written.
+    /// Stops the store. The job may have left its state halfway through a change, so nothing more may be written.
     fn panicked(&self, name: &'static str, reason: String) {
-        // A store that is closing has already stopped, and keeps that as its error.
+        // Log the panic, because setting the error below has no effect on a store that has already stopped.
         tracing::error!(job = name, reason, "a background job has panicked");
         self.context().stopped.set(StoreError::Background { task: name, reason });
     }
@@ -158,7 +164,7 @@ impl Upkeep {
             }
             Work::VerifyIds => {
                 let next = self.run_standby_task(partition, StandbyTask::Verify, occasion)?;
-                // The check may have replaced a provisional index, which the shard still uses.
+                // The job may have replaced a provisional index. The coordinator uses the old one until `Follow` runs.
                 partition.follow_soon();
                 next
             }
@@ -175,10 +181,11 @@ impl Upkeep {
             Work::Retention | Work::DeleteSegments => {
                 let next = maintenance::apply_retention(context, &self.cleaner, log)?;
                 if let Some(tick @ Due::At(_)) = next {
-                    // The log is busy. This job has no interval, so it can try again soon.
+                    // A compaction pass has the log. Retry with `DeleteSegments`, which does the same work but, unlike
+                    // `Retention`, has no minimum interval between runs.
                     partition.schedule(Work::DeleteSegments, tick);
                 }
-                // Only the job with an interval waits for segments to grow old.
+                // Only `Retention` is scheduled again for the time at which the next segment expires.
                 next.filter(|_| work == Work::Retention)
             }
             Work::RemoveSegments => maintenance::remove_segments(context, log)?,
@@ -191,6 +198,7 @@ impl Upkeep {
     fn compact(&self, partition: &Partition) -> Option<Due> {
         let context = self.context();
         let step = self.cleaner.step(partition.log());
+        // This log may have reduced the share of dead bytes that other logs are allowed, so look at those too.
         for log in self.cleaner.take_crowded() {
             let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
             context.scheduler.schedule(&job, Due::Now);
@@ -205,7 +213,7 @@ impl Upkeep {
 
     // ---- following ----
 
-    /// Does only short work, because it delays the same job of every other partition.
+    /// The `Follow` job. It does only short work, because all partitions share one thread for it.
     fn follow(&self, partition: &Partition) {
         let context = self.context();
         partition.log().take_change();
@@ -228,13 +236,14 @@ impl Upkeep {
         let context = self.context();
         let coordinator = &self.requests.coordinator;
         let Some(followed) = coordinator.states().followed(partition.log()) else { return };
+        // If catching up is long work, leave it to `RebuildIds`. If not, do it here.
         if followed.is_due(StandbyTask::CatchUp) {
             partition.schedule(Work::RebuildIds, Due::Now);
         } else {
             match coordinator.run_standby_task(&followed, StandbyTask::CatchUp) {
                 Ok(Attempt::Done) => {}
                 Ok(Attempt::Blocked) => partition.follow_soon(),
-                // That job tries again, and reports a failure.
+                // `RebuildIds` tries again, and reports the error if it fails too.
                 Err(_) => partition.schedule(Work::RebuildIds, Due::Now),
             }
             self.schedule_index_upkeep(partition);
@@ -252,7 +261,7 @@ impl Upkeep {
     fn schedule_index_upkeep(&self, partition: &Partition) {
         let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else { return };
         if followed.is_due(StandbyTask::Verify) {
-            // It reads the whole log, and would take the disk from the first requests.
+            // Delay the check, because it reads the whole log, and would compete with the first requests for the disk.
             partition.schedule(Work::VerifyIds, Due::At(self.context().opened + STARTUP_DELAY));
         }
         if followed.is_due(StandbyTask::Checkpoint) {
@@ -268,7 +277,7 @@ impl Upkeep {
             return Ok(None);
         };
         let is_due_again = followed.checkpoint_id_offsets(&self.context().checkpoint_throttle);
-        // Without the id offsets, only an index checkpoint bounds the next load.
+        // If the id offsets could not be written, only an index checkpoint can shorten the next load.
         if followed.is_due(StandbyTask::Checkpoint) {
             partition.schedule(Work::CheckpointIds, Due::Now);
         }
@@ -344,7 +353,8 @@ impl Upkeep {
         };
         let first_look = context.opened + STARTUP_DELAY.min(backoff);
         let now = Instant::now();
-        // The first look does not wait for a backoff. The change itself has already waited for a tick.
+        // Just after the store has opened, look at the log at `first_look`. Later, wait for `delay`, less the tick that
+        // has already passed between the change and this call.
         Some(Due::At(if now <= first_look + context.tick() {
             first_look
         } else {

@@ -68,6 +68,7 @@ impl Broker {
 
         let GroupPartition(shard) = self.load(group, false).await?;
         shard.acknowledged().await?;
+        // The condition cannot return an error, so it stores its result here, and also ends the wait after an error.
         let mut is_stable = Ok(true);
         let wait = shard.partition.wait_until(shard.role, |_| {
             is_stable = shard.lock().map(|state| state.groups.is_stable(group));
@@ -147,6 +148,7 @@ impl Broker {
         self.requests.catalog.topic(CONSUMER_OFFSETS_TOPIC).is_some()
     }
 
+    /// Waits until the group's partition is loaded. With `create`, it first creates `__consumer_offsets` if needed.
     async fn load(&self, group: &str, create: bool) -> Result<GroupPartition> {
         self.requests.catalog.context.check_process()?;
         let partition = Offsets::partition(&self.requests.catalog, group, create)?;

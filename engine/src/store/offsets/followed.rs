@@ -38,8 +38,8 @@ const REPLAYED_BYTES_PER_STATE_BYTE: u64 = 16;
 /// This many records are applied in a few milliseconds, so they are never worth a load.
 const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
 
-/// A tail of up to this many batches may read one checkpoint block for each. That takes a fraction of a second on any
-/// disk.
+/// If the tail has at most this many batches, the checkpoint is not read ahead, although each batch may then cost a
+/// random read of one block. That many reads take a fraction of a second on any disk.
 const FEW_BATCHES: u64 = 256;
 const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 
@@ -48,7 +48,7 @@ pub(super) struct Followed {
     pub(super) partition: Partition,
     /// `None` until a load has succeeded. The lock is held during a load.
     pub(super) state: Mutex<Option<AppliedLog>>,
-    /// Delays the next checkpoint, after the log had lost the batch that a checkpoint would end with.
+    /// Delays the next attempt at a checkpoint, after one was given up because its last batch was no longer in the log.
     pub(super) checkpointing: Cooldown,
     /// Limits repeated loads. A follower that copies a compacted log meets a gap in every append.
     pub(super) loading: Cooldown,
@@ -59,8 +59,8 @@ pub(super) struct Followed {
 pub(super) struct AppliedLog {
     pub(super) groups: Groups,
     pub(super) log_start_offset: Offset,
-    /// The next offset to apply. After a restart has set the high watermark back, a checkpoint can put this offset
-    /// above it.
+    /// The next offset to apply. It can be above the high watermark: a restart may set the high watermark back, while
+    /// the checkpoint still has the later records.
     pub(super) next: Offset,
     /// A version of the log that has all applied records.
     pub(super) version: LogVersion,
@@ -138,8 +138,8 @@ impl Followed {
     ) -> Result<MappedMutexGuard<'_, AppliedLog>, FollowError> {
         loop {
             let applied = self.current()?;
-            // A failed read marks the checkpoint as damaged. The next round then replays the log, and a replayed state
-            // needs no reads.
+            // A failed read marks the checkpoint as damaged. The next round then replays the log. A replayed state is
+            // wholly in memory, so its reads cannot fail, and the loop ends.
             if wanted.iter().all(|part| applied.groups.read(*part)) {
                 return Ok(applied);
             }
@@ -294,6 +294,7 @@ impl AppliedLog {
             self.inherited_end = log.log_end_offset();
         }
 
+        // If more than appends has happened to the log, find out whether the applied records are still valid.
         if log.change_since(&self.version, self.next) != LogChange::Appended {
             let version = settled_view(log).version();
             // Compaction may have removed records that are not applied yet. `apply` notices that as a gap.
@@ -308,6 +309,7 @@ impl AppliedLog {
             return Ok(true);
         }
 
+        // For a long backlog from another leader, a new load is faster than applying each record.
         if self.can_replay
             && self.next < self.inherited_end
             && is_replay_faster(log, self.next, self.groups.committed.below.bytes() as u64)
@@ -319,8 +321,8 @@ impl AppliedLog {
         self.apply(log.view(), false)
     }
 
-    /// Applies records up to the view's high watermark. Returns false if it has stopped early, at a gap or a damaged
-    /// block.
+    /// Applies records up to the view's high watermark. Returns false if it has stopped early: at a damaged block of
+    /// the checkpoint, or at a gap in the offsets unless `allows_gaps` is set.
     fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, FollowError> {
         let high_watermark = view.offsets().high_watermark;
         let limits = view.limits.clone();
@@ -359,7 +361,7 @@ fn is_replay_faster(log: &Log, next: Offset, state_bytes: u64) -> bool {
         && records > (log.size() + REPLAYED_BYTES_PER_STATE_BYTE * state_bytes) / REPLAYED_BYTES_PER_RECORD
 }
 
-/// Whether the log has more than `count` batches from an offset on, without its markers.
+/// Whether the log has more than `count` batches at or after an offset. Markers do not count.
 fn has_more_batches(view: &LogView, from: Offset, count: u64) -> Result<bool, Error> {
     let mut batches = 0;
     for segment in &view.pinned_segments()[view.segment_number(from)..] {

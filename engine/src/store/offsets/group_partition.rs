@@ -178,8 +178,9 @@ impl GroupPartition {
         let groups = match indexed {
             Some(groups) => groups,
             None => {
-                // The index may have given up on this topic because an earlier topic of the same name had many groups.
-                // Start a new index, which the listing completes.
+                // The index by topic is incomplete, or has no list for this topic because it had too many groups. Those
+                // groups may have been of an earlier topic with the same name. So start a new index if one is due, and
+                // let the listing complete it.
                 self.0.lock()?.groups.restart_topic_index();
                 self.0.listing()?.ids_for(topic)
             }
@@ -203,9 +204,10 @@ impl GroupPartition {
         Ok(last)
     }
 
-    /// Deletes a group's offsets that `is_expired` selects. It skips partitions with a pending offset, and the whole
-    /// group while it has a commit in flight. A group without members is deleted with its last offset, and the result
-    /// says whether it was.
+    /// Deletes a group's offsets that `is_expired` selects, and returns whether the group itself was deleted. That
+    /// happens if it has no members and no offset is left.
+    ///
+    /// It skips partitions with a pending offset, and the whole group while it has a commit in flight.
     pub fn expire(
         &self,
         group: &str,
@@ -213,6 +215,7 @@ impl GroupPartition {
         is_expired: impl Fn(&TopicPartition, &OffsetCommit) -> bool,
     ) -> Result<bool> {
         let state = self.0.lock_with(&[whole(group)])?;
+        // A commit is in flight if its record is in the log, but has not been applied to the state yet.
         if self.0.committing.lock().get(group).is_some_and(|last| *last >= state.next) {
             return Ok(false);
         }

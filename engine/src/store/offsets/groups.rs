@@ -122,7 +122,7 @@ impl Groups {
         self.committed.read(wanted)
     }
 
-    /// Whether a read has failed. Records that were applied since may have had no effect.
+    /// Whether a read of the checkpoint has failed. Records that were applied since then may have had no effect.
     pub(super) fn is_damaged(&self) -> bool {
         self.committed.is_damaged()
     }
@@ -170,6 +170,7 @@ impl Groups {
         self.pending_of(group).any(|entries| entries.contains_key(name))
     }
 
+    /// Whether no open transaction has an offset for the group.
     pub(super) fn is_stable(&self, group: &str) -> bool {
         !self.pending.contains_key(group)
     }
@@ -213,6 +214,7 @@ impl Groups {
         self.pending.get(group).into_iter().flat_map(BTreeMap::values)
     }
 
+    /// Applies one record of the log: a marker, an offset, a group's metadata, or a tombstone for one of the last two.
     pub(super) fn apply(&mut self, record: &ConsumedRecord<'_>) -> Result<(), Box<dyn Error>> {
         let producer = record.batch.producer_id();
         if record.batch.is_control() {
@@ -227,8 +229,8 @@ impl Groups {
             return Ok(());
         }
         let key = Key::parse(stored)?;
-        // Validate the record now. Offsets are decoded later, when that must not fail. Other values are not kept, but a
-        // load would refuse a malformed one.
+        // Validate the record now. An offset's value is decoded only when it is fetched, and must not fail then. Other
+        // values are checked too, even if they are not kept, because a load would refuse a malformed one.
         check_offsets_record(key, stored, record.value)
             .map_err(|(part, fault)| format!("{part}: {fault}"))?;
 
@@ -248,6 +250,7 @@ impl Groups {
                 }
             }
             Key::Group { record_type, group } if replaces_group(record_type, record.value) => {
+                // Only a classic group's metadata is kept. Any other record that replaces the group clears it.
                 let classic = record.value.filter(|_| record_type == GroupType::Classic.main_record());
                 self.committed.set_metadata(decode_utf8(group).as_bytes(), classic);
             }
@@ -278,6 +281,7 @@ impl Groups {
         if !self.read(Wanted::Group(id)) {
             return;
         }
+        // Both the old offsets and the entries are sorted, so one pass pairs them up.
         let mut olds = self.committed.offsets(id).peekable();
         entries.retain(|name, offset| {
             let key = (name.topic.as_bytes(), name.partition);
@@ -300,6 +304,7 @@ impl Groups {
             self.transactions.entry(producer).or_default().insert(group.to_owned());
         }
 
+        // Count the new entry, and subtract the entry that it replaces, which has the same key.
         let added_bytes = pending_bytes(&name, &offset);
         let key_bytes = added_bytes - offset.value.len() as u64;
         self.pending_bytes += added_bytes;
@@ -346,8 +351,10 @@ impl Groups {
     }
 }
 
-/// Updates the index and the size for a new offset, and returns true. Returns false instead if the old offset comes
-/// from a later record, which can happen only when a transaction commits.
+/// Updates the index by topic and `live_bytes` for a new offset, and returns whether that offset replaces `old`.
+///
+/// It does not if `old` comes from a later record. That happens when a transaction commits, and the partition got
+/// another offset between the transaction's record and its marker.
 fn count_commit(
     by_topic: &TopicGroups,
     live_bytes: &mut u64,

@@ -18,8 +18,10 @@ use crate::types::TopicPartition;
 const GROUP_BYTES: usize = 900;
 pub(super) const OFFSET_BYTES: usize = 150;
 
-/// A clone is a snapshot, and takes constant time. While a clone exists, the next change copies the map of groups, and
-/// the changes of the group that it affects.
+/// The changes to groups, and the immutable state below them.
+///
+/// A clone is a snapshot, and takes constant time. While a clone exists, the next change has to copy the map of groups,
+/// and also the earlier changes of the group that it affects.
 #[derive(Clone)]
 pub(super) struct OffsetsLayer {
     pub(super) below: Arc<dyn Mergeable>,
@@ -172,7 +174,8 @@ impl Mergeable for OffsetsLayer {
     }
 
     fn unwritten_bytes(&self) -> usize {
-        // Assume that each changed group is in a different leaf of the tree.
+        // Estimate the leaves of the tree that a merge will replace, assuming that each changed group is in a different
+        // leaf. That is at most the whole tree, but the result is never less than the changed offsets themselves.
         let replaced = self.below.unwritten_bytes() + self.groups.len() * BLOCK_BYTES.get();
         replaced.min(self.below.bytes()).max(self.changed_offsets * PACKED_OFFSET_BYTES)
     }

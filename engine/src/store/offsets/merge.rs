@@ -9,7 +9,8 @@
 //! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time. In the
 //! background, steps 2 and 4 are throttled, and end when the store stops or the topic is deleted.
 //!
-//! The *tail* is the part of the log after the checkpoint, which the next load has to apply.
+//! The *tail* is the part of the log after the checkpoint, which the next load has to apply. A checkpoint's *anchor*
+//! identifies the segment of its last batch, and ties the checkpoint to this log.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -29,15 +30,15 @@ use crate::store::topic::catalog::TopicState;
 use crate::threshold::Threshold;
 use crate::throttle::{Pacer, UNPACED};
 
-/// Changes are merged once they take this much memory, and also the state's size divided by [`CHANGED_FRACTION`]. Soon
-/// after a merge, they may instead grow to the state's whole size.
+/// Changes are merged once their memory exceeds both this minimum and the state's size divided by
+/// [`CHANGED_FRACTION`]. During the pause after a merge, they may instead grow to the state's whole size.
 const CHANGED_BYTES_MIN: u64 = 1 << 20;
 const CHANGED_FRACTION: u64 = 4;
 /// A checkpoint costs a sync, so a running store waits until the tail has this multiple of
 /// `redrive.checkpoint.min.bytes`.
 const CHECKPOINT_STEP: u64 = 4;
-/// A state of this size gets a checkpoint without that multiple. Most records of its tail change different offsets,
-/// which makes them slower to apply.
+/// For a state of this size, a tail of `redrive.checkpoint.min.bytes` is enough. Most records of its tail change
+/// different offsets, which makes them slower to apply.
 const LARGE_STATE_BYTES: Threshold<usize> = Threshold::new(32 << 20, &[300]);
 /// A load replays the log instead of using a checkpoint whose tail is larger than about the log's size divided by this.
 const USABLE_TAIL_FRACTION: u64 = 16;
@@ -92,6 +93,7 @@ impl Followed {
     /// Weighs the bytes that a new checkpoint would save the next load against the bytes that it would write.
     fn payoff(&self, applied: &AppliedLog) -> Payoff {
         let log = self.partition.log();
+        // Without a checkpoint that matches the log, a new one saves a replay of the whole log.
         if !applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view())) {
             return Payoff { saved_bytes: log.size(), cost_bytes: 0, discount: None };
         }
@@ -99,16 +101,17 @@ impl Followed {
         let saved_bytes = applied.tail_bytes;
         let update_bytes = applied.groups.committed.unwritten_bytes() as u64;
         let usable_tail_bytes = log.size() / USABLE_TAIL_FRACTION;
-        // An update is appended to the file, which is rewritten whenever it has grown too much. That can double the
-        // bytes written.
+        // An update is appended to the file, and the file is rewritten whenever it has grown too much. So an update can
+        // cost twice its size.
         let cost_bytes = if saved_bytes >= applied.tail_batches * BLOCK_BYTES.get() as u64 {
-            // Commits of this size replace much of each block that they change, so waiting would save few writes.
+            // The tail's batches average a block or more. Such commits replace much of each block that they change, so
+            // waiting for more of them would save few writes.
             update_bytes
         } else if update_bytes <= SMALL_UPDATE_BYTES.get().max(usable_tail_bytes) {
             2 * update_bytes
         } else {
-            // A large update would be paid for only by a tail too long for most loads to use. So it waits until the log
-            // is idle.
+            // To pay for so large an update, the tail would have to grow so long that a load would replay the log
+            // instead. So the update is never due by size. It waits for the discount below, when the log is idle.
             u64::MAX
         };
 
@@ -163,9 +166,9 @@ impl Followed {
         {
             applied.groups.committed.below = tree.clone();
         }
-        // Run the follow job again, for two reasons. It notices any damage, and schedules a replay. And it decides
-        // again whether a merge is due, because during this merge it compared new changes with the frozen state, which
-        // is larger.
+        // Run the job that follows the log again, for two reasons. If the merge has found damage, that job schedules a
+        // replay. It also decides again whether a merge is due. During this merge it compared new changes with the
+        // frozen state, which is larger than the merged one, and so may have decided against it.
         self.partition.follow_soon();
         // The old state is freed here, outside the lock.
         tree
@@ -201,8 +204,8 @@ impl Followed {
         let pacer = self.pacer(topic);
         let pace = if occasion == Occasion::Closing { UNPACED } else { &pacer };
         match self.write_checkpoint(topic, applied, occasion, pace) {
-            // An unthrottled write is cancelled only by a damaged checkpoint, and no later job would replace that file.
-            // So try again, which starts with a replay.
+            // When closing, the write is not throttled, so only damage in the old checkpoint can have cancelled it. No
+            // later job would replace that file. So try again now, which starts with a replay of the log.
             Err(Error::Cancelled) if may_load => self.checkpoint(topic, occasion),
             Err(Error::Cancelled) => {
                 self.partition.follow_soon();
@@ -237,8 +240,8 @@ impl Followed {
 
         let log = self.partition.log();
         let anchor = Anchor::new(log, end_offset, earlier.as_ref(), pace)?;
-        // Check for a truncation only after reading the anchor, which could otherwise describe other records at the
-        // same offsets.
+        // Check for a truncation only after reading the anchor. With the opposite order, a truncation in between could
+        // make the anchor describe other records at the same offsets.
         if log.change_since(&version, end_offset) == LogChange::MustReload {
             tracing::debug!(partition = %log.topic_partition(), "the log was truncated while its offsets were merged");
             return Ok(());
@@ -259,8 +262,8 @@ impl Followed {
         let written = checkpoint.write(log, pace);
         drop(files);
 
-        // Forget the old file, even after a failed write, which may have replaced it too. A concurrent load may have
-        // opened it since.
+        // Forget the old file, so that no later update is appended to it. Even a failed write may have replaced it.
+        // This also applies to a state from a concurrent load, which may have opened the old file.
         if !matches!(written, Err(Error::Cancelled))
             && let Some(applied) = &mut *self.state.lock()
         {
@@ -276,8 +279,9 @@ impl Followed {
             applied.tail_bytes -= tail_bytes;
             applied.tail_batches -= tail_batches;
         }
-        // Frequent checkpoints leave the merge job nothing to do, so it never rebuilds the index by topic. Do that here
-        // after a whole file was written, which has visited every block anyway.
+        // The merge job normally rebuilds the index by topic. But each checkpoint merges too, so with frequent
+        // checkpoints that job never runs. Rebuild the index here if the whole file was written, because all blocks
+        // are then in memory anyway.
         if occasion == Occasion::Running && placement == Placement::All {
             self.rebuild_topic_index(&tree, pace);
         }

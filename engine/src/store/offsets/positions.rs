@@ -83,6 +83,7 @@ impl Store {
         check(&self.0, reader, topic, partition)?;
         let broker = self.broker();
         let name = [TopicPartition::new(topic.name(), partition)];
+        // Whether the fetch reports a pending offset as unstable, so that this loop waits for its transaction.
         let mut may_wait = true;
         let commit = loop {
             match self.0.context().check() {
@@ -91,6 +92,7 @@ impl Store {
                 Err(_) => break self.replayed_position(reader, &name[0])?,
             }
 
+            // Note the high watermark before the fetch, so that the wait below misses no record that comes after it.
             let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();
             let seen = offsets.map(|offsets| (offsets.offsets().high_watermark, offsets));
             match broker.fetch_offsets(reader, Some(&name), may_wait).await?.pop() {
@@ -113,6 +115,7 @@ impl Store {
 
         // Fail if the topic was deleted, because the answer may then be about a later topic with the same name.
         topic.partition(partition)?;
+        // Ignore a position that has another topic id. If either id is unknown, the position counts.
         let is_of_topic =
             |commit: &OffsetCommit| commit.topic_id.zip(topic.id()).is_none_or(|(a, b)| a == b.0);
         // A Kafka client commits -1 for no position.

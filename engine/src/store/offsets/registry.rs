@@ -25,8 +25,8 @@ use crate::types::TopicPartition;
 
 /// Kafka's default for `offsets.topic.num.partitions`.
 const KAFKA_PARTITIONS: i32 = 50;
-/// How long the follow job waits for a partition's state. A request holds it for less than this, and a load usually for
-/// longer.
+/// How long the follow job waits for the lock on a partition's state. That is long enough to outlast a request, but
+/// usually not a load, which the job must not wait for.
 const LOCK_WAIT: Duration = Duration::from_millis(5);
 
 impl TopicConfig {
@@ -70,7 +70,7 @@ impl Offsets {
         drop(shards);
 
         if partition.leader_epoch().is_some() && !shard.as_ref().is_some_and(|shard| shard.is_loaded()) {
-            // A leader's load job does this itself, once it has succeeded.
+            // Leave a new leader's partition to its load job, which schedules this job again when it has finished.
             return;
         }
 
@@ -81,6 +81,7 @@ impl Offsets {
         };
 
         if let Some(shard) = shard {
+            // Forget the commits that have now been applied, and so are no longer in flight.
             shard.committing.lock().retain(|_, last| *last >= applied.next);
         }
         if let Some(due) = followed.checkpoint_due(&applied, Occasion::Running) {
@@ -205,7 +206,8 @@ fn partition_count(topic: Option<&TopicState>) -> i32 {
     if topic.partitions.read().len() == count as usize { count } else { count.max(KAFKA_PARTITIONS) }
 }
 
-/// Creates the topic if it is missing, and keeps it from growing, which would move groups to other partitions.
+/// Creates the topic if it is missing. Then fixes its partition count, because more partitions would change the
+/// partition that each group is hashed to.
 fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
     // An older release could crash after it had created the partitions, and before it had stored their properties.
     let is_unfinished = |topic: &TopicState| topic.config.read().properties.is_empty() && topic.is_empty();

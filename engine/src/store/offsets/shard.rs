@@ -1,4 +1,4 @@
-//! Serves one partition of `__consumer_offsets` during one leadership.
+//! A *shard* serves one partition of `__consumer_offsets` during one leadership.
 //!
 //! While a store leads a partition, its log is never truncated. So a read is valid if the leadership is the same before
 //! and after it. A new leadership gets a new shard, which shares the loaded state with the old one.
@@ -29,8 +29,8 @@ pub(super) struct OffsetsShard {
     loaded: OnceLock<Result<()>>,
     /// The Unix time in ms at which an I/O error failed that load.
     failed_ms: OnceLock<i64>,
-    /// The log offset of each group's latest commit, for at least the commits that are not applied yet. This lock is
-    /// taken after that of the state.
+    /// The log offset of each group's latest commit. It includes every commit that is not applied yet, and may still
+    /// have some that are. If the state's lock is needed too, take that first.
     pub(super) committing: Mutex<HashMap<String, Offset>>,
 }
 
@@ -99,7 +99,7 @@ impl OffsetsShard {
     pub(super) fn lock_with(&self, wanted: &[Wanted<'_>]) -> Result<MappedMutexGuard<'_, AppliedLog>> {
         self.check()?;
         let applied = self.followed.current_with(wanted);
-        // A follower may have truncated the log during the read.
+        // Check again, because the store may have become a follower during the read, and truncated the log.
         self.check()?;
         applied.map_err(|error| self.followed.explain(error))
     }

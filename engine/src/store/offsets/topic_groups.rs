@@ -16,8 +16,8 @@ const LISTED_GROUPS_MAX: Threshold<usize> = Threshold::new(32, &[1]);
 
 type GroupIds = BTreeSet<Box<[u8]>>;
 
-/// The index may name groups whose offsets are gone. It has its own lock, so that a scan can add groups while requests
-/// continue.
+/// The index. It may still list a group whose offsets for the topic were deleted. It has its own lock, so that it can
+/// be completed while requests continue.
 #[derive(Default)]
 pub(super) struct TopicGroups(Mutex<GroupsByTopic>);
 
@@ -27,7 +27,7 @@ struct GroupsByTopic {
     topics: HashMap<Box<[u8]>, Option<GroupIds>>,
     /// Whether the offsets from before the index was created were added.
     is_complete: bool,
-    /// The number of offsets that were deleted since then.
+    /// The number of offsets that were deleted since the index was created.
     deletions: usize,
 }
 
@@ -60,6 +60,7 @@ impl TopicGroups {
         if let Some(groups) = listed.as_mut().filter(|groups| !groups.contains(group)) {
             groups.insert(group.into());
         }
+        // Give up the list if it has become too long.
         listed.take_if(|groups| groups.len() > LISTED_GROUPS_MAX.get());
     }
 
@@ -80,6 +81,7 @@ impl TopicGroups {
         for group in committed.ids() {
             let mut previous = None;
             for offset in committed.offsets(group) {
+                // The offsets are sorted by topic. Add the group only at the first offset of each topic.
                 if previous.replace(offset.topic) != Some(offset.topic) {
                     self.add(offset.topic, group);
                 }

@@ -10,7 +10,7 @@ use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key};
 use crate::replay::check_offsets_record;
 use crate::store::error::{Result, StoreError};
 
-/// Whether a key is too short for a record type. Kafka skips an unknown type, but refuses such a key.
+/// Whether a key is too short to have a record type. The store skips such a record, whereas Kafka's load refuses it.
 pub(crate) fn is_untyped(key: &[u8]) -> bool {
     key.len() < size_of::<i16>()
 }
@@ -31,7 +31,7 @@ pub(crate) fn check_record(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(
 pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
     let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
     // Kafka keeps the offsets of every batch with a producer id pending until a marker. A batch outside a transaction
-    // never gets one.
+    // never gets a marker, so its offsets would stay pending for ever. Such offsets are refused below.
     let stays_pending = frame.producer_id().is_some() && !frame.is_transactional();
     let Ok(batch) = frame.verify() else { return Ok(()) };
     let mut decompressor = Decompressor::new();

@@ -17,7 +17,8 @@ use crate::store::task::Promise;
 /// The producer id and epoch that a commit leaves for the next commit, or why the producer cannot continue.
 pub(crate) type NextIdentity = Arc<Promise<Result<ProducerIdAndEpoch>>>;
 
-/// The holders of each id, oldest first: the latest, and the fenced ones that may still have a commit in flight.
+/// The holders of each id, oldest first. The last one is the current holder. The others are fenced, but may still have
+/// a commit in flight.
 pub(crate) type Holders = Mutex<HashMap<Arc<[u8]>, Vec<Weak<Holder>>>>;
 
 /// The state that a producer's clones share.
@@ -29,7 +30,7 @@ pub(crate) struct Holder {
     /// The result of the latest commit, which may still be in flight.
     pub(crate) latest: Mutex<NextIdentity>,
     is_replaced: AtomicBool,
-    /// The number of requests in flight that are taking the id away from this holder.
+    /// The number of *challengers*: requests in flight that are taking the id away from this holder.
     challengers: AtomicUsize,
     process: Process,
 }
@@ -72,8 +73,8 @@ pub(crate) async fn take(
     };
     let holder = Arc::new(holder);
 
-    // Wait for every earlier holder. The previous holder alone is not enough: it may still be in this loop itself, or
-    // its request may have been cancelled.
+    // Wait for the commits of all earlier holders. The previous holder cannot be relied on to have waited for those
+    // before it: it may still be in this loop itself, or its request may have been cancelled.
     for commit in register(&holder) {
         let _ = commit.wait().await;
     }
@@ -115,8 +116,8 @@ pub(crate) async fn replace(
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<ProducerIdAndEpoch> {
     let previous = holders.lock().get(id).and_then(|of_id| of_id.last()?.upgrade());
-    // The challenge lasts until the previous holder is fenced, so that this holder can never take the id back in
-    // between.
+    // While `init` runs, the previous holder counts as challenged, which keeps it from renewing its id. That lasts
+    // until it is fenced, so it can never take the id back between the two steps.
     let challenge = previous.as_deref().map(Challenge::new);
 
     let producer = init.await?;

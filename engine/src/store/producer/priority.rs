@@ -1,10 +1,21 @@
-//! Lets a transaction that keeps conflicting run once while the other commits on its topics wait.
+//! Gives *priority* to a transaction that keeps conflicting: it runs once while the other commits on its topics wait.
 //!
-//! The user's closure runs during that time, and may itself commit or never return. So priority is a *lease*: when it
-//! expires, the other commits continue, and the transaction is checked like any other.
+//! Priority consists of two things:
 //!
-//! A future may not be polled when its turn comes, for example because its task awaits one of the waiting commits. So a
-//! future first gets a much shorter *offer*, and its lease starts only in the poll that runs its closure.
+//! - The *turn*. The commits of one producer run one at a time, and the transaction takes the next place among them.
+//!   A `RunningCommit` is such a place, and a `Holder` is the state that the producer's clones share.
+//! - An exclusive *claim* on the topics, which makes the commits of other producers wait.
+//!
+//! The user's closure runs while the transaction has both, and the closure may itself commit or never return. So
+//! priority lasts only for a limited time, the *lease*. When the lease expires, the other commits continue, and the
+//! transaction is checked for conflicts like any other.
+//!
+//! An async caller needs one more step. When its priority is ready, its task might not be polling the future, for
+//! example because the task awaits one of the commits that now wait. A whole lease would then be wasted. So the future
+//! first gets an *offer*, a much shorter lease. The real lease starts only if the future is polled during the offer.
+//!
+//! When an offer expires, a *roll call* wakes all waiting futures, to find out which of them are still polled. Each
+//! future records its answers in its `Attendance`, and one that does not answer gets no offer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,9 +54,9 @@ pub(super) enum PriorityOutcome {
     MissedRollCall,
 }
 
-/// The state that a caller shares with the store's task that ends the lease on time. An offer is a short lease.
+/// The state that a caller shares with the background task that ends its lease on time. It also serves for an offer.
 struct PriorityLease {
-    /// Empty before the lease starts, and once it was used or has expired.
+    /// The turn, with the claim inside it. `None` before the lease starts, and once it was used or has expired.
     turn: Mutex<Option<RunningCommit>>,
     /// Set when the caller drops its [`Priority`].
     ended: Promise<()>,
@@ -53,7 +64,7 @@ struct PriorityLease {
 
 impl Priority {
     /// Waits for the producer's earlier commits and for the commits on the topics, and then starts the lease. The
-    /// caller must block on this future.
+    /// caller must block on this future, so it is certain to be polled and needs no offer.
     pub(super) async fn acquire(
         queue: &Arc<CommitQueue>,
         holder: &Arc<Holder>,
@@ -66,8 +77,8 @@ impl Priority {
         Ok(Self::start(queue, running, lease))
     }
 
-    /// Like [`acquire`](Self::acquire), for a future that may be dropped or left unpolled. It must be polled within `offer_time` of
-    /// its turn.
+    /// Like [`acquire`](Self::acquire), for a future that may be dropped or left unpolled. Once the turn and the claim
+    /// are ready, the future must be polled within `offer_time`.
     pub(super) async fn acquire_async(
         queue: &Arc<CommitQueue>,
         holder: &Arc<Holder>,
@@ -77,6 +88,7 @@ impl Priority {
     ) -> Result<PriorityOutcome> {
         let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
         let attendance = Arc::new(queue.roll_call.join());
+        // The offer starts empty. The task below puts the turn into it, and then signals through `sender`.
         let offer = Self::new(None);
         let (sender, receiver) = oneshot();
         let request = PriorityRequest {
@@ -103,9 +115,12 @@ impl Priority {
             }
         });
 
+        // Wait for the offer, and answer roll calls during the wait. `keep_answering` never ends, so the result is
+        // `None` only if the task has dropped `sender` without making an offer.
         if unless(queue.roll_call.keep_answering(&attendance), receiver).await.flatten().is_none() {
             return Ok(PriorityOutcome::MissedRollCall);
         }
+        // Take the turn out of the offer, unless that has expired, and start the real lease with it.
         match offer.into_turn(holder) {
             Some(running) => Ok(PriorityOutcome::Acquired(Self::start(queue, running, lease))),
             None => Ok(PriorityOutcome::MissedOffer),
@@ -114,7 +129,7 @@ impl Priority {
 
     /// Returns the turn for a commit, unless the lease has expired.
     pub(super) fn into_turn(self, holder: &Arc<Holder>) -> Option<RunningCommit> {
-        // The closure may have replaced its transaction with one of another producer.
+        // The closure may have replaced its transaction with one of another producer, which cannot use this turn.
         self.0.turn.lock().take_if(|turn| Arc::ptr_eq(&turn.holder, holder))
     }
 
@@ -122,6 +137,7 @@ impl Priority {
         Self(Arc::new(PriorityLease { turn: Mutex::new(turn), ended: Promise::new() }))
     }
 
+    /// Starts a lease, and a background task that ends it after `time`.
     fn start(queue: &Arc<CommitQueue>, running: RunningCommit, time: Duration) -> Self {
         tracing::trace!("gave priority to a transaction");
         let priority = Self::new(Some(running));
@@ -178,9 +194,14 @@ impl PriorityRequest {
 async fn exclude_others(queue: &Arc<CommitQueue>, scope: &Scope, caller: CallMode) -> Claim {
     let claim = queue.admission.claim(Access::Exclusive, scope.topics.clone()).await;
 
-    // Small commits and appends may have begun without a claim. Wait for them, or the attempt would miss their records
-    // and then conflict with them. Errors are ignored here, because the attempt's commit reports them.
+    // Small commits and appends may have begun without a claim. Wait for them, or the transaction would miss their
+    // records and then conflict with them. Errors are ignored here, because the transaction's commit reports them.
+    //
+    // First wait for the commits. A check of an empty set of reads returns only after all commits that are queued now.
     let _ = queue.check(Box::default(), caller).await;
+
+    // Then the appends. Each holds `roles` shared while it writes, so taking that lock exclusively waits for them. The
+    // flush makes their records visible.
     let _roles = queue.requests.catalog.context.roles.write();
     let _ = scope.read_partitions.values().try_for_each(Partition::flush_appends);
     claim

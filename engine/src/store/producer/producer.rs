@@ -112,6 +112,7 @@ impl Producer {
     /// The error that stopped the store or this producer.
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
+        // Fail if the latest commit has ended with an error that stops the producer. One in flight is not awaited.
         self.holder.latest.lock().get().transpose()?;
         Ok(Transaction { producer: self.clone(), buffered: Buffered::default(), positions: Vec::new() })
     }
@@ -193,7 +194,8 @@ impl Transaction {
     fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         let context = self.producer.engine.context();
         let bytes = self.bytes_with(&partition, record);
-        // The buffers of all partitions together overshoot by about a sixteenth of the limit.
+        // `spare` is the unused capacity that this partition's buffer may allocate. It is divided among the partitions,
+        // so that together they exceed the limit by only about a sixteenth.
         let spare = context.settings.transaction_bytes_max / 16 / (self.buffered.writes.len() + 1);
         let now_ms = self.time_for(&partition, record)?;
 
@@ -225,8 +227,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// The time for a record without a timestamp: now, or later if the record would otherwise not replace its key's
-    /// records in other partitions.
+    /// The time for a record without a timestamp. That is normally now. But if the transaction has read the key from
+    /// another partition, the new record must be newer than the record there, and so may need a later time.
     fn time_for(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<i64> {
         let now_ms = self.producer.engine.context().now_ms();
         let Buffered { writes, reads, .. } = &self.buffered;
@@ -240,7 +242,7 @@ impl Transaction {
         Ok(now_ms)
     }
 
-    /// Leaves only the reads to commit.
+    /// Drops the records and positions, so that a commit only checks the transaction's reads.
     pub(super) fn discard_writes(&mut self) {
         self.positions.clear();
         self.buffered.writes.clear();
@@ -269,8 +271,8 @@ impl Transaction {
         Ok(self.buffered.bytes + size)
     }
 
-    /// Moves the positions to the writes, except for those of deleted topics. The other topics cannot be deleted until
-    /// the returned passes are dropped.
+    /// Moves the positions to the writes, except for those of deleted topics. Returns a `Pass` for each position that
+    /// was moved. The deletion of its topic waits until that is dropped.
     pub(super) fn admit_positions(&mut self) -> Result<Vec<Pass>> {
         self.producer.engine.context().check_process()?;
 

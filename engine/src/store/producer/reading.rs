@@ -124,6 +124,7 @@ impl Transaction {
         // Of several expectations for one partition, the lowest offset is the strictest.
         let offset = Offset(offset);
         let ends = &mut self.buffered.reads.get_or_insert_default().ends;
+        // `ends` maps a partition's serial number to the partition and its expected end.
         let (_, end) = ends.entry(partition.0.serial).or_insert((partition, offset));
         *end = offset.min(*end);
         Ok(())
@@ -143,7 +144,8 @@ impl Transaction {
         });
         let default_partition = || partition_for(key, topic.config.read().partitions);
 
-        // If the transaction has sent the key to several partitions, choose the record that the table will show.
+        // The transaction's own record comes first. If it has sent the key to several partitions, choose the record
+        // that the table will show: by timestamp, then the key's default partition, then the higher partition.
         let own = own_writes.of_key(writes, key).max_by(|one, other| {
             let by_partition = |partition| (partition == default_partition(), partition);
             let by_time = one.timestamp.cmp(&other.timestamp);

@@ -71,8 +71,9 @@ pub(crate) async fn renew(
     let (found, coordinator_epoch) = describe(requests, &holder.id).await?;
     let Some(found) = found else { return create_again(requests, holder, producer, coordinator_epoch).await };
 
-    // Send InitProducerId only if the id is still ours. Otherwise it would abort the open transaction of a newer
-    // producer in another process.
+    // Send InitProducerId only if the id is still ours. If a newer producer in another process has it, the request
+    // would abort that producer's open transaction. The id is ours if it has our producer id and epoch, or if the
+    // coordinator has aborted our transaction, which raised the epoch and kept ours as the last epoch.
     let last = ProducerIdAndEpoch { producer_epoch: found.last_producer_epoch(), ..found.producer() };
     let is_own = found.producer() == producer
         || last == producer && matches!(found.state(), PrepareAbort | CompleteAbort);
@@ -103,7 +104,8 @@ async fn create_again(
 
     // The attempt that timed out may be what has fenced us. If so, continue with the producer id that it created.
     let (found, later_epoch) = describe(requests, &holder.id).await?;
-    // If the coordinator epoch is unchanged, any rival producer belongs to this process, and has challenged the holder.
+    // Make sure that no other producer has created the id. If the coordinator epoch is unchanged, as required below,
+    // such a producer can only belong to this process. It has then marked the holder, which this check detects.
     holder.check_unchallenged()?;
     let created = found.filter(|found| found.state() == Empty && found.producer().producer_epoch == 0);
     match created {

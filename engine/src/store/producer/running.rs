@@ -20,10 +20,13 @@ use crate::store::task::Promise;
 pub(super) struct RunningCommit {
     queue: Arc<CommitQueue>,
     pub(super) holder: Arc<Holder>,
+    /// The producer id and epoch that the previous commit leaves for this one.
     previous: NextIdentity,
+    /// The producer id and epoch that this commit leaves for the next one.
     next: NextIdentity,
+    /// While these are held, the topics in which the commit sets positions cannot be deleted.
     pub(super) passes: Vec<Pass>,
-    /// The exclusive claim of a transaction with priority.
+    /// For a transaction with priority, the claim that makes other commits on its topics wait.
     pub(super) claim: Option<Claim>,
 }
 

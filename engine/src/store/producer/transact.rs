@@ -1,7 +1,8 @@
 //! [`Producer::transact`], which repeats a transaction after a conflict.
 //!
 //! The first few attempts are plain transactions. Later attempts run with [priority](super::priority): other commits on
-//! the same topics wait for a limited time, the *lease*, so that the transaction does not starve.
+//! the same topics wait for a limited time, the *lease*, so that the transaction does not starve. An async call first
+//! gets an *offer* of priority, which expires unless its future is polled soon.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,7 +25,8 @@ const PLAIN_ATTEMPTS: Threshold<usize> = Threshold::new(BACKOFFS.len() + 1, &[1]
 const BACKOFFS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(8)];
 /// The number of conflicts despite priority after which a call fails.
 const PRIORITY_ATTEMPTS: u32 = 6;
-/// A lease is the longer of this and four times the longest run without priority. It doubles with each conflict despite priority.
+/// The shortest lease. The first lease is four times the closure's longest run without priority, if that is longer. The
+/// lease doubles with each conflict despite priority.
 const LEASE_MIN: Duration = Duration::from_millis(50);
 /// The pause after the first conflict despite priority, in which a client's open transaction may end. It doubles with
 /// each further conflict.
@@ -47,12 +49,13 @@ enum AttemptEnd<T> {
 /// The findings of one call's attempts so far.
 #[derive(Default)]
 struct AttemptHistory {
-    /// The topics of the last plain attempt and of all later attempts. It is `None` until then, so that most calls do
-    /// not pay for it.
+    /// The topics of the last plain attempt and of all later attempts, which priority has to cover. It is `None` before
+    /// the last plain attempt, so that most calls do not pay for collecting them.
     scope: Option<Scope>,
-    /// The time of the longest run without priority. A run with priority may have waited for its own lease.
+    /// The time of the closure's longest run without priority. Runs with priority are left out, because such a closure
+    /// may have been blocked until its own lease expired.
     longest_run: Duration,
-    /// The serial number of a partition, and an expected offset that can never hold there again.
+    /// A partition's serial number, and an offset for `expect_no_records_from` that is known to conflict for good.
     outdated_end: Option<(usize, Offset)>,
 }
 
@@ -194,8 +197,8 @@ impl Producer {
             }
             let has_new_topics = history.scope.as_ref().is_some_and(|scope| scope.topics.len() > topic_count);
             if !has_priority || has_new_topics {
-                // An attempt with priority on all of the transaction's topics may still succeed, so this conflict does
-                // not count.
+                // The attempt had no priority, or used topics that its priority did not cover. An attempt with priority
+                // on all of its topics may still succeed, so this conflict does not count.
                 continue;
             }
             if conflicts + 1 == PRIORITY_ATTEMPTS {

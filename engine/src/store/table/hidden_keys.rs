@@ -1,4 +1,4 @@
-//! The set of keys that counting and iterating must not take from every partition.
+//! The keys of a table that have hidden records, which counting and iterating must leave out.
 //!
 //! If a key is in several partitions of a table, only its newest record counts. Its live records in the other
 //! partitions are *hidden*.
@@ -39,8 +39,8 @@ impl HiddenKeys {
     }
 
     pub(super) fn set(&mut self, key: Box<[u8]>, hidden: Option<Hidden>) {
-        // Once the changes number the square root of the base, copying them for each clone has cost about as much as
-        // copying the base once.
+        // Each clone copies `changes`, whereas folding them into a shared `base` copies that once. The two costs are
+        // about equal when the number of changes reaches the square root of the base's size, so fold them in then.
         if Arc::strong_count(&self.base) > 1 && self.changes.len() < self.base.len().isqrt() {
             self.changes.insert(key, hidden);
             return;

@@ -21,11 +21,12 @@
 //!
 //! # A read
 //!
-//! 1. It compares the log's published offsets and segment list with those of its snapshot. If they are equal, it takes no lock.
-//! 2. If the new tail is short and has only committed, uncompressed batches, a lookup checks those and searches a list of their
-//!    records first. That takes no lock of the table either.
-//! 3. Otherwise the read scans the tail into a new snapshot, which shares the old one's index. Entries below the log start offset are
-//!    hidden. A reader makes only small merges, and leaves larger ones to background jobs.
+//! 1. A read compares the log's offsets and segments with those of the table's snapshot. If they are equal, it uses the
+//!    snapshot, and takes no lock.
+//! 2. The *tail* is the part of the log after the snapshot. If it is short and has only committed, uncompressed
+//!    batches, a lookup searches a list of its records before the snapshot. That takes no lock of the table either.
+//! 3. For any other tail, the read scans it into a new snapshot, which shares the old one's index. Entries below the
+//!    log start offset are hidden. A reader makes only small merges, and leaves larger ones to background jobs.
 //! 4. It loads the partition again only after a truncation, or if the log has lost batches that the table has not read.
 
 mod budget;

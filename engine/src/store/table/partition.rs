@@ -24,8 +24,8 @@ use crate::table::{Placement, RecentRecords};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Above this many layers, a reader merges some itself, because commits and reads alternate too fast for the
-/// background.
+/// Above this many layers, a reader merges some itself. That happens when commits and reads alternate so fast that the
+/// background merges cannot keep up.
 const LAYERS_MAX: Threshold<usize> = Threshold::new(24, &[1, 3]);
 /// The most entries that a reader merges or checks, besides those of new records.
 const READER_ENTRIES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 6]);
@@ -39,8 +39,8 @@ const RECENT_GROWTH_MAX: i64 = 8;
 pub(super) struct Version {
     pub(super) number: i32,
     pub(super) snapshot: TableSnapshot,
-    /// The number of loads so far. Two versions with the same number differ only by the records between their offsets,
-    /// and by keys that the later version has lost.
+    /// The number of loads so far. Two versions of the same load differ only by the records between their offsets, and
+    /// by keys that retention or compaction has removed from the later version.
     pub(super) loads: u64,
     /// The number of rebuilds since the load. If this and the log start offset are unchanged, a later version has lost
     /// no keys.
@@ -94,8 +94,8 @@ pub(super) struct PartitionProgress {
     pub(super) checkpoint_needs_rewrite: bool,
     /// Whether the last merge failed. Only the job for long merges repeats it, after a backoff.
     pub(super) has_merge_failed: bool,
-    /// Whether the next load must make the smallest possible index. It then ignores the checkpoint, because that and
-    /// the later records make a larger index.
+    /// Whether the next load must make the smallest possible index. It then ignores the checkpoint, because a key that
+    /// was updated after the checkpoint would have an entry in two layers.
     pub(super) is_short_of_memory: bool,
     /// Old versions, kept for the background to free, so that no reader has to unmap an index or a segment.
     pub(super) retained: Vec<Arc<Version>>,
@@ -133,7 +133,7 @@ pub(super) fn settings(partition: &Partition, count: usize, options: &TableOptio
 }
 
 impl TablePartition {
-    /// Loads nothing yet. `count` is the topic's number of partitions.
+    /// Creates a partition that has not loaded its index yet. `count` is the topic's number of partitions.
     pub(super) fn new(
         partition: Partition,
         count: usize,
@@ -207,6 +207,7 @@ impl TablePartition {
             return Ok(None);
         };
         let mut version = Version { snapshot, ..*old };
+        // If all old keys belong in this partition, only the new keys need a check.
         if let Some(Placement { partition_count, is_default: true }) = old.placement {
             version.placement = Some(version.placement_from(old.snapshot.offset(), partition_count)?);
         }
@@ -234,13 +235,15 @@ impl TablePartition {
         let count = self.partition_count.load(Ordering::Relaxed);
         let checkpoint = version.snapshot.checkpoint();
         version.placement = match version.snapshot.checkpointed_placement() {
+            // With one partition, there is none to skip.
             _ if count == 1 => None,
+            // The checkpoint knows the placement of its keys, so only the later keys need a check.
             Some(known) if known.partition_count == count && known.is_default => {
                 Some(version.placement_from(checkpoint.end_offset, count)?)
             }
             Some(known) if known.partition_count == count => Some(known),
-            // A check would read the batches that the checkpoint has let the load skip, or would keep the reader
-            // waiting too long.
+            // Leave it unknown if a check would have to read the batches that the checkpoint has let the load skip, or
+            // so many keys that the reader would wait too long.
             _ if checkpoint.is_used || version.snapshot.entries() > READER_ENTRIES_MAX.get() => None,
             _ => Some(version.placement_from(Offset(0), count)?),
         };

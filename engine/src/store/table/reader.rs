@@ -1,7 +1,10 @@
 //! Reads a table's keys for a transaction, and lets its commit find out whether they have changed since.
 //!
-//! A read returns the key's version, which consists of log offsets. Compaction and a rebuild of the index keep offsets,
+//! A read returns the key's *version*: for each partition with a record of the key, an offset after that record. The
+//! key has changed if it now has a record at or above that offset. Compaction and a rebuild of the index keep offsets,
 //! so they cause no false conflict.
+//!
+//! The type `Version` is something else: one partition's index at one moment.
 
 use std::fmt;
 use std::sync::Arc;
@@ -53,6 +56,7 @@ impl FoundValue {
             return Ok(recent.end);
         }
         let snapshot = &self.version.snapshot;
+        // To keep transactions whole, a snapshot can include records at or above its offset. The key's may be one.
         if snapshot.has_records_from_its_offset()
             && let Some(record) = snapshot.latest_from(key, snapshot.offset())?
         {
@@ -76,7 +80,7 @@ impl KeyVersion {
         self.holders.iter().all(|holder| holder.partition == partition)
     }
 
-    /// Whether the read has seen the key's record at this offset, or a later one.
+    /// Whether the read has seen the key's record at this offset, or a later record of the key in that partition.
     pub(crate) fn covers(&self, partition: i32, offset: Offset) -> bool {
         self.holders.iter().any(|holder| holder.partition == partition && offset < holder.end)
     }
@@ -153,7 +157,8 @@ impl TableReader {
     ) -> Result<(Option<Region>, KeyVersion, bool)> {
         let partitions = self.0.all_partitions()?;
         let mut found = self.find(&partitions, key, true)?;
-        // If several partitions have the key, their records must be ranked, which is possible only for indexed records.
+        // If several partitions have the key, their records must be ranked to find the newest. That works only for
+        // records in the index, so look again without the list of recent records.
         if found.len() > 1 && found.iter().any(|found| found.recent.is_some()) {
             found = self.find(&partitions, key, false)?;
         }
@@ -164,8 +169,8 @@ impl TableReader {
             let partition = found.version.number;
             let end = found.end(key)?;
             holders.push(PartitionVersion { partition, is_live: found.value.is_some(), end });
-            // Even a new tombstone for a key without a value is a change: it could outrank what the transaction writes
-            // to another partition.
+            // Any new record counts as a change, even a tombstone for a key without a value. That tombstone could be
+            // newer than what the transaction writes to another partition, and so hide it.
             if let Some(earlier) = earlier {
                 is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == partition) {
                     Some(holder) => holder.end != end && found.is_at_or_after(key, holder.end)?,

@@ -41,18 +41,19 @@ impl Tables {
             table
         });
 
-        // Unlock before `tables` is dropped. It may hold the last reference to a table by now, and freeing an index
-        // takes long.
+        // Unlock before `tables` is dropped. By now `tables` may hold the last reference to a table, and freeing an
+        // index takes long.
         drop(all);
         table
     }
 
-    /// Does the short work on a partition, and schedules the long work that is due.
+    /// Lets each table follow a partition's new records, and schedule the longer jobs that are due.
     pub(crate) fn follow(&self, partition: &Partition) {
         self.named(&partition.topic_partition().topic).for_each(|table| table.follow(partition));
     }
 
-    /// Does one kind of long work on a partition of each table, and returns when it is next due.
+    /// Runs one kind of longer job on a partition of each table. If a table wants the job again, it is scheduled here,
+    /// so the result has no due time.
     pub(crate) fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Result<Option<Due>> {
         let mut result = Ok(());
         for table in self.named(&partition.topic_partition().topic) {
@@ -122,8 +123,8 @@ impl Tables {
         self.named(&topic.name).filter(move |table| Arc::ptr_eq(&table.topic, topic))
     }
 
-    /// The open tables of a topic. Each is upgraded only when the iterator reaches it, so that the others can be freed
-    /// during its work.
+    /// The open tables of a topic. Each weak reference is upgraded only when the iterator reaches it, so that long work
+    /// on one table does not keep the others from being freed.
     fn named(&self, topic: &str) -> impl Iterator<Item = Arc<TableState>> + use<> {
         let open = self.0.lock().get(topic).cloned().unwrap_or_default();
         open.into_iter().filter_map(|table| table.upgrade())

@@ -34,8 +34,11 @@ const ROUNDS_MAX: usize = 8;
 /// Looking up and ranking one key takes about as long as reading this many entries in order.
 const ENTRIES_PER_CHECK: Threshold<usize> = Threshold::new(16, &[0]);
 
-/// Orders the records of one key in different partitions. It has the number of times that partitions had been added
-/// before the record, the record's timestamp, and whether the record is in its key's default partition of that time.
+/// Orders the records of one key in different partitions. The greatest is the newest. The fields are:
+///
+/// 1. how many times the topic had gained partitions before the record was appended;
+/// 2. the record's timestamp;
+/// 3. whether the record is in the partition that the default partitioner gave its key at that time.
 type RecordRank = (usize, i64, bool);
 
 /// What orders the records of different partitions, besides their timestamps.
@@ -124,10 +127,11 @@ struct RankedRecord {
 /// Like [`NewestOfKey`], but keeps no record, and also counts the partitions in which the key is live.
 #[derive(Default)]
 struct KeyTally {
-    /// The greatest candidate of the partitions before that of `latest`.
+    /// The newest record in the partitions before that of `latest`.
     best: Option<RankedRecord>,
+    /// The record that was added last. A later record of the same partition supersedes it.
     latest: Option<RankedRecord>,
-    /// The number of partitions whose candidate is live.
+    /// The number of partitions in which the key's latest record has a value.
     live_count: u32,
 }
 
@@ -211,14 +215,15 @@ impl SharedKeys {
             self = Self::default();
             reserve(&self)?;
         } else if has_same_loads && !is_search_faster {
-            // Losing a record can reveal a hidden record, but cannot hide one. So only the keys with hidden records
-            // need another check.
+            // Update the result incrementally. When retention or compaction removes a record, a hidden record can
+            // become visible, but none can become hidden. So a loss concerns only the keys that are already listed.
             if may_have_lost_keys {
                 for key in Arc::clone(&self.hidden).keys() {
                     self.check(key, versions, ranking)?;
                 }
                 reserve(&self)?;
             }
+            // Then check the keys of the new records.
             for (CoveredVersion { offset, .. }, version) in covered.iter().zip(versions) {
                 if *offset == version.snapshot.offset() && !version.snapshot.has_records_from_its_offset() {
                     continue;
@@ -238,8 +243,9 @@ impl SharedKeys {
         Ok(self)
     }
 
-    /// Finds all shared keys by reading the partitions in order. It looks up no key: asking every partition would
-    /// multiply the cost by their number, and ranking a single record costs a search for its batch.
+    /// Finds all shared keys by reading the partitions in order: once to find the key hashes that occur in several, and
+    /// then in rounds to rank those keys' records. Lookups would be slower. Each key would be looked up in every
+    /// partition, and each record that is found would need a search for its batch.
     fn find_all(
         &mut self,
         versions: &[Arc<Version>],

@@ -49,7 +49,8 @@ impl Skip {
         true
     }
 
-    /// Whether all records of the log are visible, and all deletions durable. No deletion of records may be running.
+    /// Whether the partition is *settled*: all its records are visible, and all deletions of records are durable. The
+    /// caller must make sure that no such deletion is running.
     #[inline]
     pub(super) fn is_settled(&self, partition: &TablePartition) -> bool {
         let stamp = self.offsets.stamp();
@@ -66,8 +67,8 @@ impl Skip {
         true
     }
 
-    /// Whether all visible keys belong in the partition. It reads new keys without indexing them. Otherwise, after a
-    /// commit to all partitions, a single lookup would have to catch up each of them.
+    /// Whether all visible keys belong in the partition. It reads new keys without indexing them. If it indexed them,
+    /// one lookup after a commit to all partitions would have to update the index of each.
     fn check(&self, partition: &TablePartition, partition_count: i32) -> bool {
         let log = partition.partition.log();
         let default = Some(Placement { partition_count, is_default: true });
@@ -80,6 +81,7 @@ impl Skip {
         }
 
         let mut checked = self.checked.lock();
+        // Continue from the position of the last check, if that was for the same version.
         let from = (checked.0.as_ptr() == Arc::as_ptr(version)).then_some(checked.1);
         let belongs_here = |key: &[u8]| partition_for(key, partition_count) == version.number;
         let Some(position) = version.snapshot.check_new_keys(log, from, belongs_here) else { return false };

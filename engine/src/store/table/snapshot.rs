@@ -21,9 +21,11 @@ use crate::table::Placement;
 pub struct PartitionSnapshot(pub(super) Arc<Version>);
 
 impl PartitionSnapshot {
-    /// The snapshot has the committed records below this offset, and the later records of the same transactions. To get
-    /// every later change, continue at this offset with [`read_committed`](crate::Topic::read_committed), which repeats
-    /// those later records.
+    /// Returns the snapshot's offset. The snapshot has all committed records below it. If one of their transactions
+    /// also has records at or above it, the snapshot has those too.
+    ///
+    /// To get every later change, continue at this offset with [`read_committed`](crate::Topic::read_committed). That
+    /// repeats any records at or above the offset that the snapshot already has.
     pub fn offset(&self) -> i64 {
         self.0.snapshot.offset().0
     }
@@ -107,8 +109,8 @@ impl TopicSnapshot {
     }
 
     pub(super) fn new(contents: SnapshotContents) -> Result<Self> {
-        // Map the segments now. The file cache may close their files, and could not open them again once a later store
-        // has replaced them.
+        // Map the segments now, because the snapshot may outlive the store. The file cache may close their files, and
+        // could not open them again if a later store had replaced them.
         contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;
         Ok(Self(Arc::new(contents)))
     }
@@ -133,7 +135,7 @@ pub struct TableIter {
     /// The number of that partition.
     number: i32,
     later: VecDeque<Arc<Version>>,
-    /// `None` if no key is hidden.
+    /// The keys that are in several partitions, of which only the newest record counts. `None` if there are none.
     hidden: Option<Arc<HiddenKeys>>,
     decoded: DecodedRecords,
     /// The error that follows the decoded records.

@@ -35,8 +35,8 @@ use crate::types::TopicPartition;
 pub(super) struct TablePartitions {
     /// In ascending order.
     pub(super) list: Vec<Arc<TablePartition>>,
-    /// An entry for each partition. They are kept apart from `list`, so that skipping a partition touches little
-    /// memory.
+    /// For each partition, the cached checks that let a lookup skip it. They are kept apart from `list`, so that
+    /// skipping a partition touches little memory.
     skips: Vec<Skip>,
     pub(super) ranking: Ranking,
 }
@@ -51,7 +51,7 @@ pub(super) struct TableState {
     partitions: ArcSwap<TablePartitions>,
     /// Held while `partitions` is replaced.
     changing: Mutex<()>,
-    /// The keys that are in several partitions, and their share of the budget.
+    /// The keys that are in several partitions, and the bytes that they hold of the budget.
     shared_keys: Mutex<(SharedKeys, u64)>,
     /// The number of [`Handle`]s.
     handles: AtomicUsize,
@@ -90,6 +90,8 @@ impl SnapshotContents {
 }
 
 /// Follows a partition up to a later view. The result is not published, because other readers may be ahead of it.
+///
+/// With `with_hidden_commits`, it also includes the committed transactions that an earlier open transaction hides.
 fn version_at(
     version: &Arc<Version>,
     view: LogView,
@@ -279,7 +281,7 @@ impl TableState {
     }
 
     /// Runs `work`. If that exceeds the budget, frees every index that a new load would make smaller, and runs it
-    /// again. An index grows beyond its minimum because it has updated keys in several layers.
+    /// again. A new load helps because an index that has followed the log can have an updated key in several layers.
     fn within_budget<T>(&self, work: impl Fn() -> Result<T>) -> Result<T> {
         let result = work();
         if !result.as_ref().is_err_and(is_out_of_memory) {
@@ -319,8 +321,8 @@ impl TableState {
     /// Returns the partitions at one moment, with whole transactions if the store [knows them](Self::knows_whole_transactions).
     pub(super) fn contents(&self) -> Result<SnapshotContents> {
         self.context.check_process()?;
-        // A failure is ignored here. It refuses only `snapshot_all`, and other reads continue as they do in a
-        // replicated store.
+        // Ignore a failure of this wait. Only `snapshot_all` has to fail then, and it waits by itself. Other reads
+        // continue without whole transactions, as they do in a replicated store.
         let _ = self.wait_for_recovered_commits();
         // First catch up each partition, and then advance all of them to one moment. That is repeated only if
         // compaction, retention or new partitions come between the two steps.
@@ -396,8 +398,8 @@ impl TableState {
     }
 
     /// Indexes all records that a compaction pass may replace, so that the index can follow the log afterwards. If the
-    /// index still pins the segments from before the last pass, it is rebuilt first. Otherwise, back-to-back passes
-    /// would never free any disk space.
+    /// index still pins the segments from before the last pass, it is rebuilt first. Without that rebuild, back-to-back
+    /// passes would never free any disk space.
     pub(super) fn before_compaction(&self, number: i32) {
         if let Some(partition) = self.partitions.load_full().get(number) {
             partition.rebuild_if(TableSnapshot::has_old_segments);
@@ -436,8 +438,8 @@ impl TableState {
     }
 }
 
-/// A user's reference to a table. The last handle writes the table's checkpoints when it is dropped. The state's own
-/// drop would be too late, because a background thread may hold the state until the store has stopped.
+/// A user's reference to a table. The last handle writes the table's checkpoints when it is dropped. Doing that when
+/// the state is dropped could be too late, because a background thread may hold the state until the store has stopped.
 pub(super) struct Handle(Arc<TableState>);
 
 impl Handle {

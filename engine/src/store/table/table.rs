@@ -128,9 +128,9 @@ impl Table {
     /// and stays valid whatever happens to the log. So it keeps the disk space of a replaced segment, which
     /// [`Metrics::pinned_bytes`](crate::store::Metrics::pinned_bytes) shows; copy a value that you keep for long.
     ///
-    /// Cost: a lookup in [`Topic::partition_for`], and in each partition that has keys which that function puts elsewhere.
-    /// After a load it looks in all partitions, until their keys have been checked in the background. [`TableSnapshot::get`]
-    /// has the cost of one lookup.
+    /// Cost: a lookup in the key's default partition, [`Topic::partition_for`], and one in each partition that has any
+    /// key outside its default partition. After a load it looks in all partitions, until their keys have been checked
+    /// in the background. [`TableSnapshot::get`] gives the cost of one lookup.
     ///
     /// [`TableSnapshot::get`]: crate::replay::TableSnapshot::get
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
@@ -158,8 +158,8 @@ impl Table {
     }
 
     /// Iterates over the record of each key that has a value, by partition and then by offset. It reads a
-    /// [snapshot of the whole table](Self::snapshot_all). Where the store refuses that, it reads a snapshot of each partition, so a
-    /// concurrent commit may show in only some of them.
+    /// [snapshot of the whole table](Self::snapshot_all). If the store cannot provide one, as with replicas, it reads a
+    /// snapshot of each partition, so a concurrent commit may show in only some of them.
     pub fn iter(&self) -> Result<TableIter> {
         let contents = self.state.contents()?;
         contents.versions.iter().try_for_each(|version| version.snapshot.detach_for_iteration())?;
@@ -209,8 +209,8 @@ impl Table {
     /// Returns a partition as it is now, without copying it. This maps all segments of the partition.
     pub fn snapshot(&self, partition: i32) -> Result<PartitionSnapshot> {
         let version = self.state.version(partition)?;
-        // Map the segments now. The file cache may close their files, and could not open them again once a later store
-        // has replaced them.
+        // Map the segments now, because the snapshot may outlive the store. The file cache may close their files, and
+        // could not open them again if a later store had replaced them.
         version.snapshot.map_segments()?;
         Ok(PartitionSnapshot(version))
     }
@@ -275,7 +275,7 @@ impl Table {
             Ok(())
         })?;
 
-        // Ranking a record costs a search for its batch, so that is done only if there are two to compare.
+        // Ranking a record costs a search for its batch, so that is done only if several partitions have the key.
         if holders > 1 {
             return Ok(self.newest(&partitions, key)?.map(|record| record.value()));
         }

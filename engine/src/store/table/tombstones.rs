@@ -35,15 +35,15 @@ pub(super) fn kept_tombstones(
         Some(table) => table.partitions()?.ranking.additions.clone(),
         None => Additions::default().with(partitions.values())?,
     };
-    // Without an open table, the search has to load the partitions. So it is made only if partitions were added, which
-    // moves keys.
+    // Without an open table, the search would have to load the partitions. That is worth it only if the topic has
+    // gained partitions, because that moves keys from one partition to another.
     if tables.is_empty() && additions.is_empty() {
         return Ok(KeptTombstones::None);
     }
 
     let Some(own) = partitions.remove(&number) else { return Ok(KeptTombstones::All) };
-    // An open transaction hides the values after it from the search. If partitions were added since, their keys may
-    // have moved here.
+    // The search cannot see records after another partition's open transaction. If the topic has gained partitions
+    // since that transaction began, the keys of those records may have moved here, so keep all tombstones.
     let hides_older_values = |(other, partition): (&i32, &Partition)| {
         let offsets = partition.offsets();
         additions.count_before(*other, offsets.last_stable_offset)
@@ -63,7 +63,8 @@ pub(super) fn kept_tombstones(
     };
 
     let snapshot = snapshot_of(&own)?;
-    // An index of segments that were replaced lacks the delete horizons that the last pass has set.
+    // An index that still reads replaced segments does not see the delete horizons that the last pass has set, and so
+    // cannot tell which tombstones have expired.
     if snapshot.has_old_segments() {
         return Ok(KeptTombstones::All);
     }

@@ -3,6 +3,9 @@
 //!
 //! Each job starts from one immutable version of the index, and runs without the `progress` lock, while readers publish
 //! later versions. Its result is then applied to the latest version, or discarded if the partition was loaded again.
+//!
+//! An index is a stack of *layers*, one for each range of the log. Its *placement* says whether all keys are in the
+//! partition that the default partitioner gives them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,6 +41,8 @@ impl TablePartition {
         };
 
         let latest = self.catch_up_if_loaded(&mut progress);
+        // `retained` keeps a reference to each version, so that a reader never drops the last one and has to free it.
+        // Take the outdated ones out, and add the latest.
         let is_outdated =
             |old: &mut Arc<Version>| !latest.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, old));
         let outdated = Vec::from_iter(progress.retained.extract_if(.., is_outdated));
@@ -52,6 +57,7 @@ impl TablePartition {
             let _ = self.merge(progress, |snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
         }
 
+        // A version that a reader still uses is freed by a later job. The others are freed here.
         for old in outdated.into_iter().filter(|old| Arc::strong_count(old) > 1) {
             self.partition.0.context.free_later(old);
         }
@@ -171,7 +177,8 @@ impl TablePartition {
         Ok(first.snapshot.with_merged(&merged).map(|snapshot| Version { snapshot, ..*first }))
     }
 
-    /// Publishes the result of background work. Following the log then frees the `old` version, and finds what else is due.
+    /// Publishes the result of background work. It schedules the follow job, which frees the `old` version and finds
+    /// what else is due.
     fn replace(
         &self,
         progress: &mut PartitionProgress,
@@ -240,6 +247,7 @@ impl TablePartition {
         let Some(latest) = self.version.load_full().filter(|latest| latest.loads == first.loads) else {
             return Ok(());
         };
+        // Also check the keys that were added during the check above.
         if placement.is_default {
             placement = latest.placement_from(first.snapshot.offset(), count)?;
         }
@@ -279,7 +287,7 @@ impl TablePartition {
             merged.as_ref().filter(|merged| !merged.snapshot.has_old_segments()).unwrap_or(&version);
 
         if !self.partition.0.context.options.durability.is_synced() {
-            // Otherwise a power loss could keep the checkpoint, but lose the records that it points to.
+            // Sync the log first, or a power loss could keep the checkpoint, but lose the records that it points to.
             self.partition.watch(self.partition.log().sync())?;
         }
         written.snapshot.write_checkpoint_with(file, written.placement)?;

@@ -1,8 +1,10 @@
-//! Where a topic's logs ended each time that partitions were added.
+//! Records each *addition*: the offsets at which a topic's logs ended when the topic gained partitions.
 //!
-//! Keys move to other partitions then, and these offsets order their records without a clock. The first new partition has the
-//! offsets in a file with the format of Kafka's offset checkpoints. The file is durable before the settings file decides the change, and is
-//! removed with its partition.
+//! An addition moves keys to other partitions, so a key can have records in two. These offsets show which of the
+//! records came before the addition and which after it, without relying on a clock.
+//!
+//! The offsets are stored in the first new partition, in a file with the format of Kafka's offset checkpoints. That
+//! file is made durable before the settings file gets the new partition count, and is removed with its partition.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -25,7 +27,7 @@ const BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Additions(Vec<BTreeMap<i32, Offset>>);
 
 impl Additions {
-    /// Includes the additions that began with one of these partitions.
+    /// Adds the additions that are stored in these partitions.
     pub(crate) fn with<'a>(mut self, partitions: impl IntoIterator<Item = &'a Partition>) -> Result<Self> {
         for partition in partitions {
             if let Some(ends) = read(partition.log())? {
@@ -39,7 +41,8 @@ impl Additions {
         self.0.is_empty()
     }
 
-    /// The partition count after the topic has grown `additions` times, or `None` if it has not grown since.
+    /// The partition count that the topic had after its first `additions` additions. Returns `None` if no addition
+    /// followed, so that the current count applies.
     pub(crate) fn partition_count_after(&self, additions: usize) -> Option<i32> {
         let (last, _) = self.0.get(additions)?.last_key_value()?;
         last.checked_add(1).filter(|count| *count > 0)
@@ -53,13 +56,15 @@ impl Additions {
 
 /// Records that partitions are being added to `earlier`, starting with `first_new`.
 pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -> Result<()> {
-    // Each replica adds partitions at other offsets, and all must order the records alike.
+    // A replicated store records no offsets. Each replica adds partitions at other offsets, but all must order the
+    // records alike.
     let earlier = if context.options.is_replicated { &[] } else { earlier };
+    // Block all appends, so that the end offsets are of one moment.
     let roles = context.roles.write();
     let entries =
         Vec::from_iter(earlier.iter().map(|one| (one.topic_partition().clone(), one.log().log_end_offset())));
     drop(roles);
-    // Otherwise later records could get lower offsets after a power loss.
+    // Make those offsets durable. If a power loss shortened a log, later records would get offsets below them.
     earlier.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
     let path = first_new.directory().join(FILE);
     let text = OffsetCheckpoint { entries, repeated: Vec::new() }.encode();
@@ -67,7 +72,8 @@ pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -
         .map_err(Error::replace(&path))?)
 }
 
-/// Gives the journal a copy of the addition that began with this log. An unreadable file refuses only the topic's tables.
+/// Gives the journal a copy of the addition that is stored in this log. An unreadable file is ignored here, because
+/// only the topic's tables need it, and they report the error.
 pub(crate) fn vouch(log: &Log) {
     if log.topic_partition().partition > 0
         && let Ok(Some(ends)) = read(log)

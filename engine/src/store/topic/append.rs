@@ -1,4 +1,4 @@
-//! Appends outside transactions.
+//! Appends single records to a topic without a transaction, either on the caller's thread or on the store's.
 
 use std::fmt;
 use std::pin::Pin;
@@ -50,6 +50,8 @@ impl Topic {
         let role = partition.role();
         let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
         let (_claim, roles) = self.admit_append()?;
+        // A small batch becomes durable with a flush of the journal. A large one, or any batch in a store without a
+        // journal, waits for the log's own acknowledgement.
         let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN.get()) {
             Some(journal) => {
                 let offset = partition.queue_built(batch, now_ms)?.last_offset;
@@ -104,14 +106,17 @@ impl Topic {
         }))
     }
 
-    /// Waits for space in the journal and for the exclusive claims on the topic. Returns the append's claim, if it needs one, and
-    /// a shared hold of `roles`.
+    /// Waits until an append may start. It needs space in the journal. It must also wait for any transaction that has
+    /// an exclusive *claim* on the topic, which keeps other writers out.
+    ///
+    /// Returns the append's own claim, if it needs one, and a shared hold of `roles`, the lock that every write takes.
     fn admit_append(&self) -> Result<(Option<Claim>, impl Sized)> {
         let context = self.engine.context();
         let admission = &self.engine.commits.admission;
         context.admit()?;
         let roles = context.roles.read();
-        // This is checked under the lock, so that an append without a claim is in its log before an exclusive claim flushes the log.
+        // Check this under the lock. A transaction that gets an exclusive claim later takes the lock before it flushes
+        // the log, and so waits until this append is in the log.
         if !admission.has_exclusive() {
             return Ok((None, roles));
         }
@@ -161,7 +166,8 @@ impl InFlight {
         Self(commits)
     }
 
-    /// Leaves the sync to group commit, so that the next append need not wait for it.
+    /// Appends the record, and waits until it is visible. It leaves the sync to group commit, so that the next append
+    /// need not wait for this one.
     async fn append(self, mut write: Write) -> Result<i64> {
         let partition = write.partition.clone();
         let role = partition.role();
@@ -187,7 +193,8 @@ async fn wait_visible(
     offset: Offset,
 ) -> Result<i64> {
     if partition.log().last_stable_offset() <= offset {
-        // A batch of commits may hide the record, and the partition knows only of large and replicated ones.
+        // A commit in flight may hide the record. The partition's own wait below knows only of large and replicated
+        // commits, so first wait for the running batch of commits.
         commits.wait_for_running();
     }
     partition.wait_visible(role, offset, || Ok(())).await.map(|()| offset.0)

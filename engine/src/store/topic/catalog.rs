@@ -1,4 +1,11 @@
-//! The catalog: finds the topics of a store, and creates, changes and deletes them so that a crash leaves each change whole or undone.
+//! The catalog: finds the topics of a store, and creates, changes and deletes them so that a crash leaves each change
+//! whole or undone.
+//!
+//! A change is first recorded in a file of changes. Replacing the settings file then *decides* it. After a crash,
+//! recovery completes a decided change and undoes any other.
+//!
+//! The store's journal keeps *facts* about small files, such as a checksum of each topic's settings, and `vouch` queues
+//! one. The *reserve* is a file that sets disk space aside, so that a deletion works on a full disk.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -32,7 +39,8 @@ use crate::types::TopicPartition;
 
 /// A topic with this name is refused, because its partitions would have the names of the journal's files.
 const JOURNAL_TOPIC: &str = "redrive-journal";
-/// A coordinator could not write its records to a topic with a lower limit on batches, and transactions would never end.
+/// The lowest batch size limit for an internal topic. With less, a coordinator could not write its records, and
+/// transactions would never end.
 const INTERNAL_BATCH_BYTES_MIN: usize = 256;
 
 pub(crate) struct Catalog {
@@ -50,6 +58,7 @@ pub(crate) struct Directory {
     /// The topic changes that have begun and not ended.
     pub(crate) changes: Vec<Change>,
     pub(crate) syncer: Arc<Syncer>,
+    /// Whether a topic has been deleted since the store was opened.
     pub(crate) has_deleted: bool,
     /// Whether the caller has taken the reserve's space, so that topic changes must not fill it again.
     pub(crate) is_reserve_released: bool,
@@ -72,7 +81,8 @@ pub(crate) struct TopicState {
     pub(crate) is_deletion_waiting: AtomicBool,
     /// The commits that set positions in this topic.
     pub(crate) position_commits: Arc<CommitGate>,
-    /// Whether a write to `__consumer_offsets` has chosen its partition by the count. Set under `directory`.
+    /// For `__consumer_offsets`: whether a write has used the partition count to place a group, so that the count must
+    /// no longer change. Set under `directory`.
     pub(crate) is_count_fixed: AtomicBool,
 }
 
@@ -165,7 +175,7 @@ impl Catalog {
             let path = directory.root.path().join(TopicPartition::new(name, number).to_string());
             crate::log_dir::refuse_foreign_directory(&*self.context.options.storage, &path)?;
         }
-        // Only recovery can tell what a failed write left in the directory.
+        // Stop the store after an error, because only recovery can tell what a failed write left in the directory.
         self.apply(&mut directory, name, config, &log_config)
             .inspect_err(|error| self.context.stopped.set(error.clone()))
     }
@@ -179,7 +189,8 @@ impl Catalog {
         must_be_new: bool,
     ) -> Result<TopicConfig> {
         let known = self.topic(name);
-        // An older release could crash between a topic's partitions and its settings.
+        // A topic that has neither settings nor records counts as new. An older release could crash after it had
+        // created the partitions, and before it had stored the settings.
         let is_unfinished =
             |topic: &Arc<TopicState>| !directory.file.topics.contains_key(name) && topic.is_empty();
         let is_new = known.as_ref().is_none_or(is_unfinished);
@@ -262,7 +273,8 @@ impl Catalog {
         let mut logs = Vec::new();
         for number in 0..config.partitions {
             let partition = TopicPartition::new(name, number);
-            // `create` would recover a log that has failed, without the journal and the partition that use it.
+            // Reuse an open log. If that log has failed, `create` would open and recover it again, and the journal and
+            // the partition would still have the old one.
             let log = match root.log(&partition) {
                 Some(log) => {
                     config.id.map_or(Ok(()), |id| root.keep_topic_id(&log, id))?;
@@ -285,7 +297,8 @@ impl Catalog {
 
         let first = Arc::clone(&logs[0]);
         let policy = Some(policies::checksum(&config));
-        // A crash may leave either version of the settings file, so the journal must require neither.
+        // The journal has a checksum of the topic's settings. Clear it before they change, because a crash may leave
+        // either version of the settings file. The new checksum is queued below.
         if directory.file.topics.get(name).map(policies::checksum) != policy
             && first.vouch(Fact::Policy(None))
         {
@@ -299,14 +312,15 @@ impl Catalog {
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
         directory.fill_reserve(context);
-        // The caller may have taken over the last topic of a broker.
+        // A broker's `-delete` directories are removed only once all topics are configured, which may now be the case.
         if directory.root.next_removal_ms().is_some() {
             context.scheduler.schedule(&Job::RemoveTopics, Due::Now);
         }
         let topic = self.publish(name, config, logs, &directory.syncer)?;
         first.vouch(Fact::Policy(policy));
         if has_grown {
-            // Only the journal can restore the offsets at which the partitions were added.
+            // Sync the journal's copy of the offsets at which the partitions were added. Nothing else could restore
+            // them if their file were damaged.
             first.sync_facts()?;
         }
         Ok(topic)
@@ -335,7 +349,8 @@ impl Catalog {
             })
         });
 
-        // An unreadable file of additions counts as an addition here. Only the topic's tables are refused for it.
+        // Once a compacted topic has gained partitions, its timestamps must never go back. If the file that records an
+        // addition is unreadable, assume an addition here. Only the topic's tables fail with that error.
         let has_moved_keys =
             |log: &Arc<Log>| log.config().cleanup_policy.compact && !matches!(additions::read(log), Ok(None));
         if logs.iter().skip(1).any(has_moved_keys) {
@@ -352,7 +367,7 @@ impl Catalog {
                 continue;
             }
 
-            // The log is new to the store, and gets the store's settings before it is guarded.
+            // The log is new to the store. Apply the store's settings before a `Partition` takes it over.
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
             if let Some(count) = self.context.options.active_producers_min {
@@ -361,7 +376,8 @@ impl Catalog {
             // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
             log.set_write_coalescing(true);
             if self.context.options.is_replicated && !self.context.options.durability.is_synced() {
-                // Otherwise a failover would wait for two syncs per partition, one after the other.
+                // Write the file of leader epochs in the background. Writing it at once would make a failover wait for
+                // two syncs per partition, one after the other.
                 log.defer_epochs();
             }
             if let Some(journal) = &self.context.journal {
@@ -415,7 +431,7 @@ impl Catalog {
             Err(error) => return Err(error),
         }
         let topic = topic.clone().ok_or_else(|| unknown(name, 0))?;
-        // Only recovery can tell whether a failed write has decided the deletion.
+        // Stop the store after an error, because only recovery can tell whether the deletion was decided.
         self.remove(&mut directory, &topic).inspect_err(|error| self.context.stopped.set(error.clone()))?;
         Ok(topic)
     }
@@ -426,6 +442,8 @@ impl Catalog {
         let root = Arc::clone(&directory.root);
         let name = &topic.name;
         let paths = Vec::from_iter(topic.partitions.read().values().map(|one| one.log().directory()));
+        // Put a *witness* file in each partition. Any other program deletes it when it opens the partition, which tells
+        // recovery not to complete an interrupted deletion.
         for path in paths {
             reserve::retry(storage, root.path(), || Ok(create_witness(storage, &path)?))?;
         }
@@ -436,16 +454,19 @@ impl Catalog {
 
         let names = self.withdraw(topic);
         context.scheduler.forget(|job| job.is_of_topic(name));
-        // Freeing large files is slow, and a replica's caller also has a replication log to apply.
+        // Freeing large files is slow. A replica leaves that to the background, so that its caller can go on applying
+        // its replication log.
         let frees_now = !context.options.is_replicated;
         reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, frees_now, context.now_ms())?))?;
 
-        // A failed journal still lists the partitions. A stopped store keeps the record that explains their absence.
+        // If the journal has failed, it still lists the deleted partitions. Stop the store, so that the record of this
+        // deletion stays, and tells the next recovery why they are missing.
         if let Some(Err(error)) = context.journal.as_ref().map(|journal| journal.check()) {
             context.stopped.set(error.into());
         }
 
-        // Where every topic has settings, recovery knows the checkpoint entries of a deleted one by their absence.
+        // Kafka's checkpoint files still have entries for the deleted topic. If every topic has settings, recovery can
+        // tell that they are obsolete. If not, it would take them for a lost topic, so rewrite those files now.
         if directory.file.topics.len() < self.topics.read().len() {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;
         }
@@ -505,12 +526,12 @@ fn merge(name: &str, mut config: TopicConfig, change: TopicConfig, may_grow: boo
 
 fn random_id() -> Uuid {
     let half = || u128::from(RandomState::new().hash_one(0));
-    // As in Kafka, the text form never starts with a dash.
+    // Clear the top bit, so that the text form never starts with a dash, as in Kafka.
     Uuid(((half() << 64 | half()) >> 1).to_be_bytes())
 }
 
 fn unknown(topic: &str, number: i32) -> StoreError {
-    // A request can name thousands of partitions of one topic, and each error has a copy of the name.
+    // Shorten an overlong name. A request can name thousands of partitions of one topic, and each error copies it.
     let name = topic.char_indices().nth(NAME_CHARS_MAX).map_or(topic, |(end, _)| &topic[..end]);
     StoreError::UnknownPartition(TopicPartition::new(name, number))
 }

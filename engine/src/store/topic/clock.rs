@@ -8,8 +8,9 @@ use crate::machine::sync::{AtomicBool, AtomicI64};
 
 /// Follows the wall clock, but does not go back in a compacted topic that has gained partitions.
 ///
-/// Timestamps order the records of a moved key where offsets cannot: with replicas, and for a record that was routed before
-/// the partitions were added and appended afterwards.
+/// Adding partitions moves keys, so a key can have records in two partitions. The offsets at the addition normally show
+/// which record is newer. Timestamps have to decide in two cases: in a replicated store, and for a record whose
+/// partition was chosen before the addition, but which was appended after it.
 #[derive(Debug, Default)]
 pub(crate) struct TopicClock {
     is_monotonic: AtomicBool,

@@ -1,10 +1,11 @@
-//! Deletes a topic together with its positions.
+//! Deletes a topic together with its *positions*, the offsets that readers have committed for it.
 //!
-//! 1. Each partition gets a witness file, and the deletion is recorded in `redrive-topic-change`.
+//! 1. The deletion is recorded in `redrive-topic-change`. Before that, each partition gets a *witness* file, whose
+//!    absence would show that another program has opened the partition since.
 //! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes it.
 //! 3. Its partitions are removed.
 //! 4. Its positions are deleted, once the commits that were setting any have ended.
-//! 5. The record is removed. If the store has stopped, steps 4 and 5 are left to the next open.
+//! 5. The record from step 1 is removed. If the store has stopped, steps 4 and 5 are left to the next open.
 //!
 //! No other topic change runs in between, so step 4 never reaches a later topic with the same name.
 
@@ -48,7 +49,8 @@ impl Store {
         self.0.tables.release(&topic);
         self.0.cleaner.prune(name);
         self.0.requests.offsets.forget_deleted(catalog);
-        // A replica's commits wait for its caller.
+        // Wait for the commits that are setting positions in the topic. A replica must not, because its commits can
+        // finish only when its caller goes on replicating.
         if !catalog.context.options.is_replicated {
             block_on(topic.position_commits.drained());
         }
@@ -71,10 +73,11 @@ impl Store {
         let catalog = self.0.catalog();
         let context = &catalog.context;
         context.check()?;
-        // The second attempt tells a single failed read from a log that cannot be read.
+        // Try twice, to tell a single failed read from a log that cannot be read.
         match self.delete_positions(name).or_else(|_| self.delete_positions(name)) {
-            // A damaged log must not keep the store from opening. The record stays for the next open, and `position`
-            // ignores what has the deleted topic's id. `Storage` is an error such as EMFILE, which the user can end.
+            // A damaged `__consumer_offsets` must not keep the store from opening, so only warn. The deletion stays
+            // recorded for the next open, and `position` ignores positions with the deleted topic's id. A `Storage`
+            // error, such as EMFILE, is different: the user can remove its cause, so it stops the store below.
             Err(error) if context.check().is_ok() && !matches!(error, StoreError::Storage(_)) => {
                 tracing::warn!(topic = name, %error, "cannot delete the positions of a deleted topic");
                 Ok(())
@@ -94,7 +97,7 @@ impl Store {
         self.0.requests.offsets.forget_failed_loads();
         let broker = self.broker();
         block_on(broker.delete_topic_offsets(topic))?;
-        // A store that is closing may have given up its partitions, and then none was searched.
+        // Check again. A store that is closing may have given up its partitions, so that the call above searched none.
         self.0.context().check()?;
         if !options.durability.is_synced() {
             for groups in block_on(broker.group_partitions())? {

@@ -1,7 +1,8 @@
 //! Views of a topic's partitions at one moment, between two transactions.
 //!
-//! A transaction's markers become visible one partition after the other. So their writer leaves a [`Marking`] in each
-//! partition, by which a reader can tell that it has looked in between.
+//! A transaction's markers become visible one partition after the other, so a reader could see only some of them. To
+//! prevent that, their writer registers a [`Marking`] in each partition until all markers are visible. A reader that
+//! finds a marking tries again. After a few attempts, it blocks the writers while it takes its views.
 
 use std::sync::atomic::Ordering;
 
@@ -12,10 +13,11 @@ use crate::store::task::block_on;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The attempts to find the logs at rest, before a reader stops the writers.
+/// How often a reader tries to take its views while nothing becomes visible, before it blocks the writers.
 const ATTEMPTS: Threshold<usize> = Threshold::new(4, &[1]);
 
-/// Lasts from before a transaction's marker is appended to a partition, until its markers are visible in all partitions.
+/// A note in one partition that a transaction's markers are being written. It lasts from before the partition's marker
+/// is appended until the markers are visible in all partitions.
 ///
 /// Dropping it does not [end](Self::end) it: a writer that fails or panics may leave only some of the markers visible.
 pub(crate) struct Marking {
@@ -39,6 +41,7 @@ impl Marking {
         markings
     }
 
+    /// `spans_topic` is whether the transaction has other partitions in the same topic.
     fn new(partition: &Partition, spans_topic: bool) -> Self {
         let from = partition.log().log_end_offset();
         if spans_topic {
@@ -70,7 +73,7 @@ pub(crate) fn wait_for_whole_commits(partition: &Partition) -> Result<()> {
     }
     tracing::trace!("waited for the other markers of a commit");
     let waited = block_on(partition.wait_until(partition.role(), |_| are_whole()));
-    // The reader's commit reports a deletion as a conflict.
+    // Ignore the error if the topic was deleted. The reader's commit reports that as a conflict.
     if partition.is_deleted() { Ok(()) } else { waited }
 }
 
@@ -88,6 +91,8 @@ impl Moment {
             Some(views) => views,
             None => views_without_writers(partitions)?,
         };
+        // `spanning_end` is above the records of every ended transaction with several partitions in this topic. If the
+        // last stable offset is lower, such a transaction may be hidden here and visible elsewhere.
         let may_hide_commit = partitions.iter().zip(&views).any(|(partition, view)| {
             let offsets = view.offsets();
             let spanning_end = Offset(partition.0.spanning_end.load(Ordering::Acquire));
@@ -117,7 +122,8 @@ fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
 /// Whether nothing has become visible since the first of these views was taken.
 fn are_of_one_moment(partitions: &[&Partition], views: &[LogView]) -> bool {
     let is_marking = may_show_some_markers(partitions, views);
-    // The offsets are checked last, because a marking that has ended since the views were taken has raised a high watermark.
+    // Check the offsets last. A marking may have ended between the views and the check above, but its marker has then
+    // raised a high watermark, which this check sees.
     let has_moved = partitions.iter().zip(views).any(|(partition, view)| {
         let offsets = view.offsets();
         let now = partition.offsets();
@@ -126,7 +132,8 @@ fn are_of_one_moment(partitions: &[&Partition], views: &[LogView]) -> bool {
     !is_marking && !has_moved
 }
 
-/// A transaction's markers are all appended under one hold of `roles`, so here the logs have all of them or none.
+/// Takes the views while all writers are blocked. A writer holds the `roles` lock while it appends all of a
+/// transaction's markers, so with that lock the logs have all of them or none.
 fn views_without_writers(partitions: &[&Partition]) -> Result<Vec<LogView>> {
     let context = &partitions[0].0.context;
     let _roles = context.roles.write();

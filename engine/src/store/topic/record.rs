@@ -1,4 +1,5 @@
-//! A record that owns its bytes, or shares them with its segment.
+//! `Record`, which readers get, and the buffer in which an iterator decodes records ahead. A record shares its bytes
+//! with its mapped segment, or has a copy if its batch is compressed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -13,7 +14,8 @@ use crate::threshold::Threshold;
 /// valid after compaction, retention and closing.
 #[derive(Clone)]
 pub struct Record {
-    /// Cloning an `Arc` is inlined, and cloning a region is an indirect call.
+    /// The bytes that `fields` refers to. The region is in an `Arc` because cloning an `Arc` is inlined, whereas
+    /// cloning a region is an indirect call.
     bytes: Arc<Region>,
     fields: Fields,
 }
@@ -31,7 +33,7 @@ struct Fields {
     is_copy: bool,
 }
 
-/// A range of a record's bytes. They are part of one segment or batch, so they have less than 2 GiB.
+/// The position and length of a key or value. 32 bits are enough, because a segment or batch has less than 2 GiB.
 #[derive(Clone, Copy, Debug)]
 struct Field {
     start: u32,
@@ -129,7 +131,8 @@ impl Fields {
 /// The records that an iterator has decoded ahead, all from one segment.
 #[derive(Debug, Default)]
 pub(crate) struct DecodedRecords {
-    /// A record gets its reference to the segment only when it is taken, because an atomic increment would stall the decoding loop.
+    /// The decoded records, without references to their bytes. A record gets its reference only when it is taken,
+    /// because the atomic increment would stall the decoding loop.
     records: Vec<Fields>,
     /// The bytes of the records that were copied out of compressed batches.
     copies: VecDeque<Arc<Region>>,

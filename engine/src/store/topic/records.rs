@@ -1,4 +1,5 @@
-//! The iterator over a partition's committed records.
+//! The iterator over a partition's committed records. It decodes them ahead in *runs*: groups that are decoded in one
+//! loop.
 
 use std::ops::Range;
 
@@ -8,7 +9,7 @@ use crate::read_committed::RecordSink;
 use crate::store::error::{Result, StoreError};
 use crate::types::Offset;
 
-/// A *run* is a group of records that are decoded in one loop. The first run has one record to return, and one for [`Records::next_offset`].
+/// The size of the first run: one record to return, and one more for [`Records::next_offset`].
 const FIRST_RUN: usize = 2;
 /// The bytes of log that a run may read ahead for each of its records.
 const RUN_BYTES_PER_RECORD: usize = 512;
@@ -31,9 +32,11 @@ pub struct Records {
 }
 
 impl Records {
-    /// The requested offsets that retention or [`Topic::delete_records`](crate::store::Topic::delete_records) has removed, and
-    /// that the iterator therefore skips. A range without a start asks for none of them. They may have held only markers,
-    /// so resume at [`next_offset`](Self::next_offset), not at a record's offset plus one.
+    /// The requested offsets that retention or [`Topic::delete_records`](crate::store::Topic::delete_records) has
+    /// removed, and that the iterator therefore skips. It is `None` if the requested range has no start.
+    ///
+    /// Removed offsets may have held only markers. To avoid reporting those, resume a reader at
+    /// [`next_offset`](Self::next_offset), not at a record's offset plus one.
     pub fn removed(&self) -> Option<Range<i64>> {
         self.removed.clone()
     }
@@ -70,14 +73,14 @@ impl Records {
     /// Decodes until a record is ready or the source has ended.
     fn fill(&mut self) {
         let Some(source) = self.source.as_mut().filter(|_| self.decoded.is_empty()) else { return };
-        // Runs grow with what the caller has taken, so a reader that stops early wastes a small share.
+        // Runs grow with what the caller has taken, so for a reader that stops early, few records are decoded in vain.
         let count_max = (FIRST_RUN + self.count / 4).min(DecodedRecords::RUN_MAX.get());
         let mut taken = source.take_run(count_max, count_max * RUN_BYTES_PER_RECORD, &mut self.decoded);
 
         let past_end = self.decoded.offsets().rev().take_while(|offset| *offset >= self.end).count();
         if past_end > 0 {
             self.decoded.take_back(past_end);
-            // A malformed record after the end of the range is not this reader's concern.
+            // The range has ended. Drop any error too, because it is about a record after that end.
             taken = Ok(0);
         }
 

@@ -1,7 +1,8 @@
 //! Waits for the commits that a crash has interrupted between their markers.
 //!
 //! With [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), a store opens before its coordinator has completed
-//! such commits. They have no [`Marking`](super::moment::Marking), so a reader of several partitions could see half of one.
+//! such commits. Unlike a running commit, they have no [`Marking`](super::moment::Marking) that makes readers wait, so
+//! a reader of several partitions could see half of one.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,5 @@
-//! Topics and their committed records.
+//! `Topic`, the application's handle to a topic: reading and waiting for committed records, compacting, and deleting
+//! old records.
 
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
@@ -152,12 +153,14 @@ impl Topic {
             if records.next()?.is_some() {
                 return Ok(());
             }
+            // Only markers or aborted records have become visible, so wait for what comes after them.
             offset = records.log().offsets().last_stable_offset.max(offset);
         }
     }
 
-    /// Compacts every partition on this thread, including the active segment and whatever the dirty ratio. Tombstones,
-    /// records within `min.compaction.lag.ms` and records from an open transaction on are kept.
+    /// Compacts every partition now, on this thread. It includes the active segment, and ignores the dirty ratio. It
+    /// keeps tombstones, records within `min.compaction.lag.ms`, and all records after the start of an open
+    /// transaction.
     ///
     /// # Errors
     /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted; a
@@ -198,7 +201,8 @@ impl Topic {
             ));
         }
 
-        // Readers see the deletion before it is durable, so no commit that has read the topic may be checked in between.
+        // Readers see the deletion before it is durable, and a commit must not depend on a deletion that a crash could
+        // undo. This claim makes the commits that have read the topic wait until the call ends.
         let topics = Topics::from([self.state.serial]);
         let _claim = block_on(self.engine.commits.admission.claim(Access::Large, topics));
         let _maintaining = self.engine.maintaining.read();
@@ -211,7 +215,7 @@ impl Topic {
 
         let mut failed_deletion = partition.0.failed_deletion.lock();
         partition.watch(log.increment_log_start_offset(Offset(before)))?;
-        // A checkpoint stores the log start offset only as far as the log is flushed.
+        // Flush the log up to its new start first, because a checkpoint stores no start offset beyond the flushed part.
         let flushed = partition.watch(log.flush(log.log_start_offset()));
         let saved = flushed.and_then(|()| maintenance::checkpoint(self.engine.catalog()));
         *failed_deletion = saved.clone().err();

@@ -1,4 +1,4 @@
-//! Waiting for records on several partitions.
+//! `Store::wait_any`, which waits until any of several partitions has a new committed record.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -48,7 +48,7 @@ impl Store {
         if positions.is_empty() {
             return Err(self.failed().await);
         }
-        // A reader that is behind needs no listeners.
+        // First look for records that are already there, which saves setting up the waits.
         let mut ready = Vec::new();
         for (index, (topic, partition, offset)) in positions.iter().enumerate() {
             let partition = topic.partition(*partition)?;

@@ -98,8 +98,8 @@ impl OffsetsCheckpoint {
     /// all blocks or only the unwritten ones were written. The caller must keep the log's directory from being moved or
     /// deleted.
     ///
-    /// The log need not be durable. If a power loss takes its last records, the anchor no longer matches, and the file
-    /// is rejected.
+    /// The log need not be durable first. If its last records are lost in a power failure, the anchor no longer
+    /// matches, and a load rejects the file.
     ///
     /// # Errors
     /// [`Error::Io`]. [`Error::Cancelled`] if `pace` breaks or the groups turn out to be damaged, which leaves the file
@@ -140,8 +140,9 @@ impl OffsetsCheckpoint {
 
     /// Whether to append to the file instead of replacing it.
     fn is_worth_updating(&self, file: &Updatable) -> bool {
-        // Allow the first write after a load to leave a larger file. A replacement may take longer than the process
-        // lives, and repeated crashes would then never shorten the tail.
+        // The first write after a load may leave a larger file than usual. Replacing the file may take longer than a
+        // crashing process lives. If each run tried that first, no checkpoint would ever be completed, and each load
+        // would have more records to apply.
         let is_first = self.groups.source.as_ref().is_some_and(|source| source.blocks.len() == file.len);
         let factor = FILE_FACTOR.get() + u64::from(is_first);
         // An update takes two syncs and a replacement only one, so a small tree is replaced.
@@ -162,7 +163,8 @@ impl OffsetsCheckpoint {
     }
 }
 
-/// Returns the tree as it is once the blocks are written at `start`.
+/// Assigns file positions to the blocks that `placement` selects, beginning at `start`. Returns the tree with those
+/// positions, and the blocks to write.
 fn placed(groups: GroupTree, placement: Placement, start: u64) -> (GroupTree, Vec<Region>) {
     let PlacedTree { root, blocks, .. } = PlacedTree::new(&groups.root, placement, start);
     (GroupTree { root, written_bytes: groups.bytes(), unwritten_bytes: 0, ..groups }, blocks)

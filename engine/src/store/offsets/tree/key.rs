@@ -67,5 +67,6 @@ impl Summary for FirstKey {
         Some(Self { group, name })
     }
 
+    /// A parent block's first key is that of its first child, so later children change nothing.
     fn extend(&mut self, _: &Self) {}
 }

@@ -26,7 +26,8 @@ pub(crate) trait Mergeable: CommittedGroups {
     fn unwritten_bytes(&self) -> usize;
 }
 
-/// A new value for a group's metadata or for one of its offsets, after the group's id. `None` deletes the old value.
+/// A new value for a group's metadata or for one of its offsets. The first field is the group's id, and the last is the
+/// value. `None` there deletes the old value.
 #[derive(Clone, Copy)]
 pub(crate) enum GroupChange<'a> {
     Metadata(&'a [u8], Option<&'a [u8]>),
@@ -106,6 +107,7 @@ impl GroupTree {
         // Neighbouring leaves share the writer, which joins those that have shrunk.
         let mut writer = LeafWriter::new(pace);
         for (number, block) in blocks.iter().enumerate() {
+            // This block gets the changes that sort before the next block's first key.
             let count = match blocks.get(number + 1) {
                 Some(next) => changes.partition_point(|change| change.key() < next.summary().key()),
                 None => changes.len(),
@@ -145,8 +147,8 @@ impl GroupTree {
     }
 }
 
-/// Whether all changes are of groups after those of a leaf, and are enough for a leaf of their own. The old leaf can
-/// then stay.
+/// Whether the changes can go into a new leaf after `leaf`, which then stays as it is. They must all be for groups that
+/// sort after the leaf's groups, and must fill at least half a block.
 fn can_start_next_leaf(changes: &[GroupChange<'_>], leaf: &PackedGroups) -> bool {
     let (first_group, _) = changes[0].key();
     changes.len() * ENTRY_BYTES >= BLOCK_BYTES.get() / 2 && leaf.groups().all(|(id, ..)| id < first_group)
@@ -155,8 +157,9 @@ fn can_start_next_leaf(changes: &[GroupChange<'_>], leaf: &PackedGroups) -> bool
 /// Packs values that are given in order into unwritten leaves.
 struct LeafWriter<'a> {
     pace: Pacer<'a>,
-    /// A leaf ends between two groups once it has this size. It ends inside a group only at one and a half times the
-    /// size. So a commit of a whole group seldom changes the leaves of its neighbours.
+    /// The target size of a leaf. A leaf ends between two groups once it has this size, but inside a group only at one
+    /// and a half times this size. So most leaves end between groups, and a commit of a whole group seldom changes the
+    /// leaves of its neighbours.
     leaf_bytes: usize,
     leaves: Blocks<PackedGroups>,
     leaf: PackedWriter,
@@ -230,7 +233,8 @@ impl<'a> LeafWriter<'a> {
     }
 
     fn push_offset(&mut self, group: &[u8], offset: OffsetRef<'_>) -> Result<(), Mismatch> {
-        // Each leaf repeats the group id. Do not count it, or a very long id would give each offset a leaf of its own.
+        // Each leaf of a group repeats the group id, so the limit is raised by the id's length. Without that, a very
+        // long id would give each offset a leaf of its own.
         let is_full = self.leaf.len() >= self.leaf_bytes.saturating_add(self.leaf_bytes / 2 + group.len());
         if self.first.is_none() || self.group != group || is_full {
             self.begin_group((group, PlaceInGroup::Offset(offset.topic, offset.partition)), &[])?;

@@ -54,6 +54,7 @@ impl PackedGroups {
         Some(Self(bytes)).filter(|groups| groups.positions().is_some())
     }
 
+    /// The position of each group. The leaf's last 8 bytes are their number, and they come just before it.
     fn positions(&self) -> Option<&[GroupPosition]> {
         let (count, words) = self.0.as_rchunks().1.split_last()?;
         let count = usize::try_from(u64::from_be_bytes(*count)).ok()?;
@@ -131,7 +132,7 @@ impl<'a> PackedGroup<'a> {
 /// Packs groups that are given in order.
 #[derive(Default)]
 pub(super) struct PackedWriter {
-    /// The finished groups, and the current one up to its number of entries.
+    /// The finished groups, followed by the current group's id and metadata.
     bytes: Vec<u8>,
     positions: Vec<u64>,
     /// The entries and shared parts of the current group.
@@ -157,6 +158,7 @@ impl PackedWriter {
     /// Adds an offset to the current group.
     pub(super) fn push(&mut self, OffsetRef { topic, partition, log_offset, value }: OffsetRef<'_>) {
         let part = (topic, value.head_len, value.rest);
+        // Write a new shared part only if it differs from the previous entry's.
         if take_shared(&mut &self.shared[self.last_part..]) != Some(part) {
             self.last_part = self.shared.len();
             put_sized(&mut self.shared, topic);

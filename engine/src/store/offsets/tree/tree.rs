@@ -58,7 +58,8 @@ impl GroupTree {
     fn read_all(&self, pace: Pacer<'_>) -> Result<(), Mismatch> {
         let mut level = Vec::from_iter(&self.root);
         while self.source.is_some() && !level.is_empty() {
-            // Updates scatter the blocks. Reading them in the order of the file still gets the kernel's read-ahead.
+            // Updates of the checkpoint scatter the blocks over its file. Read each level of the tree in file order, so
+            // that the kernel's read-ahead still helps.
             level.cold_sort_by_key(|block| block.position());
             for block in std::mem::take(&mut level) {
                 if block.content().is_none() {
@@ -125,6 +126,8 @@ impl CommittedGroups for GroupTree {
         self.source.as_ref().is_some_and(|source| source.damage.is_found())
     }
 
+    /// Estimates the group's offsets from the sizes of its leaves, without reading them. A group that spans several
+    /// inner blocks counts as too large.
     fn has_at_most(&self, group: &[u8], offsets: usize) -> bool {
         let keys = keys_of(Wanted::Group(group));
         let mut blocks = &self.root;
@@ -187,9 +190,11 @@ fn keys_of(wanted: Wanted<'_>) -> Option<TreeKeyRange<'_>> {
 fn covering<'b>(blocks: &'b Blocks<PackedGroups>, keys: Option<&TreeKeyRange<'_>>) -> &'b [Arc<GroupBlock>] {
     let Some(keys) = keys else { return blocks };
     let starting_up_to = |key: TreeKey<'_>| blocks.partition_point(|block| block.summary().key() <= key);
+    // Start with the last block that begins at or before the first key, because that block may contain it.
     &blocks[starting_up_to(*keys.start()).saturating_sub(1)..starting_up_to(*keys.end())]
 }
 
+/// The content of a block that is already in memory.
 pub(super) fn content(block: &GroupBlock) -> &Content<PackedGroups> {
     block.content().expect("groups must be read before they are used")
 }
