@@ -1,4 +1,5 @@
-//! Sizes at which the engine takes another path, which the simulation lowers so that its short histories cross them.
+//! *Thresholds*: sizes at which the engine takes another code path. The simulation tests lower them, so that their
+//! small logs reach those paths too.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,8 @@ pub(crate) struct Threshold<T: 'static> {
 }
 
 impl<T: Copy + Hash> Threshold<T> {
-    /// The engine must be correct with each alternative, whatever values the other thresholds have.
+    /// `alternatives` are the values that tests may use instead of `default`. The engine must be correct with each of
+    /// them, whatever values the other thresholds have.
     pub(crate) const fn new(default: T, alternatives: &'static [T]) -> Self {
         Self { default, alternatives }
     }
@@ -24,7 +26,8 @@ impl<T: Copy + Hash> Threshold<T> {
         if cfg!(debug_assertions) { self.for_seed(SEED.load(Ordering::Relaxed)) } else { self.default }
     }
 
-    /// The default is as likely as each alternative. Thresholds with different values vary independently.
+    /// The value that a seed selects. The default is as likely as each alternative. The choice also depends on this
+    /// threshold's own values, so that different thresholds vary independently.
     fn for_seed(&self, seed: u64) -> T {
         if seed == 0 {
             return self.default;

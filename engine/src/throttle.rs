@@ -43,6 +43,7 @@ impl Throttle {
     pub(crate) fn wait_after(&self, bytes: u64, now: Instant) -> Duration {
         let cost = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(WAIT_SECONDS_MAX));
         let mut paid_at = self.paid_at.lock();
+        // The new bytes are paid for after the earlier ones. After an idle time, payment starts at most `WINDOW` ago.
         let unused = now.checked_sub(WINDOW).unwrap_or(now);
         let paid = paid_at.map_or(unused, |paid| paid.max(unused)) + cost;
         *paid_at = Some(paid);

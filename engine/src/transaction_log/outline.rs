@@ -81,13 +81,15 @@ fn count_v1(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (topics, mut rest) = bytes.split_first()?;
     let topics @ 0.. = topics.cast_signed() else { return None };
     let mut partitions = 0;
+    // Each stored length is one too high. So this loop starts at 1, and skipping `name` bytes skips both the name and
+    // its length byte.
     for _ in 1..topics {
         let name @ 1.. = rest.first()?.cast_signed() else { return None };
         let (ids, after) = rest.get(name as usize..)?.split_first()?;
         let ids @ 1.. = ids.cast_signed() else { return None };
         let ids = ids as usize - 1;
         partitions += ids as u64;
-        // The topic's count of tagged fields.
+        // After the partition ids comes the topic's count of tagged fields, which must be 0.
         let [0, after @ ..] = after.get(4 * ids..)? else { return None };
         rest = after;
     }

@@ -13,7 +13,8 @@ pub fn java_string_hash(id: &[u8]) -> i32 {
     }
     let Some(first) = id.first_chunk() else { return id.iter().map(|&byte| byte.into()).fold(0, step) };
 
-    // The hash is a polynomial in 31, so the hash of 16 bytes is one dot product, which the compiler vectorises.
+    // The hash is a polynomial in 31, so the hash of 16 bytes is one dot product, which the compiler vectorises. `head`
+    // is the bytes before the whole chunks. They are hashed through `first`, which has the fixed size that `dot` needs.
     let (head, chunks) = id.as_rchunks::<16>();
     let mut hash = dot(first, head.len());
     for chunk in chunks {
@@ -22,7 +23,7 @@ pub fn java_string_hash(id: &[u8]) -> i32 {
     hash
 }
 
-/// The hash of the first `len` bytes.
+/// The hash of the first `len` bytes, as a dot product with powers of 31.
 #[inline(always)]
 fn dot(bytes: &[u8; 16], len: usize) -> i32 {
     /// 31¹⁵ down to 31⁰, then zeros for the bytes after `len`.

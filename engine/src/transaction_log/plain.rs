@@ -29,9 +29,9 @@ const TOPICS_AT: usize = STATUS_POSITION + 1;
 /// The size of the two timestamps that follow the topics.
 const TIMESTAMPS_LEN: usize = 2 * size_of::<i64>();
 
-/// The state of a plain value. After `None`, the slow path must decide.
+/// Validates a plain value, and returns its state. `None` means that the value is not plain, and needs the full parser.
 ///
-/// `accepts_tags` checks the tagged fields, which run from the position that it gets to the end of the value.
+/// `accepts_tags` checks the tagged fields. It gets their start position, and they run to the end of the value.
 #[inline(always)]
 pub(crate) fn plain_state(
     value: &[u8],
@@ -93,6 +93,7 @@ fn topics_end_v1(value: &[u8], is_empty: bool) -> Option<usize> {
 #[inline(always)]
 fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
     let length = usize::from(*value.get(at)?).wrapping_sub(1);
+    // A null wraps around to a large number, so this accepts only a length of one byte that is not null.
     if length < 0x7f {
         return Some((length, at + 1));
     }
@@ -103,8 +104,8 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
 /// Whether `bytes` are exactly a plain section of tagged fields: in order, and with a count, tags and sizes of one byte
 /// each.
 ///
-/// `free` is called with the tag and the data range of each field that is valid with any data. That is every field but
-/// the client transaction version.
+/// `free` is called with the tag and the data range of each field whose data can be anything. That is every field but
+/// the client transaction version, which must be 0, 1 or 2.
 #[inline(always)]
 pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>)) -> bool {
     each_plain_tag(
@@ -145,7 +146,8 @@ fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> boo
     at == bytes.len()
 }
 
-/// The current and previous producer id (-1 for none) of a valid value that has no next producer id.
+/// The current and the previous producer id (-1 for none) of a plain value. Returns `None` if the value is not plain,
+/// or has a next producer id.
 #[inline(always)]
 pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
     let mut previous_at = None;

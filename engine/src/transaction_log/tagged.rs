@@ -28,7 +28,9 @@ pub struct TaggedField {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaggedFields<'a> {
     pub(super) reader: ValueReader<'a>,
+    /// The number of fields that are not read yet, including known ones.
     pub(super) left: u32,
+    /// The size of each known field, indexed by its tag. The iterator skips those fields.
     pub(super) known_sizes: &'static [u8],
 }
 
@@ -75,7 +77,7 @@ fn read_field<'a>(
 ) -> Result<TaggedFieldView<'a>, ValueError> {
     let tag = reader.unsigned_varint("tag of a tagged field")?;
     let declared = reader.unsigned_varint("size of a tagged field")?;
-    // Kafka reads a field that it knows by its type, whatever size is declared.
+    // Like Kafka, take the size of a known field from its type, and ignore the declared size.
     let size = known_sizes.get(tag as usize).map_or(declared, |size| u32::from(*size));
     let data = reader.take(size as usize, "tagged field")?;
     Ok(TaggedFieldView { tag, data })
@@ -104,8 +106,8 @@ pub(super) fn read_tagged_fields<'a>(
     Ok((section, !ascending && has_repeated_tag(section)))
 }
 
-/// Runs only for values with unsorted tags, which Kafka never writes, so it may allocate. Sorting avoids
-/// quadratic time on a value with very many tags.
+/// Whether any tag occurs twice. It runs only for values with unsorted tags, which Kafka never writes, so it may
+/// allocate. Sorting avoids quadratic time on a value with very many tags.
 #[cold]
 fn has_repeated_tag(mut section: TaggedFields<'_>) -> bool {
     let fields = (0..section.left).map_while(|_| read_field(&mut section.reader, section.known_sizes).ok());

@@ -99,6 +99,7 @@ pub(super) fn read_topics<'a>(
     Ok((Some(topics), repeated_tag))
 }
 
+/// Reads one topic. Also returns whether it repeats a tag.
 fn read_topic<'a>(
     reader: &mut ValueReader<'a>,
     version: ValueVersion,

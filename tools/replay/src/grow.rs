@@ -45,6 +45,7 @@ pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<G
     let (samples, partitions) = sample(input)?;
     let sample_of = |number: u64| &samples[(number % samples.len() as u64) as usize];
 
+    // Estimate the size of the copy and of its index, so that one that does not fit is refused before it is written.
     let mut sample_bytes = 0;
     let mut id_bytes = 0;
     for sample in &samples {
@@ -77,6 +78,7 @@ pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<G
     }
     writers.iter_mut().try_for_each(PartitionWriter::flush)?;
 
+    // `()` is the observer of the load's progress, and ignores it.
     let loaded = redrive::replay(directory.path())?.run_with(&mut (), cancel)?;
     let segments: Vec<_> = writers.into_iter().flat_map(|writer| writer.segments).collect();
     let plain_read = time_plain_read(&segments, loaded.threads)?;
@@ -90,7 +92,7 @@ pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<G
     }
 }
 
-/// Returns live records of the input, and the number of partitions of its topic.
+/// Returns a sample of the input's live records, and the number of partitions of its topic.
 fn sample(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<dyn Error>> {
     let ids: usize = input.maps().map(|map| map.len()).sum();
     if ids == 0 {
@@ -110,7 +112,8 @@ fn sample(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<d
         }
     }
 
-    // A broker may have only some of the partitions, and no file records their number. It is the one that puts each id where it is.
+    // A broker may have only some of the partitions, and no file records how many the topic has. So search for a count
+    // with which the partitioner puts each sampled id in the partition where it was found.
     let fits = |count: &NonZero<u32>| {
         samples.iter().zip(&homes).all(|(entry, home)| partition_for(entry.stored_id(), *count) == *home)
     };

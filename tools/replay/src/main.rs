@@ -48,7 +48,7 @@ fn main() -> ExitCode {
         return ExitCode::from(BAD_USAGE);
     };
 
-    // Only a copy needs cleaning up, so without one a signal ends the process as usual.
+    // Catch signals only with `--grow-to`, whose temporary copy must be deleted. Without it, they end the process.
     let interruption = match options.grow_to.map(|_| Interruption::catch()).transpose() {
         Ok(interruption) => interruption,
         Err(error) => return fail(&*error),
@@ -131,7 +131,8 @@ fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Refuses a directory whose logs may be intact and still lack records. Only the CLI can say which are missing.
+/// Refuses a directory whose logs may lack records although they are not damaged. Only the full CLI can say which
+/// records are missing.
 fn check_has_all_records(directory: &LogDir) -> Result<(), Box<dyn Error>> {
     let root = directory.root().display();
     if Origin::try_of(directory)? == Origin::Mirror {
@@ -261,7 +262,7 @@ fn report(level: &str, message: &str) {
     eprintln!("{level}: {}", printable(message));
 }
 
-/// Ids and file names must not control the terminal.
+/// Replaces control characters, so that an id or a file name cannot send commands to the terminal.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }

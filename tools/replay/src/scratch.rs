@@ -77,7 +77,8 @@ pub(crate) struct Interruption {
 }
 
 impl Interruption {
-    /// Call this before any other thread starts, because a thread inherits the blocked signals only when it starts.
+    /// Blocks those signals, and starts a thread that waits for them. Call this before any other thread starts, because
+    /// a thread inherits the blocked signals only when it starts.
     pub(crate) fn catch() -> Result<Self, Box<dyn Error>> {
         let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT]);
         signals.thread_block()?;

@@ -12,8 +12,8 @@ use crate::encoding::{decode, latin1, plain_spaces, trim_odd_spaces};
 use crate::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The setting that turns the host name check off. A line that the user's own client would not understand must not have
-/// that effect here.
+/// The setting that can turn the host name check off. If the user's own client would not understand its line, and so
+/// would keep the check, it must not be turned off here either.
 pub(crate) const NAME_CHECK: &str = "ssl.endpoint.identification.algorithm";
 /// Prefixes of settings that only librdkafka has.
 const LIBRDKAFKA_KEYS: [&str; 13] = [
@@ -154,7 +154,8 @@ impl Properties {
             .ok_or_else(|| format!("this value of {key} is not supported; choose from {choices:?}"))
     }
 
-    /// Names the remaining settings. Other lines are only counted, because they may be part of a wrapped secret.
+    /// Lists the settings that nothing has taken, for a warning. A line that does not look like a setting is only
+    /// counted, because it may be part of a secret that was wrapped over several lines.
     pub fn unused(&self) -> Option<String> {
         let named =
             self.values.iter().filter(|(key, value)| (is_name(key) || *key == "acks") && !value.is_empty());
@@ -188,7 +189,7 @@ fn parse_librdkafka(text: &str) -> Result<BTreeMap<String, String>, String> {
     let mut values = BTreeMap::new();
     let lines = text.lines().map(trim).zip(1..);
     for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
-        // Ignoring a line such as "security.protocol: SSL" would weaken the connection.
+        // Refuse a malformed line. Ignoring one such as "security.protocol: SSL" would weaken the connection.
         let pair = line.split_once('=').filter(|(key, _)| !trim(key).contains([':', ' ', '\t']));
         let (key, value) = pair.ok_or_else(|| {
             format!("line {number} is not key=value, which a file with librdkafka's settings needs")
@@ -198,21 +199,23 @@ fn parse_librdkafka(text: &str) -> Result<BTreeMap<String, String>, String> {
     Ok(values)
 }
 
-/// Replaces the no-break and invisible spaces before each line's value. Otherwise a key such as `security.protocol`
-/// would go unrecognised, which would turn TLS off.
+/// Replaces the no-break and invisible spaces before each line's value with plain spaces. With such a space, a key like
+/// `security.protocol` would go unrecognised, which would turn TLS off.
 fn with_plain_keys(file: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(file.len());
     for line in file.split_inclusive(|byte| b"\r\n".contains(byte)) {
         let key_len = line.iter().position(|byte| b"=:\"'".contains(byte)).unwrap_or(line.len());
         let (key, rest) = line.split_at(key_len);
         let plain_key = plain_spaces(&latin1(key));
-        // Text that is still not ASCII is not a key, and its bytes may only resemble a space, so it stays as it is.
+        // If the result is still not ASCII, the text is not a key. What looked like a space may then be part of another
+        // character, so keep the original bytes.
         plain.extend_from_slice(if plain_key.is_ascii() { plain_key.as_bytes() } else { key });
         plain.extend_from_slice(rest);
     }
     plain
 }
 
+/// Whether the text has a no-break or invisible space.
 fn has_odd_space(text: &str) -> bool {
     plain_spaces(text) != text
 }

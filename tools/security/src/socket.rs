@@ -14,8 +14,8 @@ use crate::text::duration;
 /// How often a blocked thread checks for cancellation.
 pub const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most silence that one read can count. A read that takes longer was delayed because this process was paused or
-/// starved.
+/// The most time that one read can add to the peer's silence. A read times out after `CANCEL_INTERVAL`, so if it took
+/// much longer, this process was paused or starved, which is not the peer's fault.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// How long a request has waited for the broker. Another thread can read it while the request blocks.

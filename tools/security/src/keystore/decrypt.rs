@@ -26,11 +26,13 @@ type Decrypted = Result<Vec<u8>, StoreError>;
 /// Decrypts `data` with the cipher that `algorithm` names.
 pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], password: &str) -> Decrypted {
     let parameters = algorithm.parameters.to_der()?;
+    // The salt and the iteration count, which several of the ciphers store in the same form.
     let salted = || {
         let parameters = Pkcs12PbeParams::from_der(&parameters)?;
         check_iterations(parameters.iterations.into())?;
         Ok::<_, StoreError>((parameters.salt.as_bytes().to_vec(), parameters.iterations))
     };
+    // Derives a key of `key_bytes` and an IV of 8 bytes as PKCS12 prescribes, and decrypts with `cipher`.
     let pkcs12 = |key_bytes, cipher: fn(&[u8], &[u8], &[u8]) -> Decrypted| {
         let (salt, iterations) = salted()?;
         let password = utf16(&format!("{password}\0"));
@@ -90,6 +92,7 @@ pub(super) fn check_iterations(count: i64) -> Result<(), StoreError> {
     }
 }
 
+/// Encodes text as big-endian UTF-16.
 pub(super) fn utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_be_bytes).collect()
 }

@@ -45,6 +45,7 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
         };
         for _ in 0..certificates {
             if version != 1 {
+                // Skip the certificate's type.
                 reader.sized(2)?;
             }
             store.certificates.push(reader.sized(4)?.to_vec().into());

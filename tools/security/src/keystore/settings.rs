@@ -11,13 +11,14 @@ use crate::properties::{Properties, read_file};
 
 /// The client's keys and certificates, in no particular order.
 pub(crate) struct Keystore {
-    /// The settings that they came from.
+    /// The names of the settings that they came from, for messages.
     pub(crate) source: String,
     pub(crate) certificates: Vec<CertificateDer<'static>>,
     pub(crate) keys: Vec<PrivateKeyDer<'static>>,
 }
 
-/// Whose rules apply to a server's certificate: those of the client that the settings were written for.
+/// The rules by which a server's certificate is checked. They are those of the client that the settings were written
+/// for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rules {
     /// For the CAs in a Java truststore.
@@ -95,6 +96,7 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
         key.open(password.as_deref().unwrap_or_default())
     });
 
+    // One key that opens is enough. An error is reported only if none does.
     let (keys, errors): (Vec<_>, Vec<_>) = opened.partition(Result::is_ok);
     match errors.into_iter().find_map(Result::err) {
         _ if !keys.is_empty() => Ok(Some(Keystore {
@@ -132,7 +134,8 @@ impl StoreSource {
             });
         }
 
-        // Messages quote the path, so refuse a value to which a stray backslash has joined a secret from the next line.
+        // A stray backslash joins the next line to this value, and that line may have a secret. The messages below
+        // quote the path, so refuse such a value first.
         if value.contains("-----BEGIN") || value.contains("password") && value.contains('=') {
             return Err(format!("{key} must be the path of a file"));
         }

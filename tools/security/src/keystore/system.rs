@@ -12,8 +12,8 @@ use crate::properties::read_file;
 pub(crate) fn system_cas() -> Vec<CertificateDer<'static>> {
     let file = env::var_os("SSL_CERT_FILE");
     let directories = env::var_os("SSL_CERT_DIR").filter(|list| !list.is_empty());
-    // The crate is used only without these variables: it reads only plain ASCII, and would take every file of a
-    // directory.
+    // Use `rustls_native_certs` only if neither variable is set. For the paths in those variables, it would accept only
+    // plain ASCII files, and would read every file of a directory, unlike OpenSSL.
     if file.is_none() && directories.is_none() {
         return rustls_native_certs::load_native_certs().certs;
     }

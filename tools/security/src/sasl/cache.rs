@@ -12,7 +12,7 @@ use crate::text::{now_ms, utc};
 const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 /// The shortest time between two fetches, however often the connections fail.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Credentials that do not state their expiry are fetched again for a connection that opens after this time.
+/// The time after which credentials that state no expiry are fetched again, when the next connection needs them.
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(60);
 /// Caps a lifetime, so that adding it to an `Instant` cannot overflow.
 const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -49,8 +49,8 @@ impl<T: Clone> Cache<T> {
         Self { noun, fetch, held: Mutex::default(), failure: Mutex::default() }
     }
 
-    /// Returns the credentials. After half their lifetime it fetches new credentials, and keeps the old as long as that
-    /// fails.
+    /// Returns the credentials. After half their lifetime it fetches new ones. If that fails, it returns the old ones
+    /// until they expire.
     pub(super) fn get(&self, cancel: &Cancel) -> Result<T, LoginError> {
         self.get_at(&Instant::now, cancel)
     }
@@ -66,12 +66,13 @@ impl<T: Clone> Cache<T> {
     /// granted. A session ends no later than its credentials expire, so its length is the only hint.
     pub(super) fn limit_unknown_lifetime(&self, session: Duration) {
         if let Some(held) = self.held.lock().as_mut().filter(|held| held.expires.is_none()) {
-            // A connection is replaced after half of its session. The renewal must be due by then.
+            // A connection is replaced after half of its session. A quarter makes sure that the renewal is due by then.
             held.renew_by(Instant::now() + session.min(LIFETIME_MAX) / 4);
         }
     }
 
     fn get_at(&self, now: &dyn Fn() -> Instant, cancel: &Cancel) -> Result<T, LoginError> {
+        // Return the credentials if no renewal is due. If one is, take the lock that allows a fetch.
         let mut failure = match self.unexpired(now()) {
             Some(held) if now() < held.renew_at => return Ok(held.value),
             // While one thread renews the credentials, the other threads use the old ones and do not wait.

@@ -1,4 +1,5 @@
-//! The fuzzer's entry to the settings of logins, and to the answers of brokers and token endpoints.
+//! The fuzz targets for the parsers that a login uses: those of its settings, and those of the responses from brokers
+//! and token endpoints.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub(crate) fn jaas(bytes: &[u8]) {
 pub(crate) fn token(bytes: &[u8]) {
     if let Some(lease) = super::token::parse(bytes) {
         let message = bearer_message(&lease.value, &[]);
+        // The byte 1 is the separator. A message without extensions has it three times, and so has four parts.
         assert_eq!(message.split(|byte| *byte == 1).count(), 4, "the token added a field");
     }
 }
@@ -50,6 +52,7 @@ pub(crate) fn proxy(bytes: &[u8]) {
 }
 
 pub(crate) fn http(bytes: &[u8]) {
+    // Nothing connects to this server. It only encodes a request, so it needs no timeout and no proxy.
     let server =
         Server::new("http://localhost/", &mut Properties::default(), Peer::BROKER, Duration::ZERO, false);
     let (request, call) = server.expect("a valid URL").encode(None, "a=b").expect("a valid request");

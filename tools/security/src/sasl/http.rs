@@ -131,7 +131,8 @@ impl Server {
             request = request.header("authorization", authorization);
         }
 
-        // With TLS, the request goes through a tunnel to the endpoint, which must not get the proxy's password.
+        // Only a plain HTTP request is addressed to the proxy. With TLS, it goes through a tunnel to the endpoint,
+        // which must not get the proxy's password.
         let proxy = self.proxy.as_ref().filter(|_| self.tls.is_none());
         if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization.as_deref()) {
             request = request.header("proxy-authorization", authorization);
@@ -242,7 +243,7 @@ pub(super) fn exchange(
     request: &[u8],
     mut call: Call<RecvResponse>,
 ) -> io::Result<Response> {
-    // The parser's message could quote the response.
+    // Drop the parser's own message, because it could quote the response, which may contain a secret.
     let malformed = |_| io::Error::new(ErrorKind::InvalidData, "the response is not HTTP");
     let truncated = || io::Error::other("it closed the connection before the end of the response");
     stream.write_all(request)?;

@@ -32,7 +32,8 @@ const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 pub struct Sasl {
     mechanism: &'static str,
     credentials: LoginCredentials,
-    /// A starting broker can reject valid credentials, so a failure after a success is retried.
+    /// Whether any login has succeeded. Later failures are then retriable, because a broker that is starting can reject
+    /// valid credentials.
     has_succeeded: AtomicBool,
     /// No login starts before this time.
     paused_until: Mutex<Instant>,
@@ -145,7 +146,8 @@ impl Sasl {
         let response = self.exchange(connection, message)?;
         // A broker rejects a token with a challenge that describes the error, not with an error code (RFC 7628).
         if self.mechanism == "OAUTHBEARER" && !response.auth_bytes.is_empty() {
-            // The broker logs the failure only after this acknowledgement. Its answer has no further information.
+            // Acknowledge the rejection with the byte 1, because the broker logs the failure only after that. Its
+            // answer has no further information.
             let _ = self.exchange(connection, vec![1]);
             let lacks_scope = String::from_utf8_lossy(&response.auth_bytes).contains("insufficient_scope");
             let reason = match lacks_scope {

@@ -83,7 +83,7 @@ fn lease(token: &str, lifetime_ms: Option<i64>) -> Option<Lease<String>> {
     let now_ms = now_ms();
     let stated_ms = lifetime_ms.filter(|ms| *ms > 0).map(|ms| now_ms.saturating_add(ms));
     let expires_ms = match (stated_ms, claimed_expiry_ms(token)) {
-        // The issuer has just stated that the token is valid, so this machine's clock is ahead.
+        // The claim looks expired, but the issuer has just stated a lifetime. So this machine's clock must be ahead.
         (Some(stated_ms), Some(claimed_ms)) if claimed_ms <= now_ms => Some(stated_ms),
         (Some(stated_ms), Some(claimed_ms)) => Some(stated_ms.min(claimed_ms)),
         (stated_ms, claimed_ms) => stated_ms.or(claimed_ms),

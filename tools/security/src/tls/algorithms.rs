@@ -24,7 +24,8 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 pub(super) type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
-/// The schemes for ordinary RSA keys, and their counterparts for PSS keys (`rsa_pss_pss_*`).
+/// Pairs of RSA-PSS schemes: the one for an ordinary RSA key, and the one for a key that is restricted to PSS
+/// (`rsa_pss_pss_*`). rustls has no names for the latter.
 const PSS_SCHEMES: [(SignatureScheme, SignatureScheme); 3] =
     [(RSA_PSS_SHA256, Unknown(0x0809)), (RSA_PSS_SHA384, Unknown(0x080a)), (RSA_PSS_SHA512, Unknown(0x080b))];
 /// id-RSASSA-PSS without parameters.
@@ -58,6 +59,7 @@ pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>
         };
     }
 
+    // The arguments are the TLS scheme, the curve's crate, the key's algorithm id, the hash, and the signature's id.
     ecdsa!(ECDSA_NISTP521_SHA512, p521, ECDSA_P521, Sha512, ECDSA_SHA512);
     ecdsa!(ECDSA_NISTP384_SHA384, p521, ECDSA_P521, Sha384, ECDSA_SHA384);
     ecdsa!(ECDSA_NISTP256_SHA256, p521, ECDSA_P521, Sha256, ECDSA_SHA256);

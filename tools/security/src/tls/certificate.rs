@@ -1,8 +1,8 @@
 //! Parses an X.509 certificate of any version, and answers questions about its fields.
 //!
 //! The `x509-cert` crate refuses some certificates that Java accepts, so the extensions and dates are taken out and
-//! read here. Error strings are predicates, such as "has a malformed extension", to which the caller adds the
-//! certificate's name.
+//! read here. An error string is the second half of a sentence, such as "has a malformed extension". The caller puts
+//! the certificate's name before it.
 
 use std::collections::BTreeSet;
 
@@ -64,14 +64,14 @@ impl Certificate {
         let list = list.map_or(Ok(Vec::new()), |list| Vec::<Vec<AnyRef<'_>>>::from_der(list.value())).ok()?;
         let extensions: Vec<_> = list.iter().map(|parts| Extension::parse(parts)).collect::<Option<_>>()?;
 
-        // The version is optional, and comes before the serial number, the algorithm and the issuer.
+        // The validity follows the serial number, the algorithm and the issuer. An optional version comes before those.
         let validity_index = if parts.first()?.tag() == Tag::Integer { 3 } else { 4 };
         let validity = clamped_validity(*parts.get(validity_index)?).ok()?;
         parts[validity_index] = AnyRef::from_der(&validity).ok()?;
         let fields = TbsCertificateInner::<Raw>::from_der(&parts.to_der().ok()?).ok()?;
 
-        // Refuse anything ambiguous: an outer algorithm, which is not signed, that differs from the inner one, or a
-        // repeated extension.
+        // Refuse anything ambiguous, such as a repeated extension. The algorithm is stated twice, and the outer copy is
+        // not signed, so the two must be equal.
         let ids: BTreeSet<_> = extensions.iter().map(|extension| &extension.id).collect();
         let is_valid = algorithm.to_der().ok()? == fields.signature().to_der().ok()?
             && ids.len() == extensions.len()

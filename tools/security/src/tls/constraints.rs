@@ -46,8 +46,8 @@ pub(super) fn allow(
     Ok(true)
 }
 
-/// All names to check: the subject, the alternative names, and the subject's email addresses and common name where they
-/// stand in for alternative names.
+/// All names to check. These are the subject and the alternative names. The subject's email addresses count too if
+/// there are no alternative names. With `has_host_name`, so does its common name, if no alternative name has that kind.
 fn names(certificate: &Certificate, has_host_name: bool) -> Result<Vec<GeneralName>, String> {
     let subject = certificate.fields.subject();
     let mut names = certificate.alternative_names()?;

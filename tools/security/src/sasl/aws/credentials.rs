@@ -120,8 +120,8 @@ fn from_environment() -> Option<Fetched> {
         session_token: variable("AWS_SESSION_TOKEN"),
     };
 
-    // `aws configure export-credentials` sets this variable. Without a session token the keys are permanent, so the
-    // variable is left over from earlier keys.
+    // `aws configure export-credentials` sets this variable. Ignore it without a session token: such keys are
+    // permanent, so the variable must be left over from earlier keys.
     let expiry = variable("AWS_CREDENTIAL_EXPIRATION").filter(|_| value.session_token.is_some());
     Some(Ok(Lease { value, expires_ms: expiry.as_deref().and_then(parse_time) }))
 }
@@ -134,7 +134,8 @@ fn is_local(name: &str) -> bool {
     })
 }
 
-/// Whether a profile has a role or a single sign-on. Its own keys then only serve to request the real credentials.
+/// Whether a profile's credentials need a request to AWS, because it has a role or a single sign-on. Any keys in it
+/// only serve to make that request.
 fn needs_request(profile: &Profile) -> bool {
     ["role_arn", "sso_account_id", "sso_role_name"].iter().any(|key| profile.get(key).is_some())
 }
@@ -217,7 +218,7 @@ fn missing(profile: Option<&str>) -> LoginError {
 }
 
 fn assume_role_advice(role: &str, has_external_id: bool) -> String {
-    // Quote only an ARN. Any other value may include a secret that a missing quote has joined to it.
+    // Show the role only if it looks like an ARN. If its closing quotation mark is missing, it may include a secret.
     let is_arn = role.starts_with("arn:") && !role.contains(char::is_whitespace);
     let command = format!(
         "aws sts assume-role --role-arn {} --role-session-name redrive{} --output json",

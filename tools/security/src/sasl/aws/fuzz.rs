@@ -1,4 +1,4 @@
-//! The fuzzer's entry to AWS's files and the output of a credential process.
+//! The fuzz target for the parsers of AWS's profile files and of the output of a credential process.
 
 use super::credentials::parse_process_output;
 use super::profile::Profile;
