@@ -1,18 +1,21 @@
-//! Limits the memory of frames in flight.
+//! Limits the memory of frames in flight. A *frame* is one encoded request or response.
 
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 
-/// Frames up to this size are bounded by the connection limit instead, so a slow transfer cannot delay commits.
+/// Frames up to this size need no reservation, so that a slow transfer of a large frame cannot delay commits. The limit
+/// on connections bounds their memory.
 pub(crate) const SMALL_FRAME_BYTES: usize = 4096;
 
-/// A frame that can adapt takes at most this fraction of the free memory, so that stalled ones leave some for others.
+/// A frame that can be read or built in a smaller size takes at most the free memory divided by this number. Frames
+/// that stall then still leave memory for others.
 pub(crate) const SHARE_DIVISOR: usize = 16;
 
-/// Returns its bytes to the budget when it is dropped.
+/// Reserved memory, which returns to the budget when it is dropped. It is `None` for a small frame.
 pub(crate) type Reservation<'a> = Option<SemaphorePermit<'a>>;
 
+/// An amount of memory, from which frames reserve bytes.
 pub(crate) struct Budget {
     available: Arc<Semaphore>,
     total: u32,
@@ -39,7 +42,8 @@ impl Budget {
         self.available.acquire_many(bytes).await.ok()
     }
 
-    /// Like [`reserve`](Self::reserve), but at most one such frame is ahead of any other.
+    /// Like [`reserve`](Self::reserve), but low-priority frames enter the queue one at a time. An ordinary frame
+    /// therefore waits behind at most one of them.
     pub(crate) async fn reserve_low_priority(
         &self,
         frame_bytes: usize,

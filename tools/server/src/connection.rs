@@ -77,6 +77,7 @@ async fn serve_request(
     let response = tokio::select! {
         biased;
         response = within(limit, "handling a request", api::respond(context, peer, request, reservation)) => response?,
+        // If the client disconnects, stop handling its request.
         Ok([]) | Err(_) = stream.fill_buf(), if !is_produce => return Err(ErrorKind::UnexpectedEof.into()),
     };
     within(transfer_timeout, "sending a response", transfer::send(context, stream, &response.frame)).await

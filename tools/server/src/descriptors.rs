@@ -7,10 +7,11 @@ use redrive::io::FileCache;
 
 use crate::config::Config;
 
-/// For listeners, peers, scrapes, the Raft files, and the files that the store opens briefly.
+/// The descriptors kept for listeners, peers, scrapes, the Raft files, and the files that the store opens briefly.
 const RESERVED: u64 = 128;
 
-/// Raises the soft limit to the hard one, as the JVM does. The connection limit follows whatever results.
+/// Raises the soft limit to the hard one, as the JVM does. A failure is ignored, because the limit on connections is
+/// computed from whichever limit is then in effect.
 pub(crate) fn raise_limit() {
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -23,7 +24,8 @@ pub(crate) fn max_connections(config: &Config) -> io::Result<u32> {
     let files = set
         .and_then(|(_, value)| value.trim().parse().ok())
         .unwrap_or(FileCache::default_limit().get() as u64);
-    // A store with few partitions does not use a high limit of its own, so clients always get some descriptors.
+    // Clients always get at least an eighth of the descriptors. The store's own limit may seem to leave them none, but
+    // a store with few partitions does not use all that its limit allows.
     let left = limit.saturating_sub(files).saturating_sub(RESERVED.min(limit / 4)).max(limit / 8);
     let wanted = config.limits.max_connections;
     let remedy = "raise `ulimit -n`, or lower redrive.max.open.files";

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// When all clients reconnect after a failover, one that overflows this queue waits a second.
+/// The length of the queue of connections that are not yet accepted. It is long because all clients reconnect at once
+/// after a failover, and a client that finds the queue full retries only after a second.
 const BACKLOG: u32 = 4096;
 
 /// Binds a listener. There is no authentication, so an address other than loopback needs `allow_remote`.

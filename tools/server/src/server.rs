@@ -87,7 +87,8 @@ impl Server {
     /// response to a Produce with `acks=0` is empty.
     ///
     /// # Errors
-    /// Any for which the server closes a connection. [`io::ErrorKind::InvalidData`] means that the request is at fault.
+    /// Any error for which the server would close a connection. [`io::ErrorKind::InvalidData`] means that the request
+    /// is at fault.
     pub async fn respond(&self, request: Bytes) -> io::Result<Bytes> {
         boxed::respond(self, request).await
     }
@@ -126,7 +127,8 @@ impl Server {
     }
 }
 
-/// An `async fn` is compiled in every crate that awaits it. These functions compile the server once, in this crate.
+/// Boxes the server's futures. An `async fn` is compiled in every crate that awaits it, but a boxed future is compiled
+/// only once, in this crate.
 mod boxed {
     use futures_util::future::BoxFuture;
 

@@ -1,4 +1,8 @@
-//! Receives and sends frames, so that a client that stalls keeps no memory from the others.
+//! Receives requests and sends responses in such a way that a stalled client cannot hold memory that others need.
+//!
+//! A large request first reserves its buffer in growing *parts*, from the budget for partial requests. It then
+//! reserves all the memory that it needs from the budget for requests. A stalled transfer fails once another waits for
+//! memory.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -15,7 +19,7 @@ use crate::budget::{Budget, Reservation, SHARE_DIVISOR, SMALL_FRAME_BYTES};
 const STEP_BYTES: usize = 64 << 10;
 const STEP_TIME: Duration = Duration::from_millis(500);
 
-/// Receives a request of `size` bytes. Its buffer grows as it arrives, and only a whole request is charged in full.
+/// Receives a request of `size` bytes, and returns it with its reservation in the budget for requests.
 pub(crate) async fn receive<'a>(
     context: &'a Context,
     stream: &mut BufReader<TcpStream>,
@@ -36,7 +40,7 @@ pub(crate) async fn receive<'a>(
         // Half of the budget is kept for first parts. By default, that is enough for one from each connection.
         let spare = receiving.available().saturating_sub(receiving.total() / 2);
         let leaves_enough = frame.is_empty() || more <= spare / SHARE_DIVISOR;
-        // Waiting for a part could deadlock with other partial requests.
+        // Never wait for a part. Partial requests that each hold some parts could wait for each other forever.
         let Some(part) = leaves_enough.then(|| receiving.try_reserve(more)).flatten() else { break };
         parts.push(part);
         read(stream, &mut frame, more, receiving).await?;
@@ -47,7 +51,8 @@ pub(crate) async fn receive<'a>(
     let reservation = if rest == 0 {
         requests.reserve(size, decoded_bytes_max(size)).await
     } else {
-        // The largest requests are refused a part even when there is no shortage.
+        // If memory for parts is short, register as a waiter, which ends the stalled transfers. Being refused a part
+        // does not prove a shortage, because the largest requests are refused one in any case.
         let _waiter = (receiving.available() < receiving.total() / 4 * 3).then(|| receiving.waiter());
         requests.reserve_low_priority(size, decoded_bytes_max(size)).await
     };
@@ -85,6 +90,7 @@ pub(crate) async fn send(
     Ok(())
 }
 
+/// Fails a transfer that is too slow, but only while another frame waits for memory from `budget`.
 struct TransferDeadline<'a> {
     budget: &'a Budget,
     deadline: Instant,

@@ -14,8 +14,8 @@ pub struct Peer {
     pub(crate) name: &'static str,
     /// The setting that names its CAs.
     pub(crate) truststore: &'static str,
-    /// Whether, under OpenSSL's rules, a chain must end in a self-signed CA. librdkafka requires that of brokers. curl,
-    /// with which it calls a token endpoint, does not.
+    /// Whether, under OpenSSL's rules, a chain must end in a self-signed CA. librdkafka requires that of a broker's
+    /// chain. It calls a token endpoint through curl, which does not require it.
     pub(crate) needs_root: bool,
 }
 
@@ -37,7 +37,8 @@ pub(super) fn explained(message: String) -> Error {
 
 /// Gives the cause and remedy of an error.
 ///
-/// `identity` describes the answer to the broker's request for a client certificate, if it made one.
+/// `identity` describes how this client answered the broker's request for a client certificate. It is `None` if the
+/// broker made no such request.
 pub fn explain(error: &Error, peer: Peer, identity: Option<&str>) -> String {
     use PeerMisbehaved::{SignedHandshakeWithUnadvertisedSigScheme, SignedKxWithWrongAlgorithm};
     let name = peer.name;
@@ -67,6 +68,8 @@ pub fn explain(error: &Error, peer: Peer, identity: Option<&str>) -> String {
 pub(super) fn signature_problem(certificate: &Certificate, issuer: &Certificate) -> Option<String> {
     let algorithm = certificate.signature_algorithm()?;
     let key = issuer.key_algorithm()?;
+    // The second field of an entry verifies one pair of a signature algorithm and a kind of key. If the algorithm is
+    // supported, only the issuer's key can be the problem.
     let mut usable = ALGORITHMS.iter().filter(|one| *one.1.signature_alg_id() == *algorithm).peekable();
     if usable.peek().is_some() {
         let problem =

@@ -1,4 +1,4 @@
-//! The fuzzer's entry to certificates and keys.
+//! Fuzz entry points for the code that parses and checks certificates and private keys.
 
 use der::asn1::AnyRef;
 use der::{Decode, Encode, SliceReader};
@@ -46,6 +46,7 @@ pub(crate) fn certificate(bytes: &[u8]) {
             let _ = constraints::allow(&limits, &chain[0], true);
         }
         let is_for_host = |rules| host::check(certificate, &name, rules, &|| true).is_ok();
+        // OpenSSL's rules are the stricter ones, so Java's must accept every name that they accept.
         assert!(is_for_host(Rules::Java) || !is_for_host(Rules::OpenSsl));
     }
 }

@@ -12,8 +12,8 @@ use super::openssl;
 use crate::keystore::Rules;
 use crate::text::cut;
 
-/// Checks a certificate's names. `is_public` says whether the certificate is from a public CA. An error is a predicate,
-/// to which the caller adds the certificate's name.
+/// Checks that one of a certificate's names matches `host`. `is_public` says whether the certificate is from a public
+/// CA. An error is the end of a sentence, such as "is not for …". The caller puts the certificate's name before it.
 pub(super) fn check(
     certificate: &Certificate,
     host: &ServerName<'_>,
@@ -29,6 +29,7 @@ pub(super) fn check(
             _ => {}
         }
     }
+    // The common name counts only if the certificate has no DNS name.
     if templates.is_empty() {
         templates.extend(certificate.common_name().filter(|name| name.parse::<IpAddr>().is_err()));
     }
@@ -42,7 +43,7 @@ pub(super) fn check(
 
     // Only Java treats an IPv4-mapped address as equal to its IPv4 form.
     let compared = |address: &IpAddr| if rules == Rules::Java { address.to_canonical() } else { *address };
-    // Accept the certificate, or else find the most specific remedy.
+    // Accept the certificate, or else find the most specific remedy. The `Err` arms are for a host that is a name.
     let remedy = match name.parse::<IpAddr>() {
         Ok(address) if addresses.iter().any(|one| compared(one) == compared(&address)) => return Ok(()),
         Err(_) if !is_domain_name(name) => {

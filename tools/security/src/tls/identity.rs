@@ -18,6 +18,7 @@ use super::name::{same_name, shown};
 use crate::keystore::Keystore;
 use crate::text::now_ms;
 
+/// The client certificates in the keystore, from which each handshake picks one.
 #[derive(Debug, Default)]
 pub(super) struct Identities {
     /// The identities without a known problem come first.

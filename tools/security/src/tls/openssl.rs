@@ -27,7 +27,8 @@ pub(super) fn check_usage(certificate: &Certificate) -> Result<(), String> {
 
 /// Validates a chain, from the server's certificate to the trusted CA, if it has only features that webpki supports.
 ///
-/// An issuer can avoid this check by using other features, so every limit on a CA must also be enforced elsewhere.
+/// Any other chain is accepted here. An issuer can therefore avoid this check by using an unsupported feature, so every
+/// limit on a CA must also be enforced elsewhere.
 pub(super) fn check_with_webpki(chain: &[&Certificate], now_ms: i64) -> Result<(), webpki::Error> {
     let [own, intermediates @ .., anchor] = chain else { return Err(webpki::Error::UnknownIssuer) };
     if !is_supported_by_webpki(chain) {
@@ -65,6 +66,7 @@ fn has_critical_policy(certificate: &Certificate) -> bool {
     ids.into_iter().filter_map(|id| certificate.raw_extension(id)).any(|extension| extension.is_critical)
 }
 
+/// Whether all of a CA's name constraints, if it has any, are on DNS names or IP addresses.
 fn constrains_only_hosts(issuer: &Certificate) -> bool {
     let Ok(Some(limits)) = issuer.extension::<NameConstraints>() else { return true };
     let mut subtrees = limits.permitted_subtrees.iter().chain(&limits.excluded_subtrees).flatten();

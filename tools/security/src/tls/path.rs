@@ -48,8 +48,9 @@ pub(super) struct Validator<'a> {
 }
 
 impl<'a> Validator<'a> {
-    /// Returns the anchor of a valid path. Otherwise the error says what is wrong with the most likely path.
+    /// Returns the anchor of a valid path. If no path is valid, the error says what is wrong with the most likely one.
     pub(super) fn validate(&self) -> Result<&'a Certificate, String> {
+        // Only Java's rules insist on the order in which the server sent its chain. OpenSSL's rules always search.
         let result = match self.path_as_sent().filter(|_| self.rules == Rules::Java) {
             Some(path) => {
                 self.check_with_any_anchor(&path, |anchor| path[path.len() - 1].selects_anchor(anchor))
@@ -119,6 +120,7 @@ impl<'a> Validator<'a> {
     ) -> Result<&'a Certificate, Option<String>> {
         let top = path[path.len() - 1];
         let mut problem = None;
+        // A trusted CA that has the issuer's name but is not the signer. A `problem` with the real signer is preferred.
         let mut mismatch = None;
         for anchor in self.trusted.iter().filter(|anchor| top.has_issuer(anchor)) {
             if !is_selected(anchor) {
@@ -180,7 +182,7 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Checks the limits that Java ignores.
+    /// Checks the limits that OpenSSL enforces and Java ignores.
     fn check_as_openssl(&self, path: &[&Certificate], anchor: &Certificate) -> Result<(), String> {
         check_own_fields(anchor, self.now_ms).map_err(|problem| self.about(anchor, &problem))?;
         self.check_constraints(anchor, path)?;
@@ -196,8 +198,8 @@ impl<'a> Validator<'a> {
         })
     }
 
-    /// Checks that `issuer` may sign certificates. `is_ca_by_position` exempts an old certificate from saying that it
-    /// is a CA.
+    /// Checks that `issuer` may sign certificates. `is_ca_by_position` is for a certificate from before version 3,
+    /// which cannot say that it is a CA. Such a certificate counts as a CA because it is at the top of the chain.
     fn check_issuer(&self, issuer: &Certificate, is_ca_by_position: bool) -> Result<(), String> {
         let about = |problem: String| self.about(issuer, &problem);
         let is_ca = issuer.path_length_max().map_err(about)?.is_some();
@@ -300,7 +302,8 @@ pub(super) fn check_own_fields(certificate: &Certificate, now_ms: i64) -> Result
     Err(format!("has an unknown critical extension{id}; issue it again"))
 }
 
-/// A critical extension must be readable even where no rule needs it, as in the server's own certificate.
+/// Checks that the critical extensions can be parsed. That is required even where no rule uses the extension, as in the
+/// server's own certificate.
 fn check_critical_syntax(certificate: &Certificate) -> Result<(), String> {
     let is_critical = |id| certificate.raw_extension(id).is_some_and(|extension| extension.is_critical);
     if is_critical(BasicConstraints::OID) {

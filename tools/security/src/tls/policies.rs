@@ -46,14 +46,16 @@ impl<'a> Policies<'a> {
         let constraints = certificate.extension::<PolicyConstraints>()?;
         let required_after = constraints.as_ref().and_then(|found| found.require_explicit_policy);
         let no_mapping_after = constraints.as_ref().and_then(|found| found.inhibit_policy_mapping);
-        // RFC 5280 requires this extension to be critical, and Java ignores it otherwise.
+        // RFC 5280 requires InhibitAnyPolicy to be critical. Java ignores the extension if it is not.
         let inhibits =
             certificate.raw_extension(InhibitAnyPolicy::OID).is_some_and(|found| found.is_critical);
         let no_any_after =
             certificate.extension::<InhibitAnyPolicy>()?.map(|found| found.0).filter(|_| inhibits);
-        // A self-issued certificate, with which a CA changes its key, is not counted.
+        // `step` is how far this certificate counts the three limits down. It is 0 for a self-issued certificate, with
+        // which a CA changes its key.
         let step = u32::from(!certificate.is_self_issued());
 
+        // anyPolicy counts until its limit runs out, and always in a self-issued CA certificate.
         self.narrow(certificate, self.until_no_any > 0 || !is_last && step == 0)?;
         let is_required = match is_last {
             true => self.until_required <= step || required_after == Some(0),
@@ -75,7 +77,7 @@ impl<'a> Policies<'a> {
         Ok(())
     }
 
-    /// Keeps the policies that the certificate asserts.
+    /// Keeps only the valid policies that the certificate asserts. With `allows_any`, asserting anyPolicy keeps all.
     fn narrow(&mut self, certificate: &'a Certificate, allows_any: bool) -> Result<(), String> {
         let expected: BTreeSet<Policy<'_>> =
             std::mem::take(&mut self.valid).into_values().flatten().collect();

@@ -27,6 +27,7 @@ impl PublicCas {
         self.distrusted.lines().any(|line| line == fingerprint)
     }
 
+    /// Whether the certificate is one of the CAs that come with the system.
     pub(super) fn contains(&self, certificate: &Certificate) -> bool {
         self.system.get_or_init(system_cas).contains(&certificate.der)
     }

@@ -44,6 +44,7 @@ impl Verifier {
     pub(super) fn new(trusted: &[CertificateDer<'_>], rules: Rules, checks_name: bool, peer: Peer) -> Self {
         let needs_root = rules == Rules::OpenSsl && peer.needs_root;
         let certificates = trusted.iter().filter_map(Certificate::parse);
+        // Where a root is needed, only a certificate that names itself as its issuer can end a path.
         let (trusted, intermediates) = certificates.partition(|one| !needs_root || one.names_as_issuer(one));
         Self { trusted, intermediates, public_cas: PublicCas::new(), rules, checks_name, peer }
     }
@@ -114,6 +115,7 @@ fn check_server_usage(certificate: &Certificate, is_usable: fn(&KeyUsage) -> boo
     Ok(())
 }
 
+/// Checks that the server signed the handshake `message` with the key of its certificate.
 pub(super) fn verify_handshake(
     message: &[u8],
     certificate: &CertificateDer<'_>,

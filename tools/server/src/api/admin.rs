@@ -64,7 +64,8 @@ pub(super) fn list_transactions(
                 .with_transaction_states(rows.collect())
                 .with_unknown_state_filters(listing.unknown_state_filters.iter().map(text).collect())
         }
-        // The response cannot say that it is incomplete.
+        // Some partitions are missing from the listing, or there is no leader. The response has no way to mark a
+        // partial list, so the whole request fails.
         Ok(_) => response.with_error_code(CoordinatorNotAvailable.code()),
         Err(error) => response.with_error_code(error.error_code()),
     })
@@ -140,8 +141,8 @@ pub(super) async fn write_markers(
 ) -> WriteTxnMarkersResponse {
     let epoch = context.node.view().epoch;
     let mut transactions: Vec<_> = request.markers.iter().map(ended_transaction).collect();
-    // A later epoch would fence the coordinator's own markers. The partitions of such a marker get no code from the store, and
-    // so INVALID_REQUEST below.
+    // A marker with an epoch above the coordinator's would fence the coordinator's own markers, so it is not written.
+    // The store then returns no codes for it, and the code below fills in INVALID_REQUEST for each of its partitions.
     for transaction in transactions.iter_mut().filter(|ended| ended.marker.end.coordinator_epoch > epoch) {
         transaction.partitions.clear();
     }

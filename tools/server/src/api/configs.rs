@@ -16,6 +16,7 @@ use tokio::task::block_in_place;
 
 use super::context::{ApiError, Context, text, unknown_topic};
 
+/// Kafka's resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 
@@ -81,6 +82,7 @@ fn properties(context: &Context, wanted: &DescribeConfigsResource) -> Result<Pro
     }
 }
 
+/// Returns a topic's properties: the values in effect, of which those stored with the topic are marked as its own.
 pub(super) fn of_topic(context: &Context, topic: &Topic) -> Result<Properties, StoreError> {
     let log = topic.partition(0)?.log().config();
     let stored = topic.config();

@@ -1,4 +1,6 @@
-//! State and checks that the request handlers share.
+//! The state, errors and small helpers that the request handlers share.
+//!
+//! A `Budget` is an amount of memory from which requests reserve bytes. Each stage of a request has its own budget.
 
 use std::io;
 use std::sync::Arc;
@@ -19,22 +21,27 @@ use crate::replication::{self, Node, View};
 /// Two Raft entries of the default size: one in flight, and the next.
 const UNREPLICATED_BYTES_MAX: u32 = 8 << 20;
 
+/// The state of the server that all connections share.
 pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) node: Node,
     pub(crate) groups: Coordinator,
     pub(crate) metrics: Arc<Metrics>,
-    /// For requests that have arrived only in part.
+    /// The memory for requests that have arrived only in part.
     pub(crate) receiving: Budget,
+    /// The memory for whole requests, while they are handled.
     pub(crate) requests: Budget,
+    /// The memory for encoded responses, until they are sent.
     pub(crate) responses: Budget,
+    /// The memory for Fetch requests that wait for records.
     pub(super) long_polls: Budget,
-    /// For batches with `acks=0` that no request waits for.
+    /// The memory for batches with `acks=0` that are not yet replicated, and that no request waits for.
     pub(super) unreplicated: Budget,
     pub(super) broker: Broker,
     /// Held from checking the partition limit until the topic exists.
     pub(super) creating_topic: Arc<Mutex<()>>,
-    /// Held while a response that grows with the store is not yet covered by the budget.
+    /// Lets one request at a time build a response whose size grows with the store, such as a list of all transactions.
+    /// Such a response is built before its memory is reserved in `responses`, so only this lock limits that memory.
     pub(super) listing: Mutex<()>,
     pub(super) id_count: Mutex<IdCount>,
     is_stopped: watch::Sender<bool>,
@@ -69,9 +76,11 @@ impl Context {
         drop(self.is_stopped.subscribe().wait_for(|is_stopped| *is_stopped).await);
     }
 
-    /// Returns the current view of the cluster. It holds the request during an election, which ends sooner than a client's backoff.
+    /// Returns the current view of the cluster. During an election it waits for the new leader, because an election
+    /// takes less time than a client would back off after an error.
     ///
-    /// An error closes the connection, because a client would believe any response, and stay on this node.
+    /// Fails if this node cannot catch up with a leader, which closes the connection. A response would be worse: the
+    /// client would trust its stale contents and keep using this node. After a disconnect, the client tries another.
     pub(super) async fn view(&self) -> io::Result<View> {
         let behind =
             || io::Error::new(io::ErrorKind::ConnectionAborted, "this node has not caught up with a leader");
@@ -154,7 +163,8 @@ pub(super) fn text(bytes: impl AsRef<[u8]>) -> StrBytes {
     String::from_utf8_lossy(bytes.as_ref()).into_owned().into()
 }
 
-/// Replaces a topic name that is too long to exist, so that it is not hashed or copied for each of its partitions.
+/// Returns the name under which to look up a topic. A name that is too long to exist becomes the empty name, so that it
+/// is not hashed or copied for each partition in the request.
 pub(super) fn lookup_name(topic: &str) -> &str {
     if topic.len() > 249 { "" } else { topic }
 }

@@ -20,6 +20,7 @@ pub(super) async fn delete(context: &Context, request: DeleteRecordsRequest) -> 
         }
     }
 
+    // Only the offsets that raise a log start need to be replicated.
     let is_higher = |(partition, start): &&(Partition, i64)| *start > partition.offsets().log_start_offset.0;
     let starts: Vec<_> = checked.iter().flatten().filter(is_higher).cloned().collect();
     let deleted = if starts.is_empty() { Ok(()) } else { context.node.delete_records(&starts).await };

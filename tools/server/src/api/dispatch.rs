@@ -18,11 +18,12 @@ use super::{
 use crate::budget::Reservation;
 use crate::groups::Client;
 
-/// Enough to fetch from 4,000 partitions at once.
+/// The most fields that a request may have. It is enough to fetch from 4,000 partitions at once.
 const FIELDS_MAX: usize = 1 << 15;
 const HEADER_FIELDS_MAX: usize = 64;
 const BYTES_PER_FIELD_MAX: usize = 200;
-/// Copying more may read a mapped segment from disk, which must not delay other connections.
+/// A larger response is encoded in `block_in_place`. Encoding copies the records, which may read a mapped segment from
+/// disk, and that must not delay other connections.
 const INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
@@ -65,7 +66,8 @@ pub(crate) async fn respond<'a>(
     }
 }
 
-/// Kafka accepts any bytes as a client id, but the decoder insists on UTF-8.
+/// Replaces the non-ASCII bytes of a client id that is not UTF-8 with `?`. Kafka accepts any bytes as a client id, but
+/// the decoder insists on UTF-8.
 fn with_valid_client_id(frame: Bytes) -> Bytes {
     let id = client_id(&frame);
     if frame.get(id.clone()).is_none_or(|id| str::from_utf8(id).is_ok()) {
@@ -187,7 +189,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// A rebalance can take minutes, so the request's memory is released first.
+    /// Replies once `message` is ready. A rebalance can take minutes, so the request's memory is released first.
     async fn reply_later(
         &mut self,
         message: impl Future<Output: Encodable + HeaderVersion>,
@@ -197,18 +199,20 @@ impl<'a> Call<'a> {
         self.reply(message.await).await
     }
 
-    /// Keeps only the first 255 characters of the client id.
+    /// Returns the sender of the request, with only the first 255 characters of its client id.
     fn client(&self) -> Client {
         let id = self.frame.get(client_id(&self.frame)).unwrap_or_default();
         Client { id: String::from_utf8_lossy(id).chars().take(255).collect(), host: self.peer }
     }
 
-    /// A long poll must not keep other requests waiting, so it moves to its own budget or is answered immediately.
+    /// Handles Fetch. A long poll must not hold memory that other requests wait for, so its reservation moves to the
+    /// budget for long polls. If that budget is full, the request is answered without waiting for records.
     async fn fetch(
         &self,
         mut request: FetchRequest,
         mut reservation: Reservation<'a>,
     ) -> io::Result<Response<'a>> {
+        // A small request has no reservation to move. After a successful move, `reservation` is `None`.
         let _long_poll = reservation
             .as_ref()
             .and_then(|_| self.context.long_polls.try_reserve(self.frame.len() + fetch::shrink(&mut request)))
@@ -224,7 +228,8 @@ impl<'a> Call<'a> {
         if request.acks != 0 {
             return self.reply(response).await;
         }
-        // Closing the connection is the only way to make this client refresh its metadata.
+        // With acks=0 there is no response to carry an error. Closing the connection is the only way to make the client
+        // refresh its metadata.
         let mut results = response.responses.iter().flat_map(|topic| &topic.partition_responses);
         match results.find(|result| result.error_code != 0) {
             Some(failed) => Err(self.invalid(&format!("error {} with acks=0", failed.error_code))),

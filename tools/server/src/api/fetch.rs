@@ -1,5 +1,6 @@
-//! Fetch. The store reads and waits, and this file limits the memory. It never creates a session (KIP-227), so clients send full
-//! requests.
+//! Fetch. The store reads the records and waits for new ones. This file limits the memory of a response.
+//!
+//! The server never creates a fetch session (KIP-227), so clients always send full requests.
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -16,7 +17,8 @@ use crate::budget::SHARE_DIVISOR;
 
 /// The broker's `fetch.max.bytes`.
 const FETCH_BYTES_MAX: usize = 16 << 20;
-/// Rather than return less than this for lack of memory, a response waits, which closes the stalled transfers.
+/// A shortage of memory never cuts a response below this size. The response waits for memory instead, and that wait
+/// makes the server close the connections whose transfers have stalled.
 const FETCH_BYTES_MIN: usize = 1 << 20;
 /// The memory of a topic or partition during a long poll: its request entry, and its waiter or response entry.
 const ENTRY_BYTES: usize = 512;
@@ -80,7 +82,7 @@ async fn read(context: &Context, request: &FetchRequest) -> Vec<redrive::Result<
     };
     let results = context.broker.fetch(&params(), &partitions, max_wait).await;
 
-    // Other responses may have taken the memory during the wait.
+    // Other responses may have taken the memory during the wait. If so, read again at once, with the smaller share.
     let bytes: usize = results.iter().flatten().map(|fetched| fetched.records.len()).sum();
     if bytes <= share() { results } else { context.broker.fetch(&params(), &partitions, async {}).await }
 }

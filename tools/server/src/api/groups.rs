@@ -23,7 +23,8 @@ use crate::groups::{Client, Group, Identity, Waiting};
 
 const GROUP_TYPE: &str = "classic";
 
-/// Returns a future that waits for the other members, without the request's memory.
+/// Starts a JoinGroup, and returns a future that waits for the other members. The future does not refer to the request,
+/// so the caller can release the request's memory first.
 pub(super) async fn join<'a>(
     context: &'a Context,
     request: JoinGroupRequest,
@@ -52,7 +53,8 @@ pub(super) async fn sync(
         true => context.groups.sync(&request).await,
         false => Err(ResponseError::InconsistentGroupProtocol),
     };
-    // Clients do not expect a load here. The rebalance was lost with the previous coordinator, so they must rejoin.
+    // Clients do not expect COORDINATOR_LOAD_IN_PROGRESS from SyncGroup. A load means that the rebalance was lost with
+    // the previous coordinator, so the clients must rejoin.
     let waiting =
         waiting.map_err(|error| if error == CoordinatorLoadInProgress { RebalanceInProgress } else { error });
     async move {
@@ -77,7 +79,8 @@ pub(super) async fn heartbeat(context: &Context, request: HeartbeatRequest) -> H
         .groups
         .member_request(&request.group_id, |group| group.heartbeat(identity, request.generation_id));
     let result = match result.await {
-        // As in Kafka, the member keeps its partitions. Its session starts again after the load, and commits are fenced.
+        // As in Kafka, the member keeps its partitions during a load. Its session starts again after the load. If
+        // the member is stale, its commits are still refused.
         Err(CoordinatorLoadInProgress) => Ok(()),
         result => result,
     };
@@ -162,13 +165,15 @@ pub(super) async fn delete(context: &Context, request: DeleteGroupsRequest) -> D
     DeleteGroupsResponse::default().with_results(results.await)
 }
 
-/// Handles the groups concurrently, so that they share one hold and one sync. A repeated group is answered once.
+/// Runs `handle` for each group, and only once for a repeated group. The groups are handled concurrently, so that they
+/// share one wait for the coordinator's load and one disk sync.
 async fn each_group<F: Future>(mut ids: Vec<GroupId>, handle: impl Fn(GroupId) -> F) -> Vec<F::Output> {
     let mut seen = HashSet::new();
     ids.retain(|id| seen.insert(id.clone()));
     join_all(ids.into_iter().map(handle)).await
 }
 
+/// Returns Kafka's error code for a result, which is 0 for success.
 pub(super) fn code<T>(result: Result<T, ResponseError>) -> i16 {
     result.err().map_or(0, |error| error.code())
 }

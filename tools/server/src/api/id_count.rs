@@ -14,16 +14,18 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct IdCount {
     ids: u64,
-    /// The records written before the count. Each later one may have added an id.
+    /// The number of records in `__transaction_state` before the count. Each later record may have added an id.
     records: u64,
     at: Option<Instant>,
 }
 
 impl IdCount {
+    /// Whether the limit would be reached if every record since the last count had added an id. This needs no count.
     pub(super) fn may_reach(&self, limit: u64, store: &Store) -> bool {
         self.ids + records(store).saturating_sub(self.records) >= limit
     }
 
+    /// Whether the limit is reached. It counts the ids again only if the last count cannot decide that.
     pub(super) fn reaches(&mut self, limit: u64, store: &Store) -> bool {
         let is_known = self.ids >= limit && self.at.is_some_and(|at| at.elapsed() < RECOUNT_INTERVAL);
         if !is_known && self.may_reach(limit, store) {
@@ -35,6 +37,7 @@ impl IdCount {
     }
 }
 
+/// The number of records ever committed to `__transaction_state`: the sum of its high watermarks.
 fn records(store: &Store) -> u64 {
     let Some(topic) = store.get_topic(TRANSACTION_STATE_TOPIC) else { return 0 };
     let partitions = (0..topic.partition_count()).flat_map(|index| topic.partition(index));

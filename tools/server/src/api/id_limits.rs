@@ -9,7 +9,8 @@ use tokio::sync::MutexGuard;
 use super::context::Context;
 use super::id_count::IdCount;
 
-/// Returns the error code for an InitProducerId that must not proceed. The ids of requests in flight are not counted.
+/// Decides whether an InitProducerId may proceed, and returns the error code if not. New ids in other requests that are
+/// still in flight do not count against the limit.
 pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i16> {
     let (Some(id), limits, store) = (id, &context.config.limits, context.node.store()) else { return Ok(()) };
     if context.node.is_leader() && !context.node.disk().admits_coordinator_records() {
@@ -17,12 +18,14 @@ pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i1
     }
 
     let is_too_long = id.len() > limits.max_transactional_id_bytes.into();
-    // An existing id must not wait for a count.
+    // The fast path, for an id within both limits. It only tries the lock, which is held during a count, because a
+    // request for an existing id must not wait for that count.
     let has_space = |count: MutexGuard<'_, IdCount>| !count.may_reach(limits.max_transactional_ids, store);
     if !is_too_long && context.id_count.try_lock().is_ok_and(has_space) {
         return Ok(());
     }
 
+    // The limits apply only to new ids, so look the id up before refusing it.
     match context.broker.describe_transaction(id).await {
         Ok(_) => return Ok(()),
         Err(error) if error.error_code() == TransactionalIdNotFound.code() => {}

@@ -1,4 +1,6 @@
 //! Metadata, DescribeCluster and FindCoordinator. One node leads every partition, so it is also every id's coordinator.
+//!
+//! A topic is *unsettled* while this node's store is still creating, growing or deleting it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,7 +41,7 @@ pub(super) async fn metadata(
     let mut view = context.view().await?;
     // Version 0 has no null array, and asks for all topics with an empty one.
     let wanted = request.topics.filter(|topics| version > 0 || !topics.is_empty());
-    // Creating thousands of partitions takes seconds, which must not delay the clients of other topics.
+    // Creating thousands of partitions takes seconds, so only a request that may concern an unsettled topic waits.
     if needs_unsettled_topic(&view, wanted.as_deref())
         && timeout(context.broker.max_hold(), context.node.settled()).await.is_ok()
     {
@@ -87,7 +89,7 @@ fn all(context: &Context, view: &View) -> Vec<MetadataResponseTopic> {
     settled.map(|topic| describe(view, topic)).chain(unsettled).collect()
 }
 
-/// An entry without partitions, which clients ask for again.
+/// An entry with LEADER_NOT_AVAILABLE and no partitions, which makes clients ask for the topic again.
 fn unavailable(name: &str) -> MetadataResponseTopic {
     MetadataResponseTopic::default()
         .with_name(Some(text(name).into()))

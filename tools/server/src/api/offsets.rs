@@ -46,7 +46,8 @@ impl Commits {
         self.valid.extend(checked);
     }
 
-    /// Returns a source of each partition's error code, in request order. The valid partitions share the `result` of the commit.
+    /// Returns a function whose calls give each partition's error code, in request order. All valid partitions get the
+    /// code of `result`, which is the outcome of the commit.
     fn codes(self, result: Result<(), ResponseError>, api: ApiKey, version: i16) -> impl FnMut() -> i16 {
         let shared_code = error_code_for(code(result), api as i16, version);
         let mut errors = self.errors.into_iter();
@@ -187,6 +188,7 @@ pub(super) async fn fetch(
 
 type Topics = Vec<(TopicName, Vec<i32>)>;
 
+/// Handles OffsetFetch before version 8, in which a request names a single group.
 async fn fetch_one_group(
     context: &Context,
     request: OffsetFetchRequest,
@@ -217,6 +219,7 @@ async fn fetch_one_group(
     OffsetFetchResponse::default().with_topics(topics.collect())
 }
 
+/// Returns a group's offsets for the partitions in `topics`, or all of its offsets if `topics` is `None`.
 async fn fetch_group(
     context: &Context,
     group: &str,
@@ -244,6 +247,7 @@ async fn fetch_group(
     };
     context.broker.hide_stale_offsets(&mut offsets);
 
+    // If the request names no topics, the response lists those for which the group has offsets.
     let topics = topics.unwrap_or_else(|| {
         offsets.retain(|(_, offset)| *offset != FetchedOffset::None);
         let topics = offsets.chunk_by(|a, b| a.0.topic == b.0.topic);
@@ -255,6 +259,7 @@ async fn fetch_group(
     Ok(by_topic(topics, || fetched(offsets.next().unwrap_or(FetchedOffset::None))))
 }
 
+/// Builds the response for `topics`. `next` supplies the entry of each partition, in order.
 fn by_topic(
     topics: Topics,
     mut next: impl FnMut() -> OffsetFetchResponsePartitions,

@@ -30,7 +30,7 @@ use super::configs;
 use super::context::{ApiError, Context, text};
 use crate::replication;
 
-/// Below every client's default request timeout.
+/// How long Metadata waits for the topics that it creates. It is below every client's default request timeout.
 pub(super) const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Properties = Vec<(String, String)>;
@@ -57,6 +57,7 @@ pub(super) async fn create_topics(context: &Context, request: CreateTopicsReques
     CreateTopicsResponse::default().with_topics(results)
 }
 
+/// Adds the topic's id and properties to a result, if the topic exists.
 fn with_topic(result: CreatableTopicResult, context: &Context) -> CreatableTopicResult {
     let Some(topic) = context.node.store().get_topic(&result.name) else { return result };
     let configs = configs::of_topic(context, &topic).into_iter().flatten().map(|(name, (value, source))| {
@@ -127,7 +128,8 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
     // Deletions that are submitted together share their syncs.
     let deleted = context.node.delete_topics(&partitions).await.map_err(ApiError::from);
     for topic in partitions.iter().filter(|_| deleted.is_ok()).map(|first| &first.topic_partition().topic) {
-        // Offsets that remain have the old topic's id, so they are never returned, and expire.
+        // A failure is harmless. The offsets that remain carry the deleted topic's id, so they are never returned, and
+        // they expire in time.
         if let Err(error) = delete_offsets(context, topic).await {
             tracing::warn!(topic, %error, "cannot delete the topic's offsets");
         }
@@ -144,7 +146,8 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
 async fn delete_offsets(context: &Context, topic: &str) -> Result<(), StoreError> {
     for partition in context.broker.group_partitions().await? {
         partition.acknowledged().await?;
-        // This runs under the partition's lock, so a commit for a later topic is appended after the tombstones.
+        // `is_deleted` runs under the partition's lock. If the topic is recreated after that check, a commit for the
+        // new topic is therefore appended after the tombstones, and survives them.
         let is_deleted =
             |name: &TopicPartition| name.topic == topic && context.node.store().get_topic(topic).is_none();
         if let Some(ack) = partition.delete_offsets(None, is_deleted)? {
@@ -168,7 +171,8 @@ pub(super) fn id_of(topic: &Topic) -> Uuid {
     topic.id().map_or(Uuid::nil(), |id| Uuid::from_bytes(id.0))
 }
 
-/// Keeps one entry for each topic. As in Kafka, it has an error if the request repeats the topic.
+/// Keeps the first entry for each topic. As in Kafka, the entry is paired with an error if the request repeats the
+/// topic.
 fn distinct<T, K: Hash + Eq>(entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, Result<(), ApiError>)> {
     let mut counts = HashMap::new();
     entries.iter().for_each(|entry| *counts.entry(key(entry)).or_insert(0) += 1);
@@ -179,7 +183,8 @@ fn distinct<T, K: Hash + Eq>(entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, 
     checked.collect()
 }
 
-/// Without a leader, a request waits once instead of once for each topic.
+/// Fails at once if the request's previous topic timed out. Without a leader, a request then waits only once, instead
+/// of once for each topic.
 fn check_not_timed_out(previous_code: Option<i16>) -> Result<(), ApiError> {
     if previous_code == Some(RequestTimedOut.code()) {
         Err(replication::Error::NoLeader.into())
@@ -205,7 +210,7 @@ fn check_no_assignment<T>(assignments: &[T]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the topic once its partitions accept writes.
+/// Creates a topic with the default settings, and returns it once its partitions accept writes.
 pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant) -> Result<Topic, ApiError> {
     if Instant::now() >= deadline {
         return Err(LeaderNotAvailable.into());
@@ -216,7 +221,7 @@ pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant
     // Another client may have created it first.
     match (context.node.store().get_topic(name), created) {
         (Some(topic), _) => Ok(topic),
-        // Clients do not retry a storage error in Metadata.
+        // Clients do not retry a storage error in Metadata, so the last arm reports it as one that they do retry.
         (None, Ok(Err(error))) if error.code != KafkaStorageError.code() => Err(error),
         (None, _) => Err(LeaderNotAvailable.into()),
     }

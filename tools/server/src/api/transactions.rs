@@ -1,4 +1,4 @@
-//! InitProducerId, AddPartitionsToTxn and EndTxn. The store holds them while the coordinator loads.
+//! InitProducerId, AddPartitionsToTxn and EndTxn. While the coordinator loads, the store makes these requests wait.
 
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,

@@ -10,8 +10,8 @@ use super::context::Context;
 
 const TRANSACTION_VERSION: &str = "transaction.version";
 
-/// Each range starts where Kafka 4's does. Later versions add tiered storage, inter-broker requests, or topic ids in
-/// place of names.
+/// The supported versions of each API. Each range starts at Kafka 4's lowest version. The versions above a range add
+/// tiered storage, inter-broker requests, or topic ids in place of names.
 static APIS: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::Produce, 3..=12),
     (ApiKey::Fetch, 4..=12),
@@ -62,7 +62,7 @@ pub(super) fn api_versions(
         return ApiVersionsResponse::default().with_error_code(ResponseError::InvalidRequest.code());
     }
     let level = context.broker.transaction_version().level();
-    // Clients before version 4 reject a minimum of 0 (KAFKA-17011).
+    // Clients before version 4 reject a minimum of 0 (KAFKA-17011), so they are told 1.
     let supported = SupportedFeatureKey::default()
         .with_name(TRANSACTION_VERSION.into())
         .with_min_version((version < 4).into())
@@ -89,7 +89,7 @@ pub(super) fn downgrade() -> ApiVersionsResponse {
 }
 
 fn advertised((api, versions): &(ApiKey, RangeInclusive<i16>)) -> ApiVersion {
-    // Like Kafka, list Produce from 0: older librdkafka does not compress otherwise.
+    // Like Kafka, list Produce from version 0. Older librdkafka compresses only if the broker lists that version.
     let min = if *api == ApiKey::Produce { 0 } else { *versions.start() };
     ApiVersion::default().with_api_key(*api as i16).with_min_version(min).with_max_version(*versions.end())
 }

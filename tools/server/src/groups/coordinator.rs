@@ -1,7 +1,8 @@
 //! The groups of the leading node: loading, limits, timers and expiry.
 //!
-//! The store keeps offsets and groups current on followers too. After an election a request loads only its own group, and
-//! the others are loaded in the background. Only listing, creating and deleting a group wait for all of its partition.
+//! The store keeps offsets and groups current on followers too. After an election a request loads only its own group,
+//! and the other groups are loaded in the background. Only a request that lists, creates or deletes a group waits until
+//! all groups of the partition are loaded. A group's `storage` is its partition of `__consumer_offsets`.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::future::poll_fn;
@@ -35,7 +36,7 @@ const NAME_BYTES_MAX: usize = 1024;
 const PROTOCOLS_MAX: usize = 32;
 /// A member's metadata must fit in the group's record.
 const MEMBER_BYTES_MAX: usize = 1 << 20;
-/// Loading and expiry release the table after this many groups.
+/// Loading and expiry unlock the table of groups after this many groups, so that requests can run in between.
 const GROUPS_PER_LOCK: usize = 128;
 
 type Result<T> = std::result::Result<T, ResponseError>;
@@ -53,11 +54,11 @@ pub(crate) struct Coordinator {
 struct LoadedGroups {
     /// The partitions of which any group is loaded.
     partitions: Vec<GroupPartition>,
-    /// The partitions of which all groups are loaded. No group of another partition is deleted, because the rest of that
-    /// partition's load would bring the group back.
+    /// The partitions of which all groups are loaded. Groups are deleted only from these partitions. In any other, the
+    /// rest of the load would bring a deleted group back.
     complete: Vec<GroupPartition>,
     groups: HashMap<String, Group>,
-    /// Raised by requests, and recomputed at each tick.
+    /// The approximate memory of all groups' members. Requests raise it, and each tick recomputes it.
     member_bytes: usize,
 }
 
@@ -82,10 +83,11 @@ impl LoadedGroups {
     }
 }
 
-/// A JoinGroup or SyncGroup that waits for other members. It holds nothing of the request.
+/// A JoinGroup or SyncGroup that waits for other members. It does not keep the request's memory alive.
 pub(crate) struct Waiting<T>(Receiver<Result<T>>, GroupPartition);
 
 impl<T> Waiting<T> {
+    /// Waits for the response, and then until the records that the group's partition has so far are acknowledged.
     pub(crate) async fn response(self) -> Result<T> {
         let response = self.0.await.map_err(|_| NotCoordinator)??;
         self.1.acknowledged().await.map_err(group_error)?;
@@ -111,7 +113,7 @@ impl Coordinator {
         let mut expired_at = Instant::now();
         loop {
             sleep(TICK).await;
-            // Requests report a failure.
+            // A failed load is ignored here. A request that needs the groups loads them again, and reports the failure.
             let _ = timeout(TICK, self.load_all()).await;
             self.check_timeouts();
             if expired_at.elapsed() >= expiry_interval {
@@ -199,7 +201,7 @@ impl Coordinator {
         synced.await
     }
 
-    /// Runs the request of a member.
+    /// Runs a member's request on its group. A group that does not exist gives UNKNOWN_MEMBER_ID.
     pub(crate) async fn member_request<T>(
         &self,
         id: &str,
@@ -211,7 +213,7 @@ impl Coordinator {
         self.with_group(id, run).await?.unwrap_or(Err(UnknownMemberId))
     }
 
-    /// Returns `None` if the group does not exist.
+    /// Loads a group and calls `run` on it. Returns `None` if the group does not exist.
     pub(crate) async fn with_group<T>(
         &self,
         id: &str,
@@ -222,7 +224,7 @@ impl Coordinator {
         Ok(self.lock(&storage)?.groups.get_mut(id).map(run))
     }
 
-    /// Returns nothing on a follower, because clients ask every node.
+    /// Returns an entry for each group. A follower returns an empty list and no error, because clients ask every node.
     pub(crate) async fn list<T>(&self, entry: impl Fn(&str, &Group) -> Option<T>) -> Result<Vec<T>> {
         match self.hold(self.load_all()).await {
             Ok(()) | Err(NotCoordinator) => {}
@@ -247,7 +249,8 @@ impl Coordinator {
         ack.map_err(group_error)?.await.map(drop).map_err(group_error)
     }
 
-    /// Commits offsets for a member. A new group is created only for a consumer with assigned partitions.
+    /// Commits offsets for a member. A missing group is created only for a negative generation, which a consumer sends
+    /// if it assigns its partitions itself.
     pub(crate) async fn commit(
         &self,
         id: &str,
@@ -299,7 +302,7 @@ impl Coordinator {
             None => self.create_topic(id).await?,
         };
         if !self.hold(self.load_group(&storage, id)).await? {
-            // A new group counts against the limit for all groups.
+            // The group is new. Checking the limit on the number of groups needs the existing ones to be loaded.
             self.hold(self.load(&storage)).await?;
         }
         Ok(storage)
@@ -314,7 +317,8 @@ impl Coordinator {
         self.storage(id).await?.ok_or(CoordinatorNotAvailable)
     }
 
-    /// At the limit, consumers can still replace the offsets that they have.
+    /// Refuses a commit if the offsets of all groups have reached their memory limit. At the limit, consumers can still
+    /// replace the offsets that they have.
     async fn check_offset_memory(
         &self,
         id: &str,
@@ -329,7 +333,7 @@ impl Coordinator {
         let names = Vec::from_iter(offsets.iter().map(|(name, _)| name.clone()));
         let old = storage.fetch(id, Some(&names), false).await.map_err(group_error)?;
         let is_replaced = |((_, old), (_, new)): (&(_, FetchedOffset), &(_, OffsetCommit))| matches!(old, FetchedOffset::Committed(old) if old.metadata.len() >= new.metadata.len());
-        // Each open transaction holds its own copy, so replacements have a limit too.
+        // Each open transaction holds its own copy of an offset, so even replacements stop at twice the limit.
         if bytes / 2 < self.options.max_group_bytes && old.iter().zip(offsets).all(is_replaced) {
             return Ok(());
         }
@@ -345,7 +349,8 @@ impl Coordinator {
         Ok(Group::new(id, storage.clone(), None))
     }
 
-    /// A load ends sooner than a client's backoff.
+    /// Waits for a load, at most for the broker's `max_hold`. Waiting is better than an immediate error, because a load
+    /// takes less time than a client would back off.
     async fn hold<T>(&self, load: impl Future<Output = std::result::Result<T, StoreError>>) -> Result<T> {
         timeout(self.broker.max_hold(), load)
             .await
@@ -370,12 +375,14 @@ impl Coordinator {
         if is_complete() {
             return Ok(());
         }
-        // The time grows with the groups, so the worker first hands its other tasks to another thread.
+        // The load takes longer the more groups there are, so it is polled in `block_in_place`. That hands the worker
+        // thread's other tasks to another thread.
         let mut add_all = pin!(self.add_all(storage));
         poll_fn(|context| block_in_place(|| add_all.as_mut().poll(context))).await
     }
 
-    /// Nothing is written for a group before it is loaded here, so the listing stays true for each group that is not yet loaded.
+    /// Reads all groups of a partition, and adds them to the table. Requests run in between, but they write nothing for
+    /// a group without loading it first. So what was read stays true for each group that is not yet in the table.
     async fn add_all(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
         let mut groups = storage.groups().await?.into_iter();
         loop {
@@ -407,7 +414,7 @@ impl Coordinator {
         Ok(table.groups.contains_key(id))
     }
 
-    /// Locks the table, without the groups of earlier leaderships.
+    /// Locks the table, drops the groups of earlier leaderships, and records that `storage` has loaded groups.
     fn lock_for_load(
         &self,
         storage: &GroupPartition,
@@ -423,6 +430,7 @@ impl Coordinator {
         Ok(table)
     }
 
+    /// Locks the table. Fails if the leadership under which `storage` was obtained has ended.
     fn lock(&self, storage: &GroupPartition) -> Result<MutexGuard<'_, LoadedGroups>> {
         Some(self.table.lock()).filter(|_| storage.is_current()).ok_or(NotCoordinator)
     }

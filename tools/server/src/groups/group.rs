@@ -98,7 +98,8 @@ impl Group {
         group
     }
 
-    /// Handles JoinGroup. `members_max` and `bytes_left` are the remaining limits.
+    /// Handles JoinGroup. `members_max` limits the size of this group. `bytes_left` is the memory that is still free
+    /// for the members of all groups.
     pub(super) fn join(
         &mut self,
         request: &JoinGroupRequest,
@@ -143,12 +144,14 @@ impl Group {
         self.pending.remove(&id);
         self.protocol_type = request.protocol_type.to_string();
 
+        // A new member always causes a rebalance. A known member takes over the assignment of its old entry.
         let Some((old_id, mut old)) = old_id.and_then(|id| self.members.remove_entry(&id)) else {
             member.joining = Some(reply);
             self.members.insert(id, member);
             self.rebalance();
             return Ok(());
         };
+        // A static member that has restarted gets a new member id, which replaces its old one.
         let is_replaced = old_id != id;
         let is_leader = self.leader.as_ref() == Some(&old_id);
         let is_changed = old.protocols != member.protocols;
@@ -180,7 +183,8 @@ impl Group {
 
         let response = match self.joined(&id) {
             response if !(is_replaced && is_leader) => response,
-            // A stable group would ignore a new assignment (KIP-814). Older clients are told that they do not lead.
+            // The static leader was replaced. It must not compute a new assignment, which a stable group would ignore
+            // (KIP-814). Clients before version 9 cannot be told that, so they are told that they do not lead.
             response if version >= 9 => response.with_skip_assignment(true),
             response => response.with_leader(old_id.into()).with_members(Vec::new()),
         };
@@ -188,7 +192,7 @@ impl Group {
         Ok(())
     }
 
-    /// Handles SyncGroup. Followers wait for the leader's.
+    /// Handles SyncGroup. The other members get their responses only once the leader has sent the assignment.
     pub(super) fn sync(
         &mut self,
         request: &SyncGroupRequest,
@@ -247,7 +251,8 @@ impl Group {
         Ok(())
     }
 
-    /// Fences the commit of a stale member. A consumer with assigned partitions has no member id and generation −1.
+    /// Refuses the commit of a stale member. A consumer that assigns its partitions itself sends no member id, and
+    /// generation −1.
     pub(super) fn check_commit(
         &mut self,
         identity: Identity<'_>,
@@ -301,6 +306,8 @@ impl Group {
 
     /// Deletes expired offsets by Kafka's rules (KIP-211), and returns whether the group was deleted too.
     pub(super) fn expire(&self, retention_ms: i64) -> Result<bool, StoreError> {
+        // The offsets of `topics` are in use, and never expire. `empty_since_ms` is −1 where only a commit's age
+        // counts.
         let (topics, empty_since_ms) = match (self.state, self.subscribed_topics()) {
             (GroupState::Empty, _) if self.protocol_type.is_empty() => (BTreeSet::new(), -1),
             (GroupState::Empty, _) => (BTreeSet::new(), self.state_timestamp_ms),
@@ -309,7 +316,8 @@ impl Group {
         };
         let now_ms = SystemClock.now_ms();
         let is_expired = |partition: &TopicPartition, commit: &OffsetCommit| {
-            // Unlike Kafka, a commit to an empty group counts: it is how an operator resets offsets.
+            // Unlike in Kafka, a commit to an empty group restarts the retention. That is how an operator resets
+            // offsets.
             let since_ms = commit.commit_timestamp_ms.max(empty_since_ms);
             !topics.contains(partition.topic.as_bytes())
                 && commit.expire_timestamp_ms.unwrap_or(since_ms.saturating_add(retention_ms)) <= now_ms
@@ -345,7 +353,7 @@ impl Group {
             .with_members(members.collect())
     }
 
-    /// About the memory of the members.
+    /// The approximate memory of the members, including the pending ones.
     pub(super) fn bytes(&self) -> usize {
         let pending = self.pending.keys().map(|id| ENTRY_BYTES + id.len());
         self.members.values().map(Member::bytes).chain(pending).sum()
@@ -364,7 +372,8 @@ impl Group {
         self.complete_join();
     }
 
-    /// Starts the next generation if no member is missing. A pending member counts as missing, because it would otherwise cause another rebalance at once.
+    /// Starts the next generation if no member is missing. A pending member counts as missing: if the generation
+    /// started without it, its JoinGroup would cause another rebalance at once.
     fn complete_join(&mut self) {
         let have_joined = self.members.values().all(|member| member.joining.is_some());
         // Without members, no request waits for the generation, and there is no deadline to end the wait.
@@ -376,6 +385,7 @@ impl Group {
 
     fn start_generation(&mut self) {
         let mut joined = self.members.iter().filter(|(_, member)| member.joining.is_some()).map(|(id, _)| id);
+        // The old leader stays if it has rejoined. If it has not, the first member that has rejoined leads.
         let leader = joined.clone().find(|id| Some(*id) == self.leader.as_ref()).or(joined.next()).cloned();
         if leader.is_none() && !self.members.is_empty() {
             // Only absent static members are left. They will rejoin or expire.
@@ -443,6 +453,7 @@ impl Group {
         })
     }
 
+    /// The JoinGroup response for the member `id`. Only the leader's response lists the members.
     fn joined(&self, id: &str) -> JoinGroupResponse {
         let is_leader = self.leader.as_deref() == Some(id);
         let members = self.members.iter().take_while(|_| is_leader).map(|(id, member)| {
@@ -493,6 +504,7 @@ impl Group {
             .map(|(id, _)| id)
     }
 
+    /// Finds the member that a request claims to be. If its instance id belongs to another member id, it is fenced.
     fn member(
         &mut self,
         Identity { member_id, instance_id }: Identity<'_>,

@@ -10,7 +10,7 @@ use kafka_protocol::protocol::StrBytes;
 use redrive::offsets_log::ClassicMember;
 use tokio::sync::oneshot::Sender;
 
-/// About the memory of a member or a protocol, without its strings.
+/// The approximate memory of a member or a protocol, without its strings.
 pub(super) const ENTRY_BYTES: usize = 256;
 
 pub(super) type Responder<T> = Sender<Result<T, ResponseError>>;
@@ -45,7 +45,9 @@ pub(super) struct Member {
     pub(super) protocols: Vec<(String, Bytes)>,
     pub(super) assignment: Bytes,
     pub(super) last_seen: Instant,
+    /// The channel on which the member's JoinGroup waits for its response.
     pub(super) joining: Option<Responder<JoinGroupResponse>>,
+    /// The channel on which the member's SyncGroup waits for its response.
     pub(super) syncing: Option<Responder<SyncGroupResponse>>,
     /// Whether it has sent SyncGroup in this generation.
     pub(super) has_synced: bool,
@@ -76,7 +78,8 @@ impl Member {
         }
     }
 
-    /// The session starts again, because the member has to find the new coordinator first.
+    /// Restores a stored member, and returns it with its id. Its session starts again, because the member has to find
+    /// the new coordinator first.
     pub(super) fn loaded(stored: ClassicMember, protocol: &str) -> (String, Self) {
         let member = Self {
             instance_id: stored.instance_id,
@@ -131,12 +134,13 @@ impl Member {
         Duration::from_millis(self.rebalance_timeout_ms.max(0) as u64)
     }
 
-    /// A member cannot send heartbeats while it waits for a response.
+    /// Whether the session has timed out. A member that waits for a response never times out, because it cannot send
+    /// heartbeats during that wait.
     pub(super) fn is_expired(&self, now: Instant) -> bool {
         self.joining.is_none() && self.syncing.is_none() && now > self.last_seen + self.session_timeout()
     }
 
-    /// Ends the requests that wait.
+    /// Fails the member's waiting JoinGroup and SyncGroup with `error`.
     pub(super) fn fail(&mut self, error: ResponseError) {
         if let Some(reply) = self.joining.take() {
             drop(reply.send(Err(error)));
@@ -154,7 +158,7 @@ impl Member {
     pub(super) fn bytes(&self) -> usize {
         let protocols =
             self.protocols.iter().map(|(name, metadata)| ENTRY_BYTES + name.len() + metadata.len());
-        // The member id repeats one of the two ids.
+        // The ids count twice, because the member id starts with a copy of one of them.
         let ids = 2 * (self.client_id.len() + self.instance_id.as_ref().map_or(0, String::len));
         ENTRY_BYTES + ids + self.assignment.len() + protocols.sum::<usize>()
     }

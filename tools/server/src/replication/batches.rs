@@ -1,4 +1,4 @@
-//! Reads and truncates partitions at batch boundaries.
+//! Reads, truncates and pads partitions at batch boundaries, for replication.
 
 use std::ops::Range;
 
@@ -10,12 +10,15 @@ use redrive::types::Offset;
 
 use super::error::{Error, Result};
 
-/// Kafka's smallest `segment.bytes`, so that a chunk fits in a follower's segment.
+/// The most bytes of batches that are read at once. It is Kafka's smallest `segment.bytes`, so that such a chunk fits
+/// in a follower's segment.
 pub(super) const CHUNK_BYTES: u32 = 1 << 20;
 
 /// Copies whole batches from the front of `range`, and advances it. Returns at least one batch, unless none is left.
 pub(super) fn read(log: &LogView, range: &mut Range<i64>, max_bytes: u32) -> Result<Option<Bytes>> {
+    // `true` asks for the first batch even if it exceeds the limit.
     let bytes = log.read(Offset(range.start), max_bytes.min(CHUNK_BYTES), ReadUpTo::LogEnd, true)?.bytes;
+    // Bytes that do not start with a batch are corruption. They must not be mistaken for the end of the range.
     if let (false, Err(error)) = (bytes.is_empty(), BatchFrame::parse(&bytes)) {
         let offset = range.start;
         return Err(Error::Invalid(format!(
@@ -54,7 +57,8 @@ pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
     }
     if found > end {
         tracing::info!(partition = %name, from = found, to = end, "truncating to the applied offset");
-        // If compaction has removed the record before `end`, the log would end too early, so an empty batch takes its place.
+        // If compaction has removed the record at `end - 1`, the truncated log would end too early. In that case,
+        // truncate one offset further, and put an empty batch at `end - 1`.
         let is_gap = end > offsets.log_start_offset.0
             && read(&partition.log().view(), &mut (end - 1..end), 1)?.is_none();
         partition.truncate_to(Offset(end - i64::from(is_gap)))?;

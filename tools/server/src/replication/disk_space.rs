@@ -1,8 +1,11 @@
 //! Keeps enough disk space for the Raft log to commit the deletion of a topic.
 //!
-//! A node exits when a write fails, and its clients would fill any space that a restart finds. So the leader refuses
-//! their writes before its own disk is full, or those of the followers that it needs for a majority. Another program
-//! can still fill the disk. The next start then takes the space of the store's reserve.
+//! A node exits when a write fails, and after a restart its clients would fill any free space again. So the leader
+//! refuses clients' writes before a disk is full. It considers its own disk, and the disks of the followers that it
+//! needs for a majority. Clients' records must leave a *margin* free, and the free space above the margin is *spare*.
+//!
+//! Another program can still fill the disk. The next startup then frees the store's *reserve*, which is disk space that
+//! the store has set aside.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,7 +44,8 @@ pub(crate) struct DiskSpace {
     available: AtomicU64,
     /// The part of `available` that is above the margin.
     spare: AtomicU64,
-    /// The disk bytes that all writes so far have asked for. Counting them spares each write a system call.
+    /// The disk bytes that all writes so far have asked for. With this count, a write needs no system call to find out
+    /// whether there is space.
     requested: AtomicU64,
     /// Writes are refused while `requested` is above this.
     requested_max: AtomicU64,
@@ -51,6 +55,7 @@ pub(crate) struct DiskSpace {
     is_reserve_released: AtomicBool,
 }
 
+/// A follower's last report of its spare bytes.
 struct Report {
     /// The value of `requested` at which the follower's spare bytes are used up.
     requested_max: u64,
@@ -99,7 +104,8 @@ impl DiskSpace {
         self.available_bytes() >= FULL_BYTES
     }
 
-    /// A refused write counts too, so that a producer's later and smaller batch does not overtake it at once.
+    /// Counts a write, and returns whether it fits. A refused write counts too. If it did not, the same producer's next
+    /// batch could be admitted at once if it were smaller, and overtake the refused one.
     fn admits(&self, bytes: u64) -> bool {
         self.requested.fetch_add(bytes, Relaxed) + bytes <= self.requested_max.load(Relaxed)
     }
@@ -126,6 +132,7 @@ impl DiskSpace {
         }
     }
 
+    /// Measures the disk. If space is low, it removes deleted files early. If space is ample, it restores the reserve.
     fn maintain(&self) -> Result {
         self.measure();
         if self.is_low.load(Relaxed) {
@@ -168,7 +175,7 @@ impl DiskSpace {
     fn majority_limit(&self, own: u64) -> u64 {
         let mut reports = self.reports.lock();
         reports.retain(|_, report| report.at.elapsed() < REPORT_LIFETIME);
-        // A silent follower's space counts only if the others are too few, because it may not be there to use it.
+        // A silent follower may be down, so its space counts only if too few others are left for a majority.
         let rank = |report: &Report| (report.at.elapsed() < self.silence_max, report.requested_max);
         let mut ranked: Vec<_> = reports.values().map(rank).collect();
         ranked.sort_unstable();

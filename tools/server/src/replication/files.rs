@@ -38,7 +38,7 @@ const HEADROOM_BYTES: u64 = 128 << 10;
 /// The bytes of a file system.
 pub(super) struct Volume {
     pub size: u64,
-    /// For a user without privileges.
+    /// The free bytes that a user without privileges can use.
     pub available: u64,
 }
 
@@ -125,7 +125,8 @@ impl<R: Read> FrameReader<R> {
     }
 }
 
-/// Fails if a frame follows the invalid one at `position`. Frames are synced one by one, so only the last can be torn.
+/// Checks that the invalid frame at `position` is only a torn tail. Frames are synced one by one, so only the last can
+/// be torn. If a valid frame follows, the file is corrupt.
 pub(super) fn check_tail(file: &[u8], position: u64) -> io::Result<()> {
     let is_frame = |at: usize| {
         parse_header(&file[at..], at as u64)

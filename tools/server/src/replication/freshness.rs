@@ -2,7 +2,8 @@
 //!
 //! A client trusts any node's metadata. An old partition count sends its keys to the wrong partitions, and an old or
 //! missing leader stalls it. So before it answers, a node asks the leader for the index of the latest change, and waits
-//! until it has applied that entry (Raft's read index). Requests that arrive during one such round share the next.
+//! until it has applied that entry (Raft's read index). That is one *round*. Requests that arrive during a round share
+//! the next one. The leader can answer alone during its *lease*, the time in which no other node can be elected.
 //!
 //! Clients also keep asking the node that they are connected to, whatever it answers. A node whose round does not end
 //! is therefore *cut off*: it closes their connections, as a dead broker would.
@@ -75,7 +76,8 @@ impl Freshness {
         drop(self.confirmed.subscribe().wait_for(|confirmed| *confirmed >= Some(now)).await);
     }
 
-    /// Ends this node's lease for good. It must precede a handover, in which the followers vote without waiting for the lease.
+    /// Ends this node's lease for good. Call it before handing over the leadership, because the followers then elect
+    /// the successor without waiting for the lease to end.
     pub(super) fn give_up_lease(&self) {
         self.is_handing_over.store(true, SeqCst);
     }
@@ -84,7 +86,8 @@ impl Freshness {
         drop(self.is_cut_off.subscribe().wait_for(|is_cut_off| *is_cut_off).await);
     }
 
-    /// Runs the rounds, also without requests, because a client may only be waiting for a fetch.
+    /// Runs the rounds. They also run while no request asks for one, because a client that only waits in a Fetch must
+    /// be disconnected too when this node is cut off.
     pub(super) async fn run(self: Arc<Self>) -> Result {
         let mut client = self.peers.client(self.peers.node_id);
         loop {
@@ -145,7 +148,8 @@ impl Freshness {
     async fn ask(&self, client: &mut PeerClient) -> Option<u64> {
         match client.call(Request::ReadIndex { spare_bytes: self.disk.spare_bytes() }).await {
             Ok(end) => end,
-            // Version 0.2.0 closes the connection on this request. A command that changes nothing proves as much.
+            // Version 0.2.0 does not know this request, and closes the connection. Send it a command that changes
+            // nothing instead. That command's entry follows every earlier change, so its index serves as well.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                 let nothing = Request::Forward(Command::DeleteRecords(Vec::new()));
                 let (_, index): (Reply, u64) = client.call(nothing).await.ok()?;
@@ -172,7 +176,8 @@ impl Freshness {
         }
     }
 
-    /// The term in which this node holds the leader's lease. The status alone is out of date after a pause.
+    /// The term in which this node holds the leader's lease, if it holds one. The status alone would not do: after the
+    /// process was paused, the status can still name this node although another has been elected.
     fn leased_term(&self) -> Option<u64> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();

@@ -29,6 +29,7 @@ impl Leadership {
         let mut last_term = None;
         loop {
             let term = self.until_elected().await?;
+            // `lead` resumes if this node has already led in the same term, and has only lost its quorum for a while.
             tokio::select! {
                 result = self.lead(term, last_term.replace(term) == Some(term)) => result?,
                 result = self.until_deposed(term) => result?,
@@ -55,7 +56,8 @@ impl Leadership {
             .await
     }
 
-    /// An isolated leader stops serving, so that its clients look for the new one. Safety does not depend on this.
+    /// Whether this node leads and a majority has answered it recently. An isolated leader stops serving, so that its
+    /// clients look for the new one. Safety does not depend on this.
     fn has_quorum(&self, metrics: &RaftMetrics<Types>) -> bool {
         let is_recent =
             metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < self.options.election_timeout());
@@ -63,7 +65,8 @@ impl Leadership {
     }
 
     async fn lead(&self, term: u64, is_resuming: bool) -> Result {
-        // An entry from before the quorum was lost may still commit. It must be applied as a follower.
+        // An entry from before the quorum was lost may still commit, and must be applied while the store still follows.
+        // Once a later blank entry is applied, no such entry is left.
         while is_resuming && self.raft.write_blank().await.is_err() {
             sleep(RETRY_BACKOFF).await;
         }
@@ -99,7 +102,7 @@ impl Leadership {
         }
     }
 
-    /// Admin clients wait for every broker in the metadata, so dead nodes must leave it.
+    /// Removes silent followers from the metadata, because admin clients wait for every broker that it lists.
     async fn unregister_silent_nodes(&self) -> Result {
         let limit = self.options.election_timeout() * 2;
         loop {

@@ -73,9 +73,11 @@ impl VoteRequest {
         Self { vote, last_log_id, is_transfer }
     }
 
-    /// A transfer overrides only the lease of the leader that started it, so that a delayed one cannot end a later
-    /// leader's. The message does not name that leader, but a term has only one: it is the one in the voter's `own`
-    /// vote if that is of the previous term. Raft checks that this is still its vote.
+    /// Restores the name of the leader that has handed over, which the message omits. `own` is the voter's vote.
+    ///
+    /// A transfer may override only the lease of the leader that started it, so that a delayed transfer cannot end a
+    /// later leader's lease. A term has only one leader. So if `own` names the leader of the previous term, that leader
+    /// started the transfer. Raft then checks that `own` is still its vote.
     pub(super) fn into_raft(self, own: Vote) -> raft::VoteRequest<Types> {
         let Self { vote, last_log_id, is_transfer } = self;
         let leadership_transfer_from = (is_transfer && is_previous_leader(own, vote)).then_some(own);

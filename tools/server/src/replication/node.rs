@@ -1,4 +1,8 @@
 //! A running node: its store, its Raft instance and their background tasks.
+//!
+//! Applying a command such as CreateTopic changes only the replicated state. The store does the command's I/O later, in
+//! the background, and the command is then *settled*. Commands name a partition by its *slot*, a number that is never
+//! reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -32,12 +36,13 @@ use super::state_machine::{Raft, StateMachine, Status};
 use super::transport::{Peers, Request};
 use super::types::{Command, PRODUCER_ID_BLOCK, Reply, SlotId, TopicSpec};
 
-/// Each command that is forwarded to the leader takes a connection.
+/// The most commands that are forwarded to the leader at once. Each takes a connection.
 const FORWARDS_MAX: usize = 4;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough to create or delete thousands of partitions.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(100);
-/// On a full disk, a lower limit for the Raft log would only cause a snapshot after every few entries.
+/// The lowest size to which a full disk can limit the Raft log. A lower limit would only cause a snapshot after every
+/// few entries.
 const FULL_DISK_LOG_BYTES: u64 = 64 << 10;
 
 /// The cluster as one node sees it. One node leads all partitions and coordinators.
@@ -262,7 +267,8 @@ impl Node {
             properties: properties.into_iter().collect(),
         };
         self.change_topics([Command::CreateTopic(topic)]).await?;
-        // The reply cannot tell, because the command may have been submitted twice.
+        // The reply cannot tell whether the topic is new: a retried command finds the topic that its own first attempt
+        // created. The random id can tell.
         Ok(self.store().topic_by_id(Uuid(id)).is_some())
     }
 
@@ -345,6 +351,7 @@ impl Node {
         {
             sleep(RETRY_BACKOFF).await;
         }
+        // The successor is the follower with the most entries. Among equals, it is the one that answered last.
         let successor = until(raft, |metrics| {
             let followers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
             let matched = |id| metrics.replication.as_ref()?.get(id).copied();
@@ -358,7 +365,8 @@ impl Node {
         Ok(())
     }
 
-    /// Followers get a block of producer ids too, so that a new leader does not have to wait for one.
+    /// Answers the store's requests for blocks of producer ids. Followers get a block too, so that a new leader does
+    /// not have to wait for one.
     async fn allocate_producer_ids(
         self,
         mut blocks: mpsc::UnboundedReceiver<BlockResponse>,
@@ -377,17 +385,19 @@ impl Node {
         Ok(())
     }
 
+    /// Registers this node's address for clients whenever the replicated state lacks it.
     async fn stay_registered(self, address: (String, u16)) -> Result {
         let id = self.0.peers.node_id;
         loop {
             self.until_status(|status| status.brokers.get(&id) != Some(&address)).await;
             self.submit(Command::Register(id, address.clone(), random_id())).await;
-            // A follower applies the entry later than the leader.
+            // A follower applies the entry later than the leader. Wait for that, so as not to register again at once.
             sleep(self.0.peers.timeout / 4).await;
         }
     }
 
-    /// Retries until a leader has applied the command, which may happen more than once. Also returns its index.
+    /// Retries until a leader has applied the command, and returns the reply and the entry's index. A retry can cause
+    /// the command to be applied more than once.
     async fn submit(&self, command: Command) -> (Reply, u64) {
         let NodeParts { raft, peers, .. } = &*self.0;
         loop {
@@ -427,6 +437,7 @@ impl Node {
     }
 }
 
+/// The memory address of a partition's log. It tells the partition from that of a recreated topic with the same name.
 fn address(partition: &Partition) -> usize {
     Arc::as_ptr(partition.log()).addr()
 }
@@ -438,13 +449,14 @@ async fn settle(machine: Arc<StateMachine>) -> Result {
     }
 }
 
-/// As in Kafka, the text form never starts with a dash.
+/// Returns a random id with the top bit clear, so that, as in Kafka, its text form never starts with a dash.
 fn random_id() -> [u8; 16] {
     let half = || u128::from(RandomState::new().hash_one(0));
     ((half() << 64 | half()) >> 1).to_be_bytes()
 }
 
-/// The manager has at most one request outstanding.
+/// Passes the store's requests for producer ids to `Node::allocate_producer_ids`. The channel needs no bound, because
+/// `ProducerIdManager` has at most one request outstanding.
 struct BlockRequests(mpsc::UnboundedSender<BlockResponse>);
 
 impl ProducerIdBlocks for BlockRequests {
@@ -456,8 +468,9 @@ impl ProducerIdBlocks for BlockRequests {
 
 /// Bounds the Raft log. Raft purges only what a snapshot covers, and taking a snapshot syncs the store.
 ///
-/// Raft postpones a purge while it is sending those entries. A follower may delay it until the log is twice the limit,
-/// plus what is written during one request to that follower. The follower then gets snapshots until it keeps up again.
+/// Raft postpones a purge while it is still sending the affected entries to a follower. A slow follower may delay the
+/// purge until the log is twice the limit, plus what is written during one request to that follower. After that, the
+/// follower gets snapshots until it keeps up again.
 async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>, bytes_max: u64) -> Result {
     let mut scheduled_end = 0;
     loop {
@@ -467,6 +480,7 @@ async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>
         let Some(target) = log.purge_target(limit) else { continue };
         let (applied, mut snapshot, purged) =
             until(&raft, |metrics| Some((metrics.last_applied, metrics.snapshot, metrics.purged))).await?;
+        // The previous purge is still postponed. Wait for it, or end the delay by refusing to send its entries.
         if purged.next_index() < scheduled_end {
             if log.bytes() <= 2 * limit {
                 continue;

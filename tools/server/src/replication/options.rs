@@ -54,13 +54,14 @@ impl Options {
     pub(super) fn raft_config(&self) -> Result<openraft::Config> {
         let timeout = self.election_timeout_ms;
         let config = openraft::Config {
-            // A follower waits for the leader's lease, which is the maximum, and then for a random timeout.
+            // A follower first waits out the leader's lease, which is `election_timeout_max`. It then waits for a
+            // random time between these two bounds. In all, it waits at most `timeout`.
             election_timeout_min: timeout / 4,
             election_timeout_max: timeout / 2,
             heartbeat_interval: timeout / 8,
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(timeout),
-            // A restarted leader would campaign without a pre-vote, and its new term could depose its successor.
+            // With this on, a restarted leader would campaign without a pre-vote, and could depose its successor.
             enable_leader_restore: Some(false),
             // Lets a node rejoin after its disk was replaced.
             allow_log_reversion: Some(true),

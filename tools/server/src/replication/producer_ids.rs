@@ -1,7 +1,8 @@
 //! Keeps producer ids unique when a new cluster starts from an old one's directory, without its Raft files.
 //!
-//! Each node records the end of the last block in `redrive-producer-ids`, as an embedded store does. The directory may
-//! have missed the last blocks, so blocks also start no lower than a value from the clock.
+//! Producer ids are allocated in blocks. Each node records the end of the last block in `redrive-producer-ids`, as an
+//! embedded store does. The old directory may have missed the last blocks of its cluster, so a new block also starts no
+//! lower than 1,024 times the Unix time in ms.
 
 use std::fs;
 use std::io::{ErrorKind, Write};
@@ -13,7 +14,8 @@ use redrive::coordinator::{Clock, SystemClock};
 use super::error::{Error, Result};
 use super::files;
 
-/// Left unused when a directory is adopted, for the blocks that its previous writers still hold.
+/// The number of ids that are skipped when a cluster starts from an existing directory. The directory's previous
+/// writers may still hold blocks of them.
 pub(super) const PRODUCER_ID_GAP: i64 = 1 << 32;
 
 pub(super) struct ProducerIdFloor {

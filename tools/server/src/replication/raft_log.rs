@@ -1,4 +1,8 @@
-//! The Raft log and vote: held in memory, and journalled to one file that each start and purge rewrites.
+//! The Raft log and this node's vote. Both are held in memory, and a thread appends each change to a journal file.
+//!
+//! The journal is rewritten at startup, and whenever old entries are *purged*, which means dropped from the front of
+//! the log. A second file, the commit file, records which entries are known to be committed. It is never synced after
+//! an update, so it may be stale.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -28,7 +32,7 @@ const PREALLOCATION_FREE_BYTES: u64 = 1 << 20;
 /// The target size of an AppendEntries request.
 const REQUEST_BYTES: u64 = 1 << 20;
 
-/// A frame holds the list of records that shared a sync.
+/// One change to the log or the vote. In the journal, the records that shared a sync form one frame.
 #[derive(Clone, Serialize, Deserialize)]
 enum Record {
     Vote(Vote),
@@ -48,7 +52,7 @@ pub(super) struct RaftLog {
 
 impl RaftLog {
     pub(super) fn create(dir: &Path) -> Result {
-        // The new log reuses the log ids of any earlier one.
+        // The new log reuses the log ids of any earlier log, so an earlier commit file must not survive.
         let path = dir.join(files::COMMIT);
         files::replace(&path, &[None::<LogId>; 2]).map_err(Error::file(&path))?;
         let path = dir.join(files::LOG);
@@ -79,8 +83,11 @@ impl RaftLog {
         self.contents.lock().voting_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Whether the stored vote hides that this node was following a leader when it stopped, and may have extended its lease.
-    /// Raft honours that lease after a restart only if the vote is marked as won, and that mark is written with the next entry.
+    /// Whether a leader may still rely on a lease from this node that Raft would not honour after this restart.
+    ///
+    /// A follower that answers a leader promises to vote for no other node for a while, which is the leader's lease.
+    /// After a restart, Raft keeps that promise only if the stored vote is marked as won. That mark is written late,
+    /// with the next entry. So a vote without the mark may hide a promise, and the caller must wait out the lease.
     pub(super) fn may_hide_a_lease(&self) -> bool {
         self.contents.lock().vote.is_some_and(|vote| !vote.committed)
     }
@@ -94,7 +101,7 @@ impl RaftLog {
         self.contents.lock().bytes
     }
 
-    /// If the log exceeds `limit` bytes, returns the index up to which a purge leaves an eighth of that.
+    /// If the log exceeds `limit` bytes, returns the last index to purge so that at most `limit / 8` bytes remain.
     pub(super) fn purge_target(&self, limit: u64) -> Option<u64> {
         let contents = self.contents.lock();
         if contents.bytes <= limit {
@@ -107,10 +114,12 @@ impl RaftLog {
         })
     }
 
+    /// Applies records in memory, and queues them for the journal. `done` is called once they are durable.
     fn submit(&self, mut records: Vec<Record>, done: IOFlushed<Types>) -> io::Result<()> {
         let mut contents = self.contents.lock();
         records.iter().for_each(|record| contents.apply(record.clone()));
         let replaces = matches!(records[..], [Record::Purge(_)]);
+        // A vote that `save_vote` has deferred is written before these records.
         if std::mem::take(&mut contents.is_vote_deferred) {
             records.splice(..0, contents.vote.map(Record::Vote));
         }
@@ -168,7 +177,8 @@ impl RaftLogStorage<Types> for RaftLog {
         let event = if vote.committed { "leader elected" } else { "election started" };
         tracing::info!(term = vote.leader_id.term, node = vote.leader_id.voted_for, "{event}");
         {
-            // Raft is blocked during this call. Only the term and candidate must be durable, not that it has won.
+            // Raft is blocked during this call, so avoid a sync where that is safe. A vote's term and candidate must be
+            // durable. If only the mark that the candidate has won is new, it is written with the next records.
             let mut contents = self.contents.lock();
             if contents.vote.is_some_and(|saved| saved.leader_id == vote.leader_id) {
                 contents.vote = Some(*vote);
@@ -178,13 +188,15 @@ impl RaftLogStorage<Types> for RaftLog {
         }
         let started = Instant::now();
         self.write(Record::Vote(*vote)).await?;
-        // The other nodes' syncs probably take as long.
+        // The election needs the other nodes' syncs too, and those probably take as long as this one did.
         self.contents.lock().voting_until = Some(Instant::now() + started.elapsed() * 2);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut contents = self.contents.lock();
+        // The commit file holds two ids: this commit, and the previous leader's last. The second is needed if a crash
+        // loses all entries of the latest leader. It changes only when the leader does.
         let [latest, earlier] = contents.committed;
         let is_same_leader = latest.map(|id| id.leader_id) == committed.map(|id| id.leader_id);
         let both = [committed, if is_same_leader { earlier } else { contents.last_committed() }];
@@ -211,7 +223,8 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
-        // Waiting would stop the heartbeats. A failure is reported by the next write.
+        // Do not wait for the rewrite of the file, because that would block Raft and stop its heartbeats. A failure is
+        // reported by the next write.
         self.submit(vec![Record::Purge(last)], IOFlushed::noop())
     }
 }
@@ -248,8 +261,11 @@ impl RaftLogContents {
         }
     }
 
-    /// The last entry in this log that is known to be committed. Other nodes may have committed an entry before this node wrote it,
-    /// and then the earlier entries of the same leader are committed too.
+    /// The last entry in this log that is known to be committed.
+    ///
+    /// The committed entry itself may be missing, because the other nodes can commit it before this node has written
+    /// it. The last entry before it then counts, but only if it is from the same leader. An entry of another leader may
+    /// have been replaced.
     fn last_committed(&self) -> Option<LogId> {
         self.committed.iter().flatten().find_map(|committed| {
             let (_, last) = self.entries.range(..=committed.index).next_back()?;
@@ -257,6 +273,7 @@ impl RaftLogContents {
         })
     }
 
+    /// The records that describe the whole log, for a rewrite of the journal.
     fn records(&self) -> Vec<Record> {
         let head = self.vote.map(Record::Vote).into_iter().chain(self.purged.map(Record::Purge));
         head.chain(self.entries.values().cloned().map(Record::Entry)).collect()
@@ -267,7 +284,7 @@ fn size(entry: &Entry) -> u64 {
     (size_of::<Entry>() + postcard::serialize_with_flavor(entry, Size::default()).unwrap_or(0)) as u64
 }
 
-/// Returns only records that are durable.
+/// Reads the journal and opens it for appends. Every record that it returns is durable.
 ///
 /// After a failed sync, the page cache can hold a frame that the disk lacks, and later syncs succeed without writing
 /// it. Frames appended after it would follow a hole once the cache is gone. A process can die before it has recorded
@@ -314,16 +331,20 @@ fn parse(bytes: &[u8]) -> io::Result<(RaftLogContents, u64)> {
     Ok((contents, reader.position))
 }
 
+/// A write that is queued for the journal's thread.
 struct Job {
     records: Vec<Record>,
-    /// After a purge, the whole log. It supersedes the file, with the records of this and all earlier jobs.
+    /// For a purge, the records of the whole log, with which to rewrite the file. They already include the effect of
+    /// this job and of all earlier jobs.
     replacement: Option<Vec<Record>>,
     done: IOFlushed<Types>,
 }
 
+/// The journal file, owned by the thread that writes it.
 struct Journal {
     path: PathBuf,
     writer: FrameWriter,
+    /// The end of the zeros that were written ahead.
     allocated: u64,
     slow_sync: Arc<OnceLock<LatencyWarning>>,
 }

@@ -3,6 +3,8 @@
 //! A follower's partitions end exactly at the applied offsets. A leader's may also have an uncommitted tail, which is
 //! truncated before any entry of a later term is applied. Commands other than appends change only the [`State`], and
 //! the store [catches up](super::state_machine::StateMachine::settle) in the background.
+//!
+//! A *slot* is a partition's entry in that state. It is *attached* once the store has created or opened the partition.
 
 use openraft::{EntryPayload, StoredMembership};
 use redrive::store::{Broker, Partition};
@@ -72,8 +74,9 @@ impl Replica {
         slots.try_for_each(|(partition, end)| batches::rewind(partition, end))
     }
 
-    /// Returns about `budget` bytes of uncommitted batches. Any prefix of each partition will do, because the store
-    /// starts each step of a transaction only when the step before it is committed.
+    /// Returns about `budget` bytes of uncommitted batches, for the next entry. The entry may take any prefix of each
+    /// partition's batches. That cannot reorder a transaction's steps across partitions, because the store starts each
+    /// step only when the step before it is committed.
     pub(super) fn uncommitted(&mut self, mut budget: u32) -> Result<Vec<Chunk>> {
         let mut chunks = Vec::new();
         let slots = &self.state.slots;
@@ -159,7 +162,9 @@ impl Replica {
             // The topic was deleted while the entry was in flight.
             return if id < self.state.next_slot { Ok(()) } else { Err(gap()) };
         };
+        // The chunk must start exactly where the partition's committed batches end.
         let partition = slot.partition.as_ref().filter(|_| slot.end == start).ok_or_else(gap)?;
+        // The leader's partition already has these batches.
         if self.leader_epoch.is_none() {
             partition.append_as_follower(batches)?;
         }
@@ -167,6 +172,7 @@ impl Replica {
         Ok(partition.set_high_watermark(Offset(end))?)
     }
 
+    /// Returns the topic of a slot, unless it is an internal topic, which clients may not change.
     fn client_topic(&self, id: SlotId) -> Option<TopicSpec> {
         let name = &self.state.slots.get(&id)?.topic;
         self.state.topics.get(name).filter(|_| !Broker::is_internal(name)).cloned()

@@ -16,9 +16,12 @@ use super::raft_log::RaftLog;
 use super::types::{NodeId, Saved, Seed, Slot, State, StateV1, TopicSpec};
 use super::{batches, files};
 
-/// A client can write any id to a data partition. Ids from this one on are taken as invented, or none would be left.
+/// Producer ids at or above this are ignored when a directory is adopted. A client can write any id to a data
+/// partition, and starting above a huge invented id would leave no ids to allocate.
 const PRODUCER_ID_MAX: i64 = 1 << 62;
 
+/// Reads the node's state file, and checks it against the directory and the flags. A directory without that file is
+/// adopted as a seed.
 pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
     if dir.join("meta.properties").exists() {
         tracing::warn!(
@@ -46,7 +49,8 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
     if is_same_node && (!saved.is_clean || is_unchanged(store, &saved.state)) {
         Ok(saved)
     } else if saved.is_clean && saved.seed.voters.len() == 1 {
-        // No other replica can disagree, so other programs may use the directory between runs.
+        // This was a single node, so no replica can disagree with a change. Other programs may therefore use the
+        // directory between runs, and it is adopted again.
         create(store, dir, node_id, voters, saved.state.next_producer_id)
     } else if is_same_node {
         Err(refusal(dir, "was modified while the node was stopped; undo the change"))
@@ -64,6 +68,7 @@ fn refusal(dir: &Path, reason: &str) -> Error {
     Error::Invalid(format!("{dir:?} {reason}, or see \"Replacing a node\" in docs/embedding/server.md"))
 }
 
+/// Whether the store has exactly the partitions of `state`, each with the end offset that `state` records.
 pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
     let broker = store.broker();
     let has_end = |slot: &Slot| {

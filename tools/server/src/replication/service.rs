@@ -102,8 +102,9 @@ impl Service {
         Ok(AppendResponse::from_raft(result, range))
     }
 
-    /// Raft answers only after the sync in progress, which can outlast the leader's lease. So this function answers in
-    /// Raft's place if Raft is going to accept the leader. A leader outranks every candidate of its term, so only a later term matters.
+    /// Handles a heartbeat. Raft answers only after the sync in progress, which can outlast the leader's lease. So if
+    /// Raft is slow, this function answers in its place, provided that Raft is going to accept the leader. Only a later
+    /// term could prevent that, because a leader outranks every candidate of its own term.
     async fn heartbeat(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
         let term = request.vote.leader_id.term;
         let mut answer = std::pin::pin!(self.append(request));
@@ -116,7 +117,8 @@ impl Service {
 
     /// The highest term that Raft has, or may take from a request in its queue.
     fn highest_term(&self) -> u64 {
-        // A granted vote is in the log before it leaves the candidates, so the log is read under their lock.
+        // A granted vote enters the log before its term leaves `candidates`. Reading the log while `terms` is locked
+        // therefore finds the term in at least one of the two.
         let terms = self.terms.lock();
         let known = terms.leader.max(self.peers.log.term());
         terms.candidates.iter().copied().fold(known, u64::max)
@@ -126,7 +128,7 @@ impl Service {
         let request = request.into_raft(self.own_vote());
         let term = request.vote.leader_id.term;
         self.terms.lock().candidates.push(term);
-        // Only the end of the service cancels this.
+        // Only the end of the service cancels this wait, so the term is always removed from `candidates` again.
         let response = self.raft.vote(request).await;
         let mut terms = self.terms.lock();
         if let Some(index) = terms.candidates.iter().position(|candidate| *candidate == term) {
@@ -157,6 +159,7 @@ impl Service {
             let snapshot = Snapshot { meta: state.meta, snapshot: SnapshotData::Received(file) };
             self.raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)
         });
+        // Until the snapshot is installed, keep sending `None`, so that the leader does not time out.
         loop {
             let response = timeout(self.peers.timeout / 4, &mut install).await.ok().transpose()?;
             channel.send(&response).await?;

@@ -67,7 +67,8 @@ pub(super) fn stream(
     Ok(emit(Piece::End)?)
 }
 
-/// Whether no record was removed. A follower that missed a removed marker or tombstone must drop its older records too.
+/// Whether the log still has a record at every offset in `start..end`. If it does not, the removed record may be a
+/// marker or tombstone. A follower that missed it would keep the records that it affects, so it must start over.
 fn is_intact(log: &LogView, start: i64, end: i64) -> Result<bool> {
     let mut records = 0;
     batches::for_each(log, start..end, |frame| records += i64::from(frame.records_count()))?;

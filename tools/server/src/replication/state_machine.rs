@@ -1,4 +1,7 @@
 //! Connects the replica to openraft, and persists its state.
+//!
+//! Applying a command such as CreateTopic changes only the replicated state. The store does the command's I/O later,
+//! which is called *settling*. A *snapshot* is that state, saved after a sync of the partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -97,7 +100,8 @@ impl StateMachine {
             saved: saved.into(),
         };
         machine.settle()?;
-        // The snapshot needs the partitions too.
+        // `settle` has attached the partitions to the replica's state. Copy them to the saved state, because a snapshot
+        // for a follower is read through it.
         machine.saved.lock().state = machine.replica.lock().state.clone();
         Ok((Arc::new(machine), log))
     }
@@ -110,10 +114,10 @@ impl StateMachine {
         self.producer_ids.raise(state.next_producer_id)?;
 
         if !state.deleted.is_empty() {
-            // Replay must never start from a state that still needs these partitions.
+            // Take a snapshot first. A restart replays from the last snapshot, which must not need these partitions.
             self.take_snapshot()?;
             state.deleted.iter().try_for_each(|name| topics::delete(&self.store, name))?;
-            // Nor may a restart delete a later topic of the same name.
+            // Save that the deletions are done, or a restart would delete a later topic of the same name.
             let mut saved = self.saved.lock();
             self.replica.lock().state.deleted.drain(..state.deleted.len());
             let rest =
@@ -131,7 +135,8 @@ impl StateMachine {
             }
         }
 
-        // The replica stays locked until the status is sent. Otherwise the status could hide a topic that a later entry has changed.
+        // The replica stays locked until the status is sent. Without the lock, a later entry could change a topic in
+        // between, and this older status would then show that topic as settled.
         let replica = self.replica.lock();
         self.status.send_modify(|status| {
             status.settled_end = state.meta.last_log_id.next_index();
@@ -168,7 +173,7 @@ impl StateMachine {
 
     fn apply_entry(&self, entry: Entry) -> Result<Reply> {
         let is_append = matches!(entry.payload, EntryPayload::Normal(Command::Append { .. }));
-        // A leader only raises high watermarks, which is too quick to be worth leaving the runtime for.
+        // On the leader, applying an append only raises high watermarks. That is too quick to need `block_in_place`.
         if is_append
             && let Some(mut replica) = self.replica.try_lock()
             && replica.leader_epoch.is_some()
@@ -182,7 +187,7 @@ impl StateMachine {
             let mut saved = self.saved.lock();
             let mut replica = self.replica.lock();
             let reply = replica.apply(entry)?;
-            // After a restart, the id is needed before any entry is replayed.
+            // Save a new cluster id at once, because after a restart it is needed before any entry is replayed.
             if saved.state.cluster_id != replica.state.cluster_id {
                 let state = State { cluster_id: replica.state.cluster_id, ..saved.state.clone() };
                 save(&self.dir, &mut saved, state, false)?;

@@ -15,7 +15,7 @@ pub(super) fn config(spec: &TopicSpec) -> TopicConfig {
     spec.properties.iter().fold(config, |config, (key, value)| config.set(key, value))
 }
 
-/// Returns the partitions of the slots that have none, and creates them if necessary.
+/// Returns the store's partition for each slot, or replicated partition, that has none yet. It creates missing topics.
 pub(super) fn open_missing(store: &Store, state: &State) -> Result<Vec<(SlotId, Partition)>> {
     let mut topics = BTreeMap::new();
     let mut partitions = Vec::new();

@@ -70,7 +70,7 @@ impl Channel {
     pub(super) async fn open(stream: TcpStream, peers: &Peers) -> io::Result<(Self, Hello)> {
         stream.set_nodelay(true)?;
         let mut channel = Self(BufReader::new(stream));
-        // The timeout follows the hello in its frame, where releases up to 0.4.0 ignore it and send none.
+        // The election timeout follows the hello in the same frame. Releases up to 0.4.0 ignore it, and send none.
         channel.send(&(peers.hello(), peers.election_timeout)).await?;
         let frame = channel.receive_frame(MAX_HELLO_BYTES).await?;
         let (hello, rest): (Hello, _) = postcard::take_from_bytes(&frame).map_err(io::Error::other)?;
@@ -141,7 +141,7 @@ impl Peers {
         PeerClient { peers: self.clone(), target, channel: None, is_heartbeat: false }
     }
 
-    /// A node that has no cluster id yet may join any cluster with its seed.
+    /// Whether a peer has this node's seed and cluster id. If either node has no cluster id yet, equal seeds suffice.
     pub(super) fn is_same_cluster(&self, hello: &Hello) -> bool {
         hello.seed == self.seed
             && hello
@@ -263,7 +263,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: raft::VoteRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
-        // On slow disks an election outlasts Raft's timer, and each new one would cancel the last.
+        // Start no new election while one is in progress. On slow disks an election outlasts Raft's timer, and each new
+        // election would cancel the previous one.
         if self.peers.log.is_voting() {
             return Err(Unreachable::new(&io::Error::other("an election is in progress")).into());
         }

@@ -163,7 +163,7 @@ impl State {
     }
 }
 
-/// Fixed when a cluster is created. Only nodes with equal seeds talk to each other.
+/// The initial state of a cluster, which is fixed when it is created. Only nodes with equal seeds talk to each other.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Seed {
     pub voters: BTreeSet<NodeId>,
