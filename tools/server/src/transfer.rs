@@ -1,8 +1,8 @@
 //! Receives requests and sends responses in such a way that a stalled client cannot hold memory that others need.
 //!
 //! A large request first reserves its buffer in growing *parts*, from the budget for partial requests. It then
-//! reserves all the memory that it needs from the budget for requests. A stalled transfer fails once another waits for
-//! memory.
+//! reserves all the memory that it needs from the budget for requests. A stalled transfer fails as soon as another
+//! request or response waits for its memory.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;

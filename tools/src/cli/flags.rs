@@ -39,6 +39,7 @@ pub(super) struct GlobalFlags {
 pub(super) fn definition(root: Command) -> Command {
     // Global options come last in each command's help.
     let root = add::<GlobalFlags>(root).mut_args(|arg| spellings(arg).display_order(900));
+    // Each subcommand gets, in this order: its own options, `--memory`, the shared spellings, and its examples.
     with_examples(root)
         .mut_subcommands(|command| with_examples(with_memory(with_own_flags(command)).mut_args(spellings)))
 }
@@ -92,6 +93,8 @@ fn with_own_flags(command: Command) -> Command {
                 .required_unless_present_any(["broker_log", "bootstrap_server"])
                 .conflicts_with("bootstrap_server")
         }),
+        // `DumpFlags` also takes the files as positional arguments, which makes `--files` optional. Its public field
+        // still needs a value, so it defaults to the empty list.
         "dump" => add::<DumpFlags>(command)
             .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
         _ => command,
@@ -118,8 +121,9 @@ fn add<T: Args>(command: Command) -> Command {
 fn or_live(command: Command, input: &str, needs_files: &[&'static str]) -> Command {
     command.mut_arg(input, |arg| arg.required(false).required_unless_present("bootstrap_server")).mut_args(
         |arg| match arg.get_id().as_str() {
-            // Each connection option needs its own conflict. Clap stops requiring `--bootstrap-server` for them
-            // whenever that option would conflict.
+            // The other three options require `--bootstrap-server`, but clap drops that requirement when
+            // `--bootstrap-server` would conflict with a given argument. They would then be accepted together with
+            // files, so each needs the conflict itself.
             "bootstrap_server" | "command_config" | "token_command" | "timeout" => {
                 arg.conflicts_with_all(needs_files)
             }
@@ -153,6 +157,8 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
     while let Some(arg) = args.next_if(|arg| arg != "--") {
         let text = arg.to_str().unwrap_or_default();
         let next = args.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with('-'));
+        // `list` is the option's value: the text after `=`, or else the next argument. So `name == text` below means
+        // that there was no `=`, and that the value is a separate argument.
         let (name, list) = text.split_once('=').unwrap_or((text, next.unwrap_or_default()));
 
         if name == "--broker-log" {
@@ -160,6 +166,7 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
             // follow it.
             let value = args.next_if(|_| name == text);
             expanded.extend([arg].into_iter().chain(value));
+            // Further files belong to this option too, unless they could be a LOG_DIR, as `server.properties` can.
             while let Some(file) = args.next_if(|next| is_other_file(next.as_ref())) {
                 expanded.push(OsString::from_iter(["--broker-log=".into(), file]));
             }

@@ -34,8 +34,8 @@ use crate::process::{memory, signals};
 
 /// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
 ///
-/// It installs handlers for SIGINT, SIGTERM and SIGHUP. The calling program's memory is not bounded, so `--memory`
-/// limits only the maps of a load.
+/// It installs handlers for SIGINT, SIGTERM and SIGHUP. It cannot bound the memory of the calling program, so
+/// `--memory` limits only the maps that a load builds.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     execute(flags::expand_lists(args), false)
 }

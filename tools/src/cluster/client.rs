@@ -1,4 +1,5 @@
-//! Authenticated connections that are reused, and reopen on demand.
+//! The connections to a cluster's brokers. A connection logs in on first use, and is reopened after a failure. The
+//! client keeps idle connections for reuse.
 
 mod retry;
 
@@ -38,13 +39,14 @@ pub(crate) struct Client {
     pub(crate) request_timeout: Duration,
     /// `--timeout`, if it is given.
     pub(crate) retry_timeout: Option<Duration>,
-    /// Kafka's tools cannot read the properties file.
+    /// Whether the properties file has librdkafka's settings, which Kafka's own tools cannot read.
     pub(crate) is_librdkafka: bool,
     id: String,
     protocol: &'static str,
     tls: Option<Tls>,
     sasl: Option<Sasl>,
-    /// The connections that are not in use, and since when. Each new one costs a login, whose rate brokers may limit.
+    /// The connections that are not in use, each with the time at which it became idle. They are kept because a new
+    /// connection costs a login, and brokers may limit the rate of logins.
     idle: Mutex<Vec<(Instant, Channel)>>,
 }
 
@@ -126,7 +128,9 @@ impl Client {
         }
     }
 
-    /// A listener with another protocol drops the connection or sends other bytes, without saying why.
+    /// Converts an error of a connection. If the broker has never answered and nothing else explains the error, it adds
+    /// the advice to check `security.protocol`. That is because a listener with another protocol drops the connection
+    /// or sends unexpected bytes, without saying why.
     fn explain(&self, error: ClientError, has_answered: bool) -> ClusterError {
         let identity = self.tls.as_ref().and_then(Tls::last_identity).filter(|_| !has_answered);
         let is_explained = match &error {
@@ -184,12 +188,13 @@ impl Broker<'_> {
         &self.channel.address
     }
 
-    /// The wait of the current or last request.
+    /// How long the current or last request has waited for the broker. Another thread can read it during the request.
     pub(crate) fn wait(&self) -> Arc<Mutex<Wait>> {
         Arc::clone(&self.channel.wait)
     }
 
-    /// Whether the last request failed for want of a token or at a limit on logins. Neither is an outage of the broker.
+    /// Whether the last request failed because no token could be obtained, or because the broker limits logins. Neither
+    /// is an outage of the broker.
     pub(crate) fn lacks_credentials(&self) -> bool {
         self.lacks_credentials
     }
@@ -212,7 +217,8 @@ impl Broker<'_> {
         self.channel.session.is_some()
     }
 
-    /// Sends a request at the highest of `versions` that the broker supports. It may be sent twice.
+    /// Sends a request at the highest of `versions` that the broker supports. If a reused connection turns out to be
+    /// closed, the request is sent again on a new one, so the broker may receive it twice.
     pub(crate) fn call<R: Request>(
         &mut self,
         request: &R,
@@ -247,7 +253,7 @@ impl Broker<'_> {
             .transpose();
         self.lacks_credentials = opening.is_err();
         let session = client.open(&self.channel.address, opening?, self.wait(), self.channel.has_answered);
-        // Amazon MSK has no error code for its limit.
+        // Amazon MSK has no error code for its limit on logins, so look for its message.
         self.lacks_credentials =
             matches!(&session, Err(ClusterError::Retriable(text)) if text.contains("Too many connects"));
         session
@@ -259,7 +265,8 @@ impl Broker<'_> {
         versions: RangeInclusive<i16>,
     ) -> Result<R::Response, ClusterError> {
         self.client.sleep(self.throttle_left());
-        // The broker drops a connection that is used after its SASL session has expired.
+        // The broker drops a connection that is used after its SASL session has expired, so a session is replaced after
+        // half its lifetime.
         let mut current =
             self.channel.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
         loop {
@@ -275,7 +282,8 @@ impl Broker<'_> {
                 }
             };
             match session.connection.call_at(request, version) {
-                // Brokers and proxies close idle connections. Only a new one shows whether the broker is down.
+                // Brokers and proxies close idle connections, so this does not show that the broker is down. Try again
+                // on a new connection.
                 Err(error) if !is_connecting && is_closed(&error) => {}
                 response => {
                     let response =

@@ -31,8 +31,8 @@ impl Broker<'_> {
 }
 
 impl Topology {
-    /// Says why Kafka cannot create the absent coordinator's topic, if the brokers' configuration shows that. Returns only
-    /// transient errors.
+    /// If a coordinator's topic is absent, says why Kafka cannot create it, as far as the brokers' configuration shows
+    /// that. Only transient errors are returned. A fatal one, such as a missing ACL, gives `None`.
     pub(crate) fn creation_obstacle(&self, client: &Client) -> Result<Option<String>, ClusterError> {
         let Some(of) = self.absent else { return Ok(None) };
         let mut result = Ok(None);
@@ -49,7 +49,7 @@ impl Topology {
     fn lack_of_brokers(&self, of: Coordinator, configs: &Configs) -> Option<String> {
         let setting = replication_setting(of);
         let factor: usize = configs.get(setting)?.parse().ok()?;
-        // The controller also places replicas on brokers that are down.
+        // Count the brokers that are down too, because the controller also places replicas on them.
         let assigned = self.replicas.iter().flat_map(|replicas| &replicas.assigned);
         let brokers = self.brokers.keys().chain(assigned).cold_collect::<BTreeSet<i32>>().len();
         (factor > brokers).then(|| {

@@ -13,7 +13,7 @@ pub(crate) enum ClusterError {
     /// A retry with fresh metadata may succeed.
     #[error("{0}")]
     Retriable(String),
-    /// A topic does not exist. A client may be about to create it, but more often the name is wrong or it is unused.
+    /// A topic does not exist. A client may be about to create it. More often, the name is wrong or no client uses it.
     #[error("{0}")]
     Absent(String),
     #[error("{0}")]
@@ -69,9 +69,11 @@ impl From<ClientError> for ClusterError {
 }
 
 impl ClusterError {
-    /// `identity` describes the answer to the broker's request for a client certificate, if it made one.
+    /// Converts an error of a connection. `identity` describes how this client answered the broker's request for a
+    /// client certificate, if the broker made one.
     pub(super) fn of_connection(error: ClientError, identity: Option<&str>) -> Self {
-        // The broker may reset the connection before its alert is read.
+        // A broker that refuses the certificate may reset the connection before its TLS alert is read. So even a plain
+        // I/O error mentions the certificate.
         let suffix = identity.map(|identity| format!("; {identity}")).unwrap_or_default();
         match error {
             ClientError::Io(error) => match error.downcast::<rustls::Error>() {

@@ -43,7 +43,8 @@ impl ClusterFlags {
         self.new_client(ForcedExit::IfBlocked, console)
     }
 
-    /// Like [`Self::client`], for a command that may run as a service, and takes its time to save after SIGTERM.
+    /// Like [`Self::client`], for a command that may run as a service. SIGTERM never forces such a command to exit, so
+    /// that it has time to save its result.
     pub(crate) fn service_client(&self, console: &mut Console) -> Result<Client, Failure> {
         self.new_client(ForcedExit::OnSecondInterrupt, console)
     }
@@ -64,7 +65,7 @@ impl ClusterFlags {
             self.token_command.clone(),
             cancel_on_signal(forced_exit)?,
         );
-        // A warning may explain the error.
+        // Print the warnings before returning any error of `Client::new`, because they may explain it.
         for warning in &properties.warnings {
             console.say(Style::Warning, in_file(warning.clone()));
         }
@@ -78,13 +79,15 @@ impl ClusterFlags {
         Ok(client)
     }
 
-    /// The option that a printed `redrive` command needs for the login. The command itself may hold a secret.
+    /// The `--token-command` option for a printed `redrive` command line, if the login needs one. Its value is a
+    /// placeholder, because the user's real token command may contain a secret.
     pub(crate) fn token_placeholder(&self) -> &'static str {
         if self.token_command.is_some() { " --token-command COMMAND" } else { "" }
     }
 }
 
-/// Checks `host:port`, and drops a listener name such as `SSL://`. The error does not quote it: a URL may hold a password.
+/// Checks `host:port`, and drops a listener name such as `SSL://`. The error does not quote the address, because a URL
+/// may hold a password.
 fn address(text: &str) -> Result<String, Failure> {
     let address = text.split_once("://").map_or(text, |(_, address)| address).trim();
     match address.rsplit_once(':') {

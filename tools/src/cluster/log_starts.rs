@@ -25,8 +25,8 @@ impl Broker<'_> {
     /// Adds the log start offsets of these partitions to `starts`. It needs DESCRIBE on the topic. If one partition fails,
     /// the others are still added.
     ///
-    /// Returns the partitions of which the broker says that it is neither leader nor follower. Kafka says so during a
-    /// reassignment, and a proxy or another implementation may say so about every partition that it does not lead.
+    /// Returns the partitions for which the broker answers NOT_LEADER_OR_FOLLOWER. Kafka answers that during a
+    /// reassignment. A proxy or another implementation may answer it for every partition that it does not lead.
     pub(crate) fn read_log_starts(
         &mut self,
         replica_id: ReplicaId,

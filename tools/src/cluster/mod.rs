@@ -1,7 +1,8 @@
 //! A blocking, read-only client for a live Kafka cluster.
 //!
-//! FindCoordinator would create the coordinator's topic, so only a probe of named ids sends it. A coordinator is the
-//! leader of its partition, so Metadata is enough.
+//! The client avoids FindCoordinator, which would create the coordinator's topic if it is missing. A coordinator is the
+//! leader of its partition, so Metadata is enough to find it. Only `redrive probe` sends FindCoordinator, and only for
+//! ids that the user names.
 //!
 //! `flags` makes a `client`, which has the connections and the retry policy. `topology` finds the brokers and the leaders, and
 //! `configs`, `log_dirs` and `log_starts` each ask one broker one question.

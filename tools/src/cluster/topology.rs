@@ -15,19 +15,21 @@ use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
 
-/// Each partition costs open files, and each broker may cost a thread.
+/// Metadata with more partitions in a topic, or with more brokers, is refused. Each partition costs open files, and
+/// each broker may cost a thread.
 const PARTITIONS_MAX: usize = 10_000;
 pub(crate) const BROKERS_MAX: usize = 2_000;
 
+/// The result of one Metadata request: the live brokers, and the leaders of the topics that were asked for.
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
     pub(crate) cluster_id: String,
     pub(crate) topics: Vec<Topic>,
     /// The `host:port` of each live broker, by node id.
     pub(crate) brokers: BTreeMap<i32, String>,
-    /// In the order of [`Self::partitions`]. Empty only if there are named topics.
+    /// The leader of each partition of the coordinators' topics, in the order of [`Self::partitions`].
     pub(crate) leaders: Vec<Leader>,
-    /// In the order of [`Self::partitions`].
+    /// The replicas of each of those partitions, in the order of [`Self::partitions`].
     pub(crate) replicas: Vec<Replicas>,
     /// The other topics that were asked for.
     pub(crate) named: Vec<NamedTopic>,
@@ -61,8 +63,8 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// Whether the leader rejects writes with `acks=all`, as all those of a coordinator are. Since 3.7, Kafka lowers
-    /// `min.insync.replicas` to the replication factor.
+    /// Whether too few replicas are in sync for a write with `acks=all`, which every write of a coordinator is. Since
+    /// 3.7, Kafka lowers `min.insync.replicas` to the replication factor.
     pub(crate) fn is_below(&self, min_isr: usize) -> bool {
         self.in_sync.len() < min_isr.min(self.assigned.len())
     }
@@ -90,7 +92,7 @@ impl From<&MetadataResponsePartition> for Leader {
     }
 }
 
-/// A connection to any broker of the cluster.
+/// Sends requests that any broker can answer. It tries the bootstrap servers, and the brokers that it has learned of.
 pub(crate) struct Bootstrap<'a> {
     client: &'a Client,
     coordinators: Vec<Coordinator>,
@@ -116,7 +118,7 @@ pub(crate) fn broker_addresses(metadata: &MetadataResponse) -> BTreeMap<i32, Str
 /// because Kafka checks the ACLs before it checks who leads.
 pub(crate) type AccessTest<'a> = &'a dyn Fn(&mut Broker<'_>, Coordinator) -> Result<i16, ClusterError>;
 
-/// A topology, and the warning about the coordinator that it lacks.
+/// A topology, and a warning if a coordinator was left out of it.
 pub(crate) type Discovered = (Topology, Option<String>);
 
 fn fetch_metadata(
@@ -154,7 +156,7 @@ fn denied(of: Coordinator, code: i16) -> ClusterError {
     ClusterError::Fatal(format!("{}: {}", of.topic(), reason.unwrap_or_default()))
 }
 
-/// Adds what still works to an error about topics that are absent or denied.
+/// Extends an error about absent or denied internal topics with the commands that work without those topics.
 fn if_hidden(error: ClusterError) -> ClusterError {
     error.map(|text| {
         format!(
@@ -208,7 +210,8 @@ impl Topology {
             }
         }
 
-        // With one topic there is nothing to fall back on, and the command reports a denial itself.
+        // Test the ACLs only if both topics are usable. If only one is, there is no other coordinator to fall back on,
+        // and the command reports a denial itself.
         if obstacles.is_empty() {
             for of in Coordinator::ALL {
                 let code = test(broker, of)?;
@@ -394,7 +397,7 @@ impl<'a> Bootstrap<'a> {
         for _ in 0..self.addresses.len() {
             match request(&mut self.client.broker(&self.addresses[0])) {
                 Err(ClusterError::Retriable(error)) => errors.push(error),
-                // This broker's metadata may lag.
+                // This broker's metadata may lag, so ask the other brokers before reporting the topic as absent.
                 Err(error @ ClusterError::Absent(_)) => absent = Some(error),
                 result => return result,
             }

@@ -164,7 +164,7 @@ impl Replica {
         };
         // The chunk must start exactly where the partition's committed batches end.
         let partition = slot.partition.as_ref().filter(|_| slot.end == start).ok_or_else(gap)?;
-        // The leader's partition already has these batches.
+        // Only a follower appends, because the leader's partition already has these batches.
         if self.leader_epoch.is_none() {
             partition.append_as_follower(batches)?;
         }

@@ -15,7 +15,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The defaults of Kafka's `retry.backoff.ms` and `retry.backoff.max.ms`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A planned leader change is over sooner, and needs no warning.
+/// How long an error may last without a warning. A planned leader change takes less time than this.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
 
 impl Client {
@@ -29,7 +29,7 @@ impl Client {
         self.timeout().min(WARNING_DELAY)
     }
 
-    /// Whether to try again what has been failing since `since`.
+    /// Whether to retry a request that has been failing from the time `since` on.
     pub(crate) fn may_retry(&self, error: &ClusterError, since: Instant) -> bool {
         self.is_transient(error) && since.elapsed() < self.timeout() && !self.cancel.is_cancelled()
     }
@@ -52,7 +52,8 @@ impl Client {
         self.retry_with(request, |error| tracing::info!(%error, "retrying"))
     }
 
-    /// Like [`Self::retry`], and prints each new error at once, because a command's first is often a wrong setting.
+    /// Like [`Self::retry`], and prints each new error at once. The first error of a command is often caused by a wrong
+    /// setting, and the user should not have to wait for the timeout to see it.
     pub(crate) fn retry_and_warn<T>(
         &self,
         console: &mut Console,
@@ -68,7 +69,8 @@ impl Client {
         result.map_err(|error| if self.cancel.is_cancelled() { Failure::Interrupted } else { error.into() })
     }
 
-    /// Like [`Self::retry`], for a request that the command can do without. It only outlasts a planned leader change.
+    /// Like [`Self::retry`], for a request that the command can do without. It retries only for long enough to outlast
+    /// a planned leader change.
     pub(crate) fn retry_briefly<T>(
         &self,
         mut request: impl FnMut() -> Result<T, ClusterError>,
