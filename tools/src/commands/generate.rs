@@ -188,7 +188,7 @@ pub(crate) struct GenerateFlags {
 }
 
 impl GenerateFlags {
-    /// Refuses the options that the chosen log does not have.
+    /// Returns the chosen coordinator. Fails if an option was given that applies only to the other coordinator's log.
     fn coordinator(&self, content: &ContentArgs) -> Result<Coordinator, Failure> {
         let &[coordinator] = self.coordinator.list() else {
             return Err(Failure::Usage(
@@ -237,6 +237,7 @@ impl GenerateArgs {
         spec.partitions = common.partitions;
         spec.segment_bytes = common.segment_bytes;
         spec.threads = common.threads;
+        // Take the size from `common` only if the user has given one, because the two logs have their own defaults.
         set(&mut spec.volume, self.size.bytes.or(self.size.ids).map(|_| common.volume));
         set(&mut spec.commits, self.size.transactions);
         set(&mut spec.window, self.content.window);

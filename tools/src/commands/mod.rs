@@ -1,6 +1,6 @@
 //! One module per subcommand, and four that several commands share:
 //!
-//! - `facts` gathers the settings and other facts on which their verdicts rest.
+//! - `facts` gathers a topic's settings, replicas and other facts that its records do not show.
 //! - `markers` implements the `--markers` option.
 //! - `memory_flags` declares the `--memory` option.
 //! - `temporary_mirror` copies a live cluster's log, so that a command can read it as files.

@@ -184,7 +184,7 @@ pub(crate) fn run_with(
     Ok(status)
 }
 
-/// Adds a command to the errors that the user can resolve with one.
+/// Adds a shell command to each error that running such a command would resolve.
 fn with_advice(stop: NotAborted, args: &AbortArgs, dir: &LogDir, partition: &PartitionDir) -> NotAborted {
     match stop {
         NotAborted::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
@@ -282,7 +282,7 @@ fn abort(
     Ok(Aborted { transaction, why, replicas, marker, offset, leader_epoch, segment, before, after, open })
 }
 
-/// The time of the last clean shutdown, which changes with every broker run.
+/// The time of the last clean shutdown. If it changes, a broker has run in between.
 fn last_clean_shutdown(root: &Path) -> Option<SystemTime> {
     fs::metadata(root.join(CLEAN_SHUTDOWN)).and_then(|file| file.modified()).ok()
 }

@@ -88,7 +88,7 @@ impl Refusal {
         }
     }
 
-    /// The exit status, as with `find-hanging`.
+    /// The exit status. It is the one that `find-hanging` uses: 3 if the inputs cannot decide, and 1 for a problem.
     pub(super) fn status(&self) -> Status {
         match self {
             Self::Undecided { .. } => Status::Unreadable,

@@ -1,7 +1,7 @@
 //! Plans or runs the compaction of one partition, with the engine's cleaner.
 //!
-//! Kafka's cleaner leaves the active segment alone. Here the log is first split and rolled, so that everything below
-//! the last stable offset can be compacted.
+//! Kafka's cleaner leaves the active segment alone. Here the log is first made to start a new segment at its last
+//! stable offset, so that everything below that offset can be compacted.
 
 use std::collections::BTreeMap;
 
@@ -103,8 +103,8 @@ impl Cleaning {
         let cleaned = self.run(&copy.log, copy.log.high_watermark(), true, step)?;
 
         if cleaned.report.invalid_records > 0 {
-            // The cleaner only counts the records without a key, which it would drop. Search for the first, so that the
-            // error names its place.
+            // The cleaner only counts the records without a key, which it would drop. `check_keys` searches for the
+            // first one, and fails with an error that names its place. If it finds none, the log has changed.
             let log = dir.pin(partition)?;
             IdHistory::new(&*log.storage, &log.snapshot).limits(self.limits.clone()).check_keys()?;
             let reason = "a record without a key is gone".to_owned();

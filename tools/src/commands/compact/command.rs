@@ -197,7 +197,7 @@ impl CompactArgs {
         (threads, self.dedupe_buffer_size.min(available))
     }
 
-    /// Names the settings under which a broker would keep more than this command does.
+    /// Warns about the topic's settings under which a broker would keep more records than this command does.
     fn warn_about_settings(&self, dir: &LogDir, console: &mut Console) {
         let settings = Directories::new(vec![dir.clone()]).settings(&self.topic);
         let mut clauses = settings.compaction_delays();

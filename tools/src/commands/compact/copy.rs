@@ -164,8 +164,8 @@ fn belongs_to_log(name: &str) -> bool {
         || name.starts_with("redrive-") && !name.ends_with(".tmp") && !name.starts_with("redrive-backup.")
 }
 
-/// Syncs a directory tree, and gives each file the owner and mode of its counterpart in `original`. The broker can then
-/// use a copy that root has made.
+/// Syncs a directory tree, and gives each file the owner and mode of its counterpart in `original`. A new file takes
+/// those of its directory. The broker can then use the copy even if the user root has made it.
 fn finish(path: &Path, original: &Path) -> Result<(), Error> {
     if path.is_dir() {
         for entry in fs::read_dir(path).map_err(io("list", path))? {
@@ -180,6 +180,7 @@ fn finish(path: &Path, original: &Path) -> Result<(), Error> {
 /// Gives one file or directory the owner and mode of the `original`, and syncs it.
 pub(super) fn adopt(path: &Path, original: &Path) -> Result<(), Error> {
     let model = fs::metadata(original).map_err(io("stat", original))?;
+    // The owner always gets access, and a file is never executable.
     let mode = if path.is_dir() { model.mode() | 0o700 } else { model.mode() & 0o666 | 0o600 };
 
     let file = File::open(path).map_err(io("open", path))?;

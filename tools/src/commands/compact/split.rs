@@ -8,7 +8,7 @@ use redrive::log::{AppendError, Log};
 use redrive::segment::Frame;
 use redrive::types::Offset;
 
-/// The batches after the new boundary are held in memory, so a log with more than this after the boundary is not split.
+/// The most bytes of batches after the split point. They are held in memory, so a log with more is not split.
 const TAIL_BYTES_MAX: usize = 64 << 20;
 
 /// Starts a new segment at the batch that contains `offset`, by truncating the log there and appending the same batches
@@ -54,6 +54,7 @@ fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
         segment.visit_from(offset, |found| {
             // Messages of magic 0 or 1 cannot be appended.
             let Frame::Batch(batch) = &found.frame else {
+                // Counting the tail as too large makes the check below give up.
                 bytes = usize::MAX;
                 return Ok(ControlFlow::Break(()));
             };
@@ -68,7 +69,8 @@ fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
     }
 
     let compactable = segments[0].base_offset().max(log.log_start_offset());
-    // A tail that starts after `offset` follows a gap, so its segment was compacted before.
+    // A split is needed only if the segment has something to compact before the tail. A tail that starts after `offset`
+    // follows a gap, which shows that its segment was compacted before.
     let is_needed = tail.first().is_some_and(|(start, _)| compactable < *start && *start <= offset);
     Ok((is_needed && end == log.log_end_offset()).then_some(tail))
 }

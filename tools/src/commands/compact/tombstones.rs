@@ -70,10 +70,10 @@ impl TombstoneSearch<'_> {
             {
                 Ok(expired) => _ = found.insert(number, expired),
                 Err(Error::Memory { .. } | Error::Threads { .. }) => _ = too_large.insert(number),
-                // The later planning might succeed despite these errors, and would then drop a tombstone that was never
-                // checked.
+                // These errors may be transient. The planning that follows could then succeed, and would drop a
+                // tombstone that was never checked. So the command fails here.
                 Err(error @ (Error::Io { .. } | Error::Cancelled)) => return Err(error.into()),
-                // The later planning refuses a partition that cannot be decoded, and says why.
+                // The planning that follows refuses a partition that cannot be decoded, and says why.
                 Err(_) => {}
             }
         }
@@ -90,7 +90,8 @@ impl TombstoneSearch<'_> {
         Ok(checked.chain(too_large.into_iter().map(|number| (number, Kept::All))).collect())
     }
 
-    /// The memory that a partition's expired tombstones would take. It needs no index, and decodes only their batches.
+    /// The memory that a partition's expired tombstones would take. This builds no index, and decodes only the batches
+    /// whose delete horizon has passed.
     fn expired_bytes(&self, partition: &PartitionDir) -> Result<u64, Error> {
         let log = self.dir.pin(partition)?;
         let records = IdHistory::new(&*log.storage, &log.snapshot).limits(self.cleaning.limits.clone());

@@ -58,10 +58,11 @@ pub(super) enum AbortCause {
 }
 
 impl AbortCause {
-    /// `previous` is the producer id and epoch of the id's previous record, if that was Ongoing.
+    /// Infers the cause of a PrepareAbort record. `previous` is the producer id and epoch of the id's previous record,
+    /// if that was Ongoing.
     fn of(abort: &Fields<'_>, previous: Option<(i64, i16)>) -> Option<Self> {
         let has_same_epoch = previous == Some((abort.producer_id, abort.producer_epoch));
-        // Every abort by the coordinator raises the epoch.
+        // Every abort by the coordinator raises the epoch, so an unchanged epoch means that the producer asked for it.
         if has_same_epoch {
             return Some(Self::Producer);
         }
@@ -166,7 +167,7 @@ impl Expiry {
         self.transactional_id == id
     }
 
-    /// Describes the expiry, as a predicate for a sentence about the id.
+    /// Describes the expiry as the end of a sentence about the id, such as "expired at …".
     pub(super) fn describe(&self) -> String {
         let idle = self.last_used_timestamp.and_then(|ms| age(ms, self.timestamp));
         let idle = idle.map(|idle| format!(", after {} without use", duration(idle))).unwrap_or_default();

@@ -49,6 +49,7 @@ pub(super) fn load(
         .filter(|partition| present.contains(partition))
         .cold_collect();
 
+    // Try the likely partitions first, unless the user has chosen partitions, or none or all are likely.
     if args.partition.is_empty() && (1..present.len()).contains(&likely.len()) {
         let mut narrow = loader.clone();
         narrow.replay = narrow.replay.partitions(likely);

@@ -1,7 +1,7 @@
 //! `redrive describe`: shows the state of transactional ids, and their history in the log.
 //!
 //! `locate` loads the partitions that hold the ids, and `history` interprets their records. This file runs the command,
-//! prints the results, and explains why an id is missing.
+//! prints the results, and explains why an id is missing. The *map* is the result of the load: each id's latest state.
 
 mod history;
 mod locate;
@@ -165,8 +165,8 @@ pub(crate) fn run_with(
     // Print the results before the messages about them.
     let ended = console.finish(written, status);
 
-    // A mirror may have missed records that the cleaner removed. The cleaner never removes a live record, so the mirror
-    // still has every id.
+    // Whether the input has every id that exists. A mirror of a live cluster may have missed records that the cleaner
+    // removed. That does not count, because the cleaner never removes the latest record of an existing id.
     let is_complete =
         view.coverage().iter().flat_map(Coverage::hidden).all(|reason| reason == Reason::MissedByMirror);
     let count = count.or_else(|| missing.first().and_then(|_| locate::partition_count(&load.loaded)));
@@ -269,7 +269,7 @@ impl<'a> Describe<'a> {
                 .loaded
                 .refused()
                 .any(|outcome| only.is_none_or(|number| number == outcome.topic_partition.partition));
-            // The id may have been created again after the place where the walk ended.
+            // Trust the tombstone only if the whole log was read. After any damage, the id may have been created again.
             if self.broken.is_empty() && !is_refused {
                 self.expired.extend(search.found);
             }

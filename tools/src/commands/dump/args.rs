@@ -122,6 +122,8 @@ impl DumpArgs {
         let last_named = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
         let count = match last_named {
             Some((last, _)) => last + 1,
+            // Every name is empty. As in Java, a list of commas then gives no name, and an empty list gives one empty
+            // name. But with positional files, an empty list is only the default of `--files`.
             None => usize::from(self.files.is_empty() && flags.paths.is_empty()),
         };
         let named = self.names().take(count).map(|name| Path::new(OsStr::from_bytes(name)));

@@ -75,7 +75,7 @@ pub(super) struct RecordEvent<'a> {
     pub(super) format: RecordFormat<'a>,
 }
 
-/// FieldList specific to a message format.
+/// The fields of a record that depend on its message format.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RecordFormat<'a> {
     /// Magic 0 and 1.

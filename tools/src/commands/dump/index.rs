@@ -270,8 +270,8 @@ fn check_time_entry(
     }
 }
 
-/// Finds the first batch from `position` on that ends at or after `offset`. Returns its last offset and its largest
-/// timestamp. The timestamp is −1 unless the batch ends exactly at `offset`.
+/// Starting at byte `position`, finds the first batch that ends at or after `offset`. Returns its last offset and its
+/// largest timestamp. The timestamp is −1 unless the batch ends exactly at `offset`.
 fn find(
     log: &mut LogFile,
     position: i32,
@@ -310,7 +310,7 @@ fn find(
 /// The timestamp with which a time index entry is compared.
 ///
 /// Kafka's tool takes the largest timestamp of the records, so a batch that compaction has emptied has none. redrive's
-/// own formats take the batch header's, from which the entry was made.
+/// own formats take the timestamp in the batch header, from which the index entry was made.
 fn largest_timestamp(
     batch: &AnyBatch<'_>,
     position: u64,

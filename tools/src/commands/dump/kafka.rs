@@ -33,7 +33,8 @@ pub(super) struct KafkaSink<'w> {
     line: String,
 }
 
-/// One file's mismatches, in kafka-dump-log's order. Like its maps, these keep only the last entry for a key.
+/// One file's mismatches, in kafka-dump-log's order. Each entry has the two numbers of its event. As in that tool, the
+/// two maps keep only the last entry for a key.
 #[derive(Default)]
 struct Problems {
     index_mismatches: BTreeMap<i64, i64>,
@@ -358,6 +359,7 @@ struct BatchEnd {
 }
 
 impl Problems {
+    /// Appends the summary of the file `path` to `text`, with a section for each kind of mismatch.
     fn push(self, path: &str, text: &mut String) {
         let mut section = |heading: &str, first: &str, second: &str, pairs: &[(i64, i64)]| {
             if !pairs.is_empty() {

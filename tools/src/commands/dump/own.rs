@@ -98,6 +98,7 @@ impl<'w> OwnSink<'w> {
         if self.is_text() {
             let indent = if kind == "record" { "  " } else { "" };
             let fields = JsonStyle::TEXT.format(fields);
+            // The slice drops the object's enclosing braces.
             return writeln!(self.out, "{indent}{kind}{}", &fields[1..fields.len() - 1]);
         }
         let item = JSON.format(object! { kind: kind, #[flatten] fields: fields });

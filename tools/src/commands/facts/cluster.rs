@@ -1,6 +1,7 @@
 //! Asks a live cluster for the facts about a coordinator's topic.
 //!
-//! Every broker with a replica is asked, because each has its own defaults, cleaner and retention timer, and loads its own copy.
+//! Every broker with a replica is asked, because the replicas can differ. Each broker has its own defaults, cleaner and
+//! retention timer, and loads its own copy when it becomes the coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,6 +18,7 @@ use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
 
+/// The reason given when a broker *disowns* a partition: it has a replica assigned, but answers NOT_LEADER_OR_FOLLOWER.
 const DISOWNED: &str = "the broker has not created its new replica yet, or answers only as a leader";
 
 /// A broker with replicas of the topic.
@@ -62,7 +64,7 @@ impl Facts {
         }
         for (subject, failures) in failures {
             let (_, first) = &failures[0];
-            // A missing ACL is no fault of a particular broker.
+            // If all brokers fail for the same reason, such as a missing ACL, do not name them.
             if failures.len() == hosts.len() && failures.iter().all(|(_, reason)| reason == first) {
                 facts.lacks(subject, first);
             } else {
@@ -140,19 +142,22 @@ impl<'a> Host<'a> {
                 return Ok(());
             }
 
-            // A replica that a reassignment has taken away can never load. One that it has added will soon exist.
+            // Check the disowned partitions against fresh metadata. If a reassignment has taken the replica away, this
+            // broker will never load it, so drop it. If one has added the replica, it will soon exist, so retry.
             let topology = Topology::fetch(&mut self.broker, &[self.of])?;
             hosted.retain(|number| !disowned.contains(number) || is_host(&topology, self.id, *number));
             is_disowned = disowned.iter().any(|number| hosted.contains(number));
             if is_disowned { Err(ClusterError::Retriable(DISOWNED.to_owned())) } else { Ok(()) }
         });
         if is_disowned {
-            // A gate must not wait for a broker that never answers as a follower.
+            // The retries are over. Make the error fatal, because `probe --wait-for` waits for a broker with a
+            // transient error, and this broker may never answer as a follower.
             result = Err(ClusterError::Fatal(DISOWNED.to_owned()));
         }
 
         if result.is_err() {
-            // A proxy or another implementation may answer only consumers.
+            // A proxy or another implementation may answer only consumers, so ask again as one. A consumer can ask only
+            // about the partitions that this broker leads, so the error is cleared only if it leads all that it hosts.
             let mut led = hosted.clone();
             led.retain(|number| facts.partitions[number].leader == Some(self.id));
             let mut ask =

@@ -8,8 +8,8 @@ const COMMIT_AGAIN: &str = "because Kafka skips a group with members, and commit
                             epochs and metadata, such as the partition time of Kafka Streams, so prefer a commit by the \
                             application itself";
 
-/// `kafka` has the connection options of Kafka's tools. The groups of each protocol are given as the options that select them,
-/// or as `None` if none is affected.
+/// Returns those steps. `kafka` has the connection options of Kafka's tools. `consumer_groups` and `streams_groups` are
+/// the command-line options that select the affected groups of each kind, or `None` if no such group is affected.
 pub(super) fn steps(kafka: &str, consumer_groups: Option<&str>, streams_groups: Option<&str>) -> Vec<Step> {
     let tool = format!("kafka-consumer-groups.sh {kafka}");
     let mut steps = Vec::new();
@@ -25,7 +25,8 @@ pub(super) fn steps(kafka: &str, consumer_groups: Option<&str>, streams_groups: 
     }
 
     if let Some(groups) = streams_groups {
-        // This tool does not list streams groups, but resets one that is named. Their own tool resets only input topics.
+        // kafka-consumer-groups.sh does not list streams groups, but it resets one that is named. So the names come
+        // from kafka-streams-groups.sh. That tool cannot do the reset itself, because it resets only input topics.
         let command = match groups {
             ALL_GROUPS => format!(
                 r"kafka-streams-groups.sh {kafka} --list | sed 's/^/--group=/' | tr '\n' '\0' | xargs -0 -r {tool} {RESET}"

@@ -36,8 +36,8 @@ impl Deadline {
             .then(|| self.start_ms.saturating_add(self.timeout_ms.into()))
     }
 
-    /// Whether a working coordinator would have ended the transaction. Markers do not wait for a long timeout, so
-    /// `decided_ms_max` limits the timeout of a decided transaction.
+    /// Whether a working coordinator would have ended the transaction by `now_ms`. Once the outcome is decided, the
+    /// markers are due however long the timeout is. So for a decided transaction, `decided_ms_max` caps the timeout.
     pub(crate) fn is_missed(self, now_ms: i64, decided_ms_max: i64) -> bool {
         let Some(mut at_ms) = self.at_ms() else { return false };
         if self.is_decided {

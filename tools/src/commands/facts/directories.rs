@@ -1,4 +1,4 @@
-//! Log directories, with the cluster metadata and the settings that they contain.
+//! Gathers the facts about a topic from log directories, using the cluster metadata and the settings that they contain.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::input::coverage::Evidence;
 
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 
-/// The settings of a topic that verdicts depend on, each with the brokers' setting that is its default.
+/// The topic settings that the commands' checks depend on, each with the broker setting that supplies its default.
 const TOPIC_SETTINGS: [(&str, &str); 6] = [
     ("cleanup.policy", "log.cleanup.policy"),
     ("retention.ms", "log.retention.ms"),
@@ -32,14 +32,15 @@ const TOPIC_SETTINGS: [(&str, &str); 6] = [
 #[derive(Debug)]
 pub(crate) struct Directories {
     pub(crate) dirs: Vec<LogDir>,
-    /// Each with the node id of its directory.
+    /// The cluster metadata of each directory that has a metadata log, with that directory's node id.
     metadata: Vec<(Option<i32>, Assignments)>,
     /// The topics of a store.
     stored: BTreeMap<String, TopicConfig>,
 }
 
 impl Directories {
-    /// A file that cannot be read only leaves its facts unknown. `verify` says why.
+    /// Reads the directories' metadata. A file that cannot be read is no error, and only leaves its facts unknown.
+    /// `redrive verify` reports such a file.
     pub(crate) fn new(dirs: Vec<LogDir>) -> Self {
         let mut roots: Vec<_> = dirs.iter().collect();
         roots.dedup_by_key(|dir| dir.root());
@@ -53,7 +54,8 @@ impl Directories {
         self.gather(of, topic, true)
     }
 
-    /// Like [`Self::facts`], for a caller that finds lost files itself. It must not take their log starts for retention.
+    /// Like [`Self::facts`], for a caller that finds lost files itself. A log that has lost its first files then seems
+    /// to start late, and the caller must not mistake that for retention.
     pub(crate) fn facts_without_losses(&self, of: Coordinator) -> Facts {
         self.gather(of, of.topic(), false)
     }
@@ -101,7 +103,7 @@ impl Directories {
         facts
     }
 
-    /// A store's settings, or the dynamic ones in the metadata logs.
+    /// A topic's settings: those that a redrive store has saved, or else the dynamic ones in the metadata logs.
     pub(crate) fn settings(&self, topic: &str) -> Settings {
         let mut settings = Settings::default();
         if let Some(config) = self.stored.get(topic) {
@@ -134,7 +136,7 @@ impl Directories {
         self.metadata.iter().any(|(_, metadata)| metadata.has_topic(topic))
     }
 
-    /// Whether the cluster metadata shows that a partition has no replica on another broker than these.
+    /// Whether the cluster metadata shows that every replica of a partition is on a broker whose directory was given.
     fn has_every_replica(&self, dir: &LogDir, partition: &PartitionDir) -> bool {
         let Some(id) = Assignments::topic_id(dir, partition) else { return false };
         let number = partition.topic_partition.partition;
@@ -163,8 +165,8 @@ impl Directories {
     }
 }
 
-/// The records that a broker's partition has lost, if the broker is running or they are before `log_start`. The load reports
-/// any other loss.
+/// The records that are missing from the files of a broker's partition. For a running broker, it returns every loss.
+/// For a stopped one, it returns only the losses before `log_start`, because the load reports the others.
 fn file_losses(dir: &LogDir, partition: &PartitionDir, log_start: Offset) -> Vec<MissingRecords> {
     if !dir.is_held() && log_start.0 == 0 || Origin::of(dir) != Origin::Broker {
         return Vec::new();

@@ -1,7 +1,8 @@
-//! Segment files of a coordinator's log that were deleted or shortened behind the broker's back, usually to free a disk.
+//! Advice for a coordinator's log whose segment files were deleted or shortened by hand, usually to free a disk.
 //!
 //! A running broker keeps its files open, and a coordinator answers from memory. So every check through the cluster passes
-//! until the broker stops, and then the state is gone. The steps therefore save it first, and restore it afterwards.
+//! until the broker stops, and then the state is gone. The advice therefore has steps that save the state before the
+//! broker stops, and steps that restore it afterwards.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -42,7 +43,7 @@ pub(crate) struct FileLoss {
 }
 
 impl FileLoss {
-    /// The file `evidence` shows that the records from offset `start` on existed.
+    /// A loss of records, starting at offset `start`. The file `evidence` shows that they existed.
     pub(crate) fn missing(dir: &LogDir, partition: &PartitionDir, start: Offset, evidence: &Path) -> Self {
         let is_index = evidence.extension().is_some_and(|suffix| suffix == "index" || suffix == "timeindex");
         let is_shortened = is_index && evidence.with_extension("log").exists();
@@ -50,7 +51,7 @@ impl FileLoss {
         Self { is_deleted: !is_shortened && !is_emptied, ..Self::corrupt(dir, partition, evidence) }
     }
 
-    /// The file `evidence` is corrupt.
+    /// A loss of records because the file `evidence` is corrupt.
     pub(crate) fn corrupt(dir: &LogDir, partition: &PartitionDir, evidence: &Path) -> Self {
         Self {
             partition: partition.topic_partition.partition,
@@ -113,7 +114,8 @@ impl LostFiles {
         format!("Segment files are missing or too short in {place}. {consequence}")
     }
 
-    /// All steps, or those up to the one that leads to the remedy of `verify`.
+    /// The steps of the advice. Unless a running broker has lost only whole files, they end by referring the user to
+    /// the remedy that `redrive verify` prints.
     pub(crate) fn steps(&self, connection: &Connection) -> Vec<Step> {
         let verify = CommandLine::new("verify").paths(&self.roots);
         if !self.is_running {

@@ -1,4 +1,4 @@
-//! A coordinator's log whose first records were deleted.
+//! Finds out whether a coordinator's log has lost its first records, what that endangers, and how to save the state.
 //!
 //! Compaction never moves the log start offset, so one above 0 means that retention has run. Retention deletes live records
 //! too. A coordinator goes on serving them from memory, and loses them at its next load. Each broker runs retention on its own
@@ -49,7 +49,7 @@ pub(crate) struct LostStart {
     /// The highest log start offset of each partition from which retention has deleted records on any replica. It is empty only
     /// if there are lost `files`.
     starts: BTreeMap<i32, i64>,
-    /// Only log directories show these.
+    /// The segment files that were deleted or shortened by hand. Only log directories show these.
     files: Option<LostFiles>,
     /// The brokers that have lost more of a partition than another replica.
     shorter_on: BTreeSet<i32>,
@@ -67,7 +67,7 @@ pub(crate) struct LostStart {
 /// What the coordinators hold, compared with their log.
 #[derive(Debug)]
 enum Memory {
-    /// Everything is in each replica too, except the accepted ids.
+    /// Every replica has all that the coordinators hold, apart from the ids whose loss the user accepts.
     Saved,
     /// The offsets or ids that a replica lacks.
     Unsaved(Keys),
@@ -76,7 +76,8 @@ enum Memory {
 }
 
 impl LostStart {
-    /// From files alone. `None` if every log starts at 0, and has lost no file.
+    /// Finds the losses in `facts`, without asking the coordinators what they hold. Returns `None` if every log starts
+    /// at 0 and has lost no file.
     pub(crate) fn find(of: Coordinator, facts: &Facts) -> Option<Self> {
         let mut starts = BTreeMap::new();
         let mut shorter_on = BTreeSet::new();
@@ -255,7 +256,8 @@ impl LostStart {
             }
         }
 
-        // The live check would pass, because it cannot see lost files.
+        // With lost files, leave out the final check below. It asks the live cluster, which cannot see lost files, so
+        // it would always pass.
         if let Some(files) = &self.files {
             steps.extend(files.steps(connection));
             return steps;

@@ -26,8 +26,9 @@ use crate::output::console::Console;
 use crate::parallel::threads_or_cores;
 use crate::process::memory::map_budget;
 
-/// Kafka leaves out of a listing whatever the user may not describe. Only a user who may describe everything gets an answer
-/// about this group, transactional id or topic.
+/// A name that no group, transactional id or topic has, for a test of the ACLs. Kafka silently leaves out of a listing
+/// whatever the user may not describe. Only a user who may describe everything gets an answer about this name, so a
+/// denial shows that a listing may be incomplete.
 const UNUSED_NAME: &str = "unused-by-redrive";
 const GROUPS_PER_REQUEST: usize = 100;
 
@@ -66,8 +67,8 @@ pub(super) struct Comparison<'a> {
 impl Comparison<'_> {
     /// Returns the keys that some replica lacks. It creates or updates the temporary mirror in `mirror`.
     ///
-    /// The coordinators are asked before the copy, so that no key is newer than it, and again afterwards, so that no key was
-    /// deleted in between.
+    /// The coordinators are asked before the log is copied, so that no key is missing only because it is newer than the
+    /// copy. They are asked again afterwards, so that no key is missing only because it was deleted in between.
     pub(super) fn run(&self, mirror: &Path, console: &mut Console) -> Result<Keys, Failure> {
         let mut keys = self.client.retry_and_warn(console, || self.ask_coordinators())?;
         let scope = Scope { coordinators: &[self.of], groups: self.groups, ..Scope::default() };
@@ -121,7 +122,8 @@ impl Comparison<'_> {
         Ok(keys)
     }
 
-    /// Loads one partition at a time, to need no more memory than the largest.
+    /// Removes from `keys` those that every replica has in its log. It loads one partition at a time, so it needs only
+    /// the memory of the largest.
     fn remove_logged(&self, mirror: &Path, keys: &mut Keys) -> Result<(), Failure> {
         let threads = threads_or_cores(None);
         for (&partition, &start) in self.starts {

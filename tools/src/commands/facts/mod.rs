@@ -1,7 +1,9 @@
-//! The facts about a topic that its records do not show, gathered in one way for every verdict.
+//! The facts about a topic that its records do not show: its settings, its replicas, and their sizes and log starts.
+//! Commands such as `profile` and `probe` need them to decide whether a restart is safe, and all gather them here.
 //!
-//! [`Facts`] come from a live cluster or from [`Directories`], and list what the input does not show. [`LostStart`] decides
-//! whether a coordinator's state survives its next load, and [`Deadline`] when a coordinator ends a transaction.
+//! [`Facts`] come from a live cluster or from [`Directories`]. They also list which facts that source could not supply.
+//! [`LostStart`] decides whether a coordinator's state survives its next load. [`Deadline`] computes when a coordinator
+//! ends a transaction.
 //!
 //! Read `topic` and `settings` for what is gathered, `cluster` and `directories` for how, and then `lost_start`, which uses
 //! `memory`, `lost_files` and `commit_again`.

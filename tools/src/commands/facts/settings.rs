@@ -65,7 +65,7 @@ impl Settings {
     /// The topic's `cleanup.policy`, safe for a terminal, if it lets retention delete records on any broker.
     pub(crate) fn policy_with_retention(&self) -> Option<String> {
         self.topic.values().find_map(|configs| {
-            // Unlike its time, the size of a topic is unlimited by default.
+            // Retention by size is off by default, whereas retention by time is on.
             let has_size_limit = number(configs, "retention.bytes").is_some_and(|bytes| bytes >= 0.0);
             let policy = policy(configs).filter(|policy| policy.contains("delete"))?;
             (may_expire_by_time(configs) || has_size_limit).then(|| cut(policy, VALUE_CHARS_MAX))
@@ -77,7 +77,8 @@ impl Settings {
         self.topic.is_empty() || self.topic.values().any(may_expire_by_time)
     }
 
-    /// The factor by which a broker's settings let its replica outgrow a compacted one. It is at least 2, and can be infinite.
+    /// The factor by which a broker's settings let its replica outgrow a compacted one. It is at least 2. It is
+    /// infinite if the broker does not compact the topic, or waits longer to do so than another broker.
     pub(super) fn growth_on(&self, broker: Option<i32>) -> f64 {
         let is_compacted =
             self.topic.get(&broker).and_then(policy).is_none_or(|policy| policy.contains("compact"));
@@ -87,6 +88,7 @@ impl Settings {
             return f64::INFINITY;
         }
 
+        // The cleaner waits until the share `ratio` of the log is new, so the compacted part is the share `1 - ratio`.
         let ratio = self
             .topic_on(broker, "min.cleanable.dirty.ratio")
             .or(self.topic_max("min.cleanable.dirty.ratio"));
@@ -173,7 +175,8 @@ impl Settings {
         self.broker_max("transactional.id.expiration.ms").map(Duration::from_millis)
     }
 
-    /// The group loader of a live cluster. Kafka 4.0 removed ZooKeeper's settings, which 3.x lists even under KRaft.
+    /// Which implementation loads the groups on a live cluster: that of Kafka 4 or of 3.x. The brokers' settings show
+    /// the version, because 4.0 removed ZooKeeper's settings, which 3.x lists even under KRaft.
     pub(crate) fn group_loader(&self) -> Option<Loader> {
         let has = |configs: &Configs, name| configs.contains_key(name);
         let is_kafka4 = |configs| {
@@ -201,7 +204,8 @@ impl Settings {
         self.brokers.iter().filter(move |(_, configs)| has_value(configs)).map(|(id, _)| *id)
     }
 
-    /// The topic's `segment.bytes` and the largest append, with the setting that allows it, if the segment is smaller.
+    /// If an append can be larger than a segment, returns the topic's `segment.bytes`, the size of the largest append,
+    /// and the name of the setting that allows that size.
     ///
     /// Kafka refuses an append that is larger than a segment. The coordinator fills a batch of tombstones up to
     /// `max.message.bytes`, and a follower appends a whole fetch at once.

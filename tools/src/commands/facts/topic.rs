@@ -29,7 +29,8 @@ pub(crate) struct PartitionFacts {
     pub(crate) replica_bytes: BTreeMap<i32, u64>,
     /// The log start offset of each replica that is known, by node id. A mirror has no node id.
     pub(crate) log_starts: BTreeMap<Option<i32>, i64>,
-    /// The losses that endanger a running coordinator's state, or that would otherwise be taken for retention.
+    /// The losses of segment files that matter here: those that endanger a running coordinator's state, and those at
+    /// the start of a log, which could be mistaken for retention.
     pub(super) file_losses: Vec<FileLoss>,
 }
 
@@ -72,8 +73,9 @@ impl Facts {
         }
     }
 
-    /// Whether a replica is larger than the timing of a cleaner with default settings explains. Such a log doubles between two
-    /// passes, and also has an active segment and one that has just rolled.
+    /// Whether a replica is so much larger than the leader's that the cleaner's timing cannot explain it. With default
+    /// settings, a log doubles between two compaction passes. It also has an active segment and one that has just
+    /// rolled.
     pub(crate) fn is_far_larger(&self, replica_bytes: u64, leader_bytes: u64) -> bool {
         replica_bytes > leader_bytes.saturating_add(self.settings.segment_bytes()).saturating_mul(2)
     }

@@ -82,7 +82,7 @@ impl Connection {
         )
     }
 
-    /// The two ways to end a transaction that is within its timeout. Only its application's owner knows which is right.
+    /// The two ways to end a transaction that is within its timeout. Only the application's owner knows which is right.
     pub(crate) fn end_running(&self, id: &str) -> Vec<Step> {
         vec![
             Step::new(
@@ -104,6 +104,7 @@ impl Connection {
         ]
     }
 
+    /// Starts a `redrive` command line that connects to the cluster.
     pub(crate) fn redrive(&self, subcommand: &str) -> CommandLine {
         CommandLine::new(&format!("{subcommand} {}", self.redrive))
     }

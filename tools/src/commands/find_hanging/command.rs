@@ -1,5 +1,6 @@
-//! Runs `redrive find-hanging`, and has its check of log directories. The engine's [`Inspector`] compares each
-//! partition's open transactions with the transaction log, and this file turns its verdicts into a report.
+//! Runs `redrive find-hanging`, and checks log directories for it. The engine's [`Inspector`] compares each partition's
+//! open transactions with the transaction log. It gives each a *verdict*: hanging, coordinated (its coordinator will
+//! complete it) or undecided. This file turns those verdicts into a report.
 
 use std::sync::Arc;
 
@@ -97,6 +98,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         .open_transactions(select)?;
     withhold_verdicts(&mut open.transactions, dirs);
 
+    // A selection without any data must not be reported as free of hanging transactions.
     let has_segments = dirs.iter().any(|dir| {
         let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
         selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))

@@ -1,5 +1,6 @@
 //! The result of `redrive find-hanging`: its findings, their kinds and the exit status. It also words the reason for
-//! each verdict, which `verify` and `abort` print too.
+//! each *verdict*, which is the engine's decision whether an open transaction hangs. `verify` and `abort` print those
+//! reasons too.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ use crate::output::json::ErrorJson;
 use crate::output::row::ranges;
 use crate::output::text::{cut, utc};
 
-/// A transaction that is within its timeout is listed as long-running from this age on. It is the default of
+/// The age above which a transaction that is within its timeout is listed as long-running. It is the default of
 /// `transaction.timeout.ms`.
 const LONG_RUNNING_MS: i64 = 60_000;
 
@@ -159,6 +160,7 @@ impl HangingReport {
     /// The number of open transactions. A producer can have a running transaction and, in other partitions, an earlier
     /// one that hangs. Those count as two.
     pub(super) fn distinct_transactions(&self) -> usize {
+        // For each producer, count the partitions in which its transaction is open but does not hang.
         let mut running_partitions = BTreeMap::<_, isize>::new();
         for transaction in &self.open {
             *running_partitions.entry(producer(transaction)).or_default() += 1;

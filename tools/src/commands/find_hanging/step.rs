@@ -17,10 +17,12 @@ pub(crate) struct Step {
 }
 
 impl Step {
+    /// Creates a step without a command.
     pub(crate) fn new(action: impl Into<String>) -> Self {
         Self { action: action.into(), command: None }
     }
 
+    /// Creates a step that tells the user to run `command`. It runs nothing itself.
     pub(crate) fn run(action: impl Into<String>, command: impl Display) -> Self {
         Self { action: action.into(), command: Some(command.to_string()) }
     }

@@ -99,8 +99,9 @@ impl Pattern {
 
 fn parse_pattern(text: &str) -> Result<Regex, String> {
     let whole = |end: &str| Regex::new(&format!(r"\A(?:{text}{end})\z"));
-    // The pattern is validated alone, because the wrapping could balance its parentheses. The line feed ends a trailing
-    // `(?x)` comment, which would swallow the closing one.
+    // `whole` wraps the pattern in a group, so that it must match the whole id. The pattern is first validated alone,
+    // because the wrapping could balance stray parentheses. If it ends in a `(?x)` comment, that comment swallows the
+    // closing parenthesis, so the second attempt ends the comment with a line feed.
     Regex::new(text).and_then(|_| whole("").or_else(|_| whole("\n"))).map_err(|e| e.to_string())
 }
 
@@ -162,6 +163,7 @@ impl<'a> Selection<'a> {
             && (!needs_value || entry.view().is_ok_and(keeps_value))
     }
 
+    /// Whether the id's current producer id is wanted. If only its previous or next one is, this records a hint.
     fn has_producer(&self, entry: EntryRef<'_>, view: &TransactionView<'_>) -> bool {
         let fields = view.fields();
         let current = fields.producer_id.0;
@@ -192,8 +194,10 @@ fn holds(view: &TransactionView<'_>, (topic, partition): &(String, i32)) -> bool
     topics.any(|held| held.topic_name() == *topic && held.partition_ids().any(|id| id == *partition))
 }
 
-/// Accepts `orders-0-2` as tables print it, for partitions 0 to 2 of `orders`. It also spells partition 2 of a topic
-/// `orders-0`, and keeps that meaning unless only `orders` exists.
+/// Expands a range of partitions as the table prints it: `orders-0-2` for partitions 0 to 2 of `orders`.
+///
+/// That text could also mean partition 2 of a topic `orders-0`, which is how it was parsed. It is read as a range only
+/// if the topic `orders` exists and `orders-0` does not.
 fn expand_ranges(
     wanted: &[(String, i32)],
     load: &Load,

@@ -1,7 +1,7 @@
 //! Writes rows as JSON without allocating.
 //!
-//! The bytes equal those of serializing a [`Row`], which remains the slow path for rows with optional fields. Serde
-//! would scan all fifteen field names for characters to escape in every row.
+//! Serializing a [`Row`] with serde is slow, because serde scans all fifteen field names of every row for characters to
+//! escape. So this file writes the same bytes by hand. It uses serde only for the rows that have optional fields.
 
 use std::io;
 
@@ -81,7 +81,8 @@ fn fast_row<'a>(
     is_utf8 && fields.warnings.is_empty() && fields.unknown_tagged_fields().next().is_none()
 }
 
-/// Inlined so that `prefix` is copied with a constant length and each field has its own branch prediction.
+/// Writes `prefix` and a number. It is inlined so that `prefix` is copied with a constant length, and so that each
+/// field has its own branch prediction.
 #[inline(always)]
 fn number(out: &mut Vec<u8>, prefix: &str, number: impl Into<i64>) {
     out.extend_from_slice(prefix.as_bytes());
@@ -92,7 +93,7 @@ fn number(out: &mut Vec<u8>, prefix: &str, number: impl Into<i64>) {
     }
 }
 
-/// Returns false if `text` is not UTF-8.
+/// Writes `prefix` and a JSON string. Returns false if `text` is not UTF-8.
 #[inline(always)]
 fn string(out: &mut Vec<u8>, prefix: &str, text: &[u8]) -> bool {
     out.extend_from_slice(prefix.as_bytes());

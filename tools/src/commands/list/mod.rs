@@ -83,7 +83,8 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         view.missing_partitions = Some(partitions.missing);
     }
 
-    // An age filter asks what is overdue today, as in Kafka, including the time for which the broker has been down.
+    // With an age filter, ages count up to the current time, as in Kafka, and not to the log's last write. The user is
+    // asking what is overdue today, which includes the time for which the broker has been down.
     let is_current = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
     let clock = loader.current_clock(flags.query.now, is_current)?;
     let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;

@@ -50,7 +50,7 @@ pub(super) fn write(
     let threads = pool.current_num_threads();
     let format = &format;
     let check_interrupt = || load.check_interrupt().map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
-    // Returns the page's buffer for reuse.
+    // Waits for a formatted page and writes it. Returns the page's buffer for reuse.
     let mut write_page = |page: Receiver<io::Result<Vec<u8>>>| -> io::Result<Vec<u8>> {
         check_interrupt()?;
         let mut buffer = page.recv().map_err(io::Error::other)??;
@@ -61,6 +61,7 @@ pub(super) fn write(
 
     pool.in_place_scope_fifo(|scope| {
         let mut in_flight = VecDeque::new();
+        // Starts formatting a page. If the queue is full, it first writes the oldest page, and reuses that buffer.
         let mut submit = |page: Page| -> io::Result<()> {
             let oldest = if in_flight.len() == threads * PAGES_AHEAD { in_flight.pop_front() } else { None };
             let mut buffer = oldest.map(&mut write_page).transpose()?.unwrap_or_default();

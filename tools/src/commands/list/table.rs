@@ -37,6 +37,7 @@ pub(super) fn format(
     now_ms: i64,
     out: &mut Vec<u8>,
 ) -> io::Result<()> {
+    // Without `--markers`, leave out the last column.
     let columns = &COLUMNS[..COLUMNS.len() - usize::from(markers.is_none())];
     let mut cells = Cells::default();
     let mut sorter = TopicSorter::default();
@@ -66,33 +67,41 @@ pub(super) fn format(
 /// The cells of a table, row by row.
 #[derive(Default)]
 struct Cells {
+    /// The text of all cells, without separators.
     text: String,
     /// Each cell's length in bytes and width on a terminal.
     sizes: Vec<(u32, u32)>,
 }
 
 impl Cells {
+    /// Adds a cell, whose text `fill` appends to the shared buffer.
     fn push(&mut self, fill: impl FnOnce(&mut String)) {
         let start = self.text.len();
         fill(&mut self.text);
         let cell = &self.text[start..];
+        // ASCII text is as wide as it is long, which saves computing its width on a terminal.
         self.sizes.push((cell.len() as u32, if cell.is_ascii() { cell.len() } else { cell.width() } as u32));
     }
 
+    /// Writes the cells in aligned rows. `columns` says which columns are right-aligned.
     fn write(&self, columns: &[(&str, bool)], out: &mut Vec<u8>) {
+        // Each column is as wide as its widest cell.
         let mut widths = [0; COLUMNS.len()];
         for row in self.sizes.chunks(columns.len()) {
             widths.iter_mut().zip(row).for_each(|(max, (_, width))| *max = (*max).max(*width));
         }
+
         let mut text = self.text.as_bytes();
         for row in self.sizes.chunks(columns.len()) {
+            // The spaces that are due before the next cell. A row starts with one, and two separate its columns.
             let mut gap = 1;
+            // `len` and `width` are the size of the cell, and `max` is the width of its column.
             for (((len, width), max), (_, is_right)) in row.iter().zip(widths).zip(columns) {
                 let (before, after) = if *is_right { (max - width, 0) } else { (0, max - width) };
                 let cell;
                 (cell, text) = text.split_at(*len as usize);
                 gap += before;
-                // Padding is deferred, so that no line ends in it.
+                // The spaces are written only when a cell with text follows, so that no line ends in spaces.
                 if !cell.is_empty() {
                     out.resize(out.len() + std::mem::take(&mut gap) as usize, b' ');
                     out.extend_from_slice(cell);
@@ -105,20 +114,29 @@ impl Cells {
     }
 }
 
-/// Appends `orders-0,3 payments-1`, truncated to the width of the column.
+/// Appends a list of partitions, such as `orders-0,3 payments-1`, truncated to the width of the column.
+///
+/// `each_topic` supplies the partitions. It must call the function that it is given once for each topic, with the
+/// topic's name and partition numbers.
 fn push_partitions(text: &mut String, each_topic: impl FnOnce(&mut dyn FnMut(&[u8], &[i32]))) {
     let start = text.len();
     let mut omitted = 0;
     each_topic(&mut |topic, ids| {
         let before = text.len();
+        // Once a topic has not fitted, the remaining topics are only counted.
         if omitted > 0 {
             omitted += 1;
             return;
         }
+
+        // `before > start` means that this is not the first topic, so a space separates it from the previous one.
         text.extend((before > start).then_some(' '));
         push_cut(text, &decode_utf8(topic), ID_CHARS_MAX);
         text.push('-');
         push_ranges(text, ids.iter().copied());
+
+        // Look for a character beyond the limit, which that space raises by one. If there is one, the first topic is
+        // cut short, and any later topic is removed whole.
         match text[start..].char_indices().nth(PARTITIONS_CHARS_MAX + usize::from(before > start)) {
             Some((at, _)) if before == start => text.replace_range(start + at.., "…"),
             Some(_) => {

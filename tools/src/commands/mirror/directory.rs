@@ -1,7 +1,8 @@
 //! The log directory of a mirror: its logs, and a *manifest* for each topic.
 //!
 //! A manifest records which cluster and topic the copy came from, and how far each partition has got. It is written
-//! only after the logs are durable, so it never claims more than they hold.
+//! only after the logs are durable, so it never claims more than they hold. In this file, a *replica* is the mirror's
+//! own copy of a partition, and never a broker's.
 
 use std::fmt::Display;
 use std::num::NonZero;
@@ -25,11 +26,11 @@ use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
 use crate::process::memory::cap_threads;
 
-/// These threads mostly wait for syncs.
+/// The threads that open and save the logs. Their number does not depend on the cores, as they mostly wait for syncs.
 const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-/// The segment size for users' topics. A segment must hold the largest Fetch response. Beyond that, a smaller segment
-/// is deleted sooner and checked faster.
+/// The segment size for users' topics. A segment must hold the largest Fetch response. It should not be much larger,
+/// because a smaller segment is deleted sooner and checked faster.
 const SEGMENT_BYTES: u32 = 128 << 20;
 
 pub(super) struct MirrorDirectory {
@@ -207,9 +208,11 @@ fn check_origin(path: &Path, manifests: &Manifests, topology: &Topology) -> Resu
             let cause = format!(": {} was deleted and created again", topic.name);
             return Err(refusal("topic id", &manifest.topic_id, &topic.id, &cause));
         }
-        // A new partition count moves a coordinator's ids, which leaves stale records in its old partitions. For any
-        // other topic, fewer partitions mean that it was created again. But if its topic id is known and unchanged,
-        // they only mean that this broker's metadata lags.
+        // A coordinator's topic must keep its partition count. A new count moves the ids to other partitions, which
+        // leaves stale records in their old ones.
+        //
+        // Any other topic may grow. If it has no topic id, fewer partitions mean that it was created again. If it has
+        // one, the id was checked above, so fewer partitions only mean that this broker's metadata lags.
         let saved = manifest.partitions.len();
         let found = topic.leaders.len();
         let is_internal = Coordinator::of_topic(&topic.name).is_some();

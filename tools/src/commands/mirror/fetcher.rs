@@ -1,7 +1,8 @@
 //! Fetches the partitions of one leader for a mirror, over one connection, for one round of about a second.
 //!
-//! A [`PartitionCopy`] is the local copy of a partition. Followers are never read: their high watermarks lag, and each broker
-//! compacts its log independently.
+//! A [`PartitionCopy`] is the mirror's local copy of a partition. The variables named `replica` hold such copies, and
+//! never a broker's replica. A copy is fetched only from the partition's leader, because a follower's high watermark
+//! lags, and each broker compacts its log independently.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -63,7 +64,8 @@ pub(super) struct Fetcher<'a> {
     pub(super) started_ms: i64,
     /// In bytes per second.
     pub(super) max_rate: Option<NonZero<u64>>,
-    /// The time by which the rate limit allows all bytes received so far.
+    /// The earliest time for the next fetch under the rate limit. Each response moves it on by its size divided by the
+    /// rate.
     pub(super) next_fetch: Mutex<Instant>,
     /// The size of a fetch. It shrinks under a quota, because a broker discards a response that would exceed the quota.
     pub(super) fetch_bytes: AtomicU64,
@@ -73,12 +75,12 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl Fetcher<'_> {
-    /// Whether a replica still has to be fetched.
+    /// Whether a copy still has to be fetched.
     pub(super) fn needs(&self, replica: &PartitionCopy) -> bool {
         replica.is_wanted && (self.follow || !replica.has_caught_up)
     }
 
-    /// Fetches each topic in turn, until the round is over, or each replica has finished or failed.
+    /// Fetches each topic in turn, until the round is over, or each copy has finished or failed.
     pub(super) fn round(
         &self,
         broker: &mut Broker<'_>,
@@ -120,14 +122,14 @@ impl Fetcher<'_> {
         Ok(())
     }
 
-    /// Sends one Fetch for replicas of one topic, after the requests that must precede it.
+    /// Sends one Fetch for the copies of one topic's partitions, after the requests that must precede it.
     fn turn(
         &self,
         broker: &mut Broker<'_>,
         mut replicas: Vec<&mut PartitionCopy>,
         wait_share: f64,
     ) -> Result<(), Failure> {
-        // Find the offset at which each copy starts, and the target that it must reach.
+        // Find the offset at which each copy starts, and its *target*, the high watermark that it must reach.
         if replicas.iter().any(|replica| replica.target.is_none()) {
             list_offsets(broker, &mut replicas, EARLIEST, |replica, offset| {
                 replica.set_log_start(Offset(offset))
@@ -194,7 +196,9 @@ impl Fetcher<'_> {
                 replica.fail(if is_throttled { throttled(replica) } else { omitted() })?;
                 continue;
             };
-            // A broker returns the first batch that it finds even if that exceeds the size limits (KIP-74).
+            // `bytes` counts the records of this partition and of all earlier ones in the response. If an earlier one
+            // has records, the size limit may be why this one has none. If none has, the limit is not the reason,
+            // because a broker returns the first batch that it finds even if that exceeds the limit (KIP-74).
             bytes += data.records.as_ref().map_or(0, |records| records.len() as u64);
             let is_behind = data.error_code == 0 && replica.log.log_end_offset().0 < data.high_watermark;
             if is_throttled && is_behind && bytes == 0 {
@@ -245,8 +249,8 @@ impl Fetcher<'_> {
         let size = self.fetch_bytes.load(Relaxed);
         let max_bytes = self.max_rate.map_or(size, |rate| (rate.get() / 10).clamp(1, size)) as i32;
         let waits = wait_share > 0.0 && replicas.iter().all(|replica| replica.failing.is_none());
-        // A fetch that does not wait for new records still needs a wait time, because older brokers limit a read from
-        // tiered storage to it.
+        // A fetch that does not wait for new records still needs a wait time. Older brokers also use that time as the
+        // timeout of a read from tiered storage.
         let max_wait =
             FETCH_WAIT.min(self.client.request_timeout / 2).mul_f64(if waits { wait_share } else { 1.0 });
 
@@ -267,6 +271,7 @@ impl Fetcher<'_> {
         }
         FetchRequest::default()
             .with_max_wait_ms(max_wait.as_millis() as i32)
+            // 1 makes the broker wait for a record, and 0 makes it answer at once.
             .with_min_bytes(waits.into())
             .with_max_bytes(max_bytes)
             .with_topics(vec![topic.with_partitions(partitions.collect())])
@@ -312,7 +317,7 @@ fn has_compacted_tail(
     Ok(is_local && list_offset(broker, replica, MAX_TIMESTAMP)?.is_some_and(|newest| newest < position))
 }
 
-/// Returns one replica's offset for `timestamp`, or `None` if the request fails.
+/// Returns the leader's offset for `timestamp` in one partition, or `None` if the request fails.
 fn list_offset(
     broker: &mut Broker<'_>,
     replica: &mut PartitionCopy,
@@ -339,6 +344,8 @@ pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16,
 /// Compares each copy with the leader's log, once per leader epoch (KIP-320). Removes the copies that fail or diverge
 /// from `replicas`.
 fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut PartitionCopy>) -> Result<(), Failure> {
+    // Returns the latest epoch in a copy that still needs the check. It returns `None` if the copy has no epoch, or has
+    // already been checked in the leader's current epoch.
     let unchecked = |replica: &PartitionCopy| {
         replica
             .log
@@ -394,8 +401,8 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut PartitionCo
     Ok(())
 }
 
-/// Sends ListOffsets, and calls `apply` with each replica's offset for `timestamp`. Removes the copies that fail or
-/// become invalid from `replicas`.
+/// Sends ListOffsets, and calls `apply` with each copy and the leader's offset for `timestamp`. Removes the copies that
+/// fail or become invalid from `replicas`.
 fn list_offsets(
     broker: &mut Broker<'_>,
     replicas: &mut Vec<&mut PartitionCopy>,
@@ -437,6 +444,7 @@ fn list_offsets(
         match offset {
             Ok(offset) => {
                 apply(replica, offset)?;
+                // Put the copy back into the list, unless `apply` has made it invalid.
                 replicas.extend(replica.invalid.is_none().then_some(replica));
             }
             Err(error) => replica.fail(error)?,

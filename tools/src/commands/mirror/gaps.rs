@@ -5,9 +5,9 @@
 //! There are two ways to prove that it did not:
 //!
 //! - The copy was up to date so recently that no tombstone can have expired since.
-//! - Two successive copies from one replica lack the same number of offsets. The cleaner only ever removes records, so
-//!   every record of the first copy still existed when that copy ended. A tombstone outlives the records that it
-//!   deletes, so none was missed.
+//! - Two successive copies from one broker lack the same number of offsets. The cleaner only ever removes records, so
+//!   equal numbers mean that it removed nothing that the first copy has. It removes a tombstone only after the records
+//!   that the tombstone deletes. So the first copy has no record whose tombstone it missed.
 
 use std::ops::Range;
 
@@ -73,6 +73,7 @@ impl Gaps {
         while let Ok((batch, rest)) = BatchFrame::parse(records) {
             let base = batch.base_offset().0;
             let end = batch.last_offset().0.saturating_add(1);
+            // `before` counts the missing offsets before the batch, and `within` those inside it.
             // After `delete_records`, the first batch may begin below the fetch offset.
             let before = base.saturating_sub(next).max(0);
             let within = end.saturating_sub(base).saturating_sub(batch.records_count().into()).max(0);

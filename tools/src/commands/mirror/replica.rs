@@ -2,6 +2,10 @@
 //!
 //! A copy that may be wrong is *invalid*, and is fetched again from the start. Truncating it would not be enough: the
 //! cleaner may have removed older records in favour of newer records that the new leader has lost.
+//!
+//! A *gap* is a range of offsets that the cleaner removed before they were fetched. It makes the copy wrong if it held
+//! the tombstone of a record that was copied earlier. A *first copy* is one that starts from an empty log. If it takes
+//! so long that tombstones may have expired, it is repeated, and two copies with equal gaps *confirm* each other.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -62,7 +66,7 @@ pub(super) struct FetchContext {
     pub(super) compaction: Compaction,
     /// The start of the run.
     pub(super) started_ms: i64,
-    /// The partition has no records, and neither a quota nor a size limit explains that.
+    /// Whether the response has no records for the partition, although neither a quota nor a size limit explains that.
     pub(super) is_empty: bool,
     /// The leader has confirmed that it has no record from the end of the copy to the high watermark.
     pub(super) ends_in_gap: bool,
@@ -111,6 +115,7 @@ impl PartitionCopy {
     pub(super) fn set_leader(&mut self, leader: Leader) -> bool {
         let has_moved = leader.id != self.state.leader;
         if has_moved && !self.state.complete {
+            // Treat the unfinished copy as arbitrarily old, so that any further gap counts as a risk.
             // Each broker compacts independently. The new leader may long ago have dropped tombstones that the old
             // leader still had.
             self.state.as_of_ms = 0;
@@ -158,12 +163,14 @@ impl PartitionCopy {
         let records = data.records.as_deref().unwrap_or_default();
         let position = self.log.log_end_offset().0;
         let ends_in_gap = context.ends_in_gap;
+        // `empty_until` is the end of a gap that an earlier response has shown at the end of the copy.
         let next = position.max(self.state.empty_until.unwrap_or(0));
         let gaps = match ends_in_gap {
             true => Gaps::whole(next..data.high_watermark),
             false => Gaps::find(records, next, data.high_watermark),
         };
 
+        // This response begins a first copy.
         if self.log.size() == 0 && !self.state.complete {
             self.state.as_of_ms = context.sent_ms;
             self.state.delete_retention_ms = context.compaction.delete_retention_ms;
@@ -227,7 +234,8 @@ impl PartitionCopy {
         if compaction.is_declared
             && self.state.missed.is_some_and(|missed| missed.cause == MissedCause::BetweenRuns)
         {
-            // The earlier runs were frequent enough for the retention that they saw, but perhaps not for a lower one.
+            // The earlier runs were frequent enough for the retention that they saw. If the user declares at least that
+            // retention, they missed nothing. With a lower one, they may have missed a tombstone.
             match compaction.delete_retention_ms >= Some(seen_ms) {
                 true => self.state.missed = None,
                 false => self.invalidate("--delete-retention-ms is lower than earlier runs assumed"),
@@ -320,6 +328,7 @@ impl PartitionCopy {
         // for their own topics.
         let is_guessed =
             context.compaction.delete_retention_ms.is_none() && Coordinator::of_topic(self.topic()).is_none();
+        // The copy is stale if a tombstone may have expired since the copy was last up to date.
         let is_stale = self.state.as_of_ms == 0
             || is_resumed && is_guessed
             || may_expire(now_ms().saturating_sub(self.state.as_of_ms), self.state.delete_retention_ms);

@@ -2,7 +2,7 @@
 //!
 //! In each *round*, one thread per leader fetches for about a second. Between rounds, the loop reports stalled
 //! partitions, refreshes the metadata, restarts the copies that have become invalid, and saves the progress. A
-//! `PartitionCopy` is the local copy of one partition.
+//! `PartitionCopy` is the local copy of one partition, and is also called a replica here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -228,7 +228,8 @@ impl<'a> Mirror<'a> {
         }
     }
 
-    /// Applies leader changes and restarts. Both are saved first, so that a crash cannot hide them.
+    /// Applies leader changes, and restarts the invalid copies. The manifest is saved before a copy is emptied or
+    /// fetched from a new leader, so that a crash cannot hide either event.
     fn prepare_round(&mut self, console: &mut Console) -> Result<(), Failure> {
         let mut has_changed = false;
         for (leader, replica) in self.leaders().into_iter().zip(&mut self.directory.replicas) {
@@ -336,13 +337,13 @@ impl<'a> Mirror<'a> {
         for NamedTopic { name: topic, leaders, .. } in self.topology.all_topics() {
             let unknown = Compaction::new(&Configs::new(), declared_ms);
             let known = self.fetcher.compaction.entry(topic.clone()).or_insert(unknown);
-            // After one failure, each further topic would cost another timeout.
+            // Once `result` is an error, no further topic is asked for, because each would cost another timeout.
             match result.clone().and_then(|()| self.bootstrap.ask_any(|broker| broker.topic_configs(&topic)))
             {
                 Ok(configs) => {
                     let previous = *known;
                     *known = Compaction::new(&configs, declared_ms);
-                    // Each leader's cleaner applies that broker's own defaults.
+                    // Also ask each leader, because its cleaner applies that broker's own defaults.
                     for id in BTreeSet::from_iter(leaders.iter().map(|leader| leader.id)) {
                         let broker = answering.get(&id).map(|address| self.fetcher.client.broker(address));
                         match broker.and_then(|mut broker| broker.topic_configs(&topic).ok()) {

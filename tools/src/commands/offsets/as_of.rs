@@ -1,13 +1,18 @@
-//! `offsets --as-of`: finds where each partition ended at a time, and whether it still has the records from before.
+//! `offsets --as-of`: loads the offsets as they were at an earlier time, and reports why the result may be wrong.
 //!
-//! The cleaner removes a commit once it has read a later record of the same key. So a key's offset at that time may be
-//! lost only if the key changed afterwards, the log has a gap where the commit could have been, and the cleaner may
-//! have read the change. Two things together show that it has not:
+//! A first pass finds each partition's *cut*, which is its first record after that time. A second load then stops at
+//! the cut. The first pass also looks for *gaps*, where compaction has removed records that the load may need.
 //!
-//! - The change is in the broker's active segment, which its cleaner never reads. Any other segment may have been
-//!   read by a pass that has rewritten only the earlier ones so far. A mirror does not show the broker's segments.
-//! - Up to the change, a key has two records after the last gap. A follower may have copied a gap from a leader whose
-//!   segments end elsewhere, and a finished pass there would have removed the first of the two.
+//! The cleaner removes a commit once it has read a later record of the same key. So a key's offset at that time can be
+//! lost only if the key changed afterwards, and the log has a gap where the commit could have been. Such a key is a
+//! *suspect*. Its offset is still safe if the cleaner has not read the change. Two things together show that:
+//!
+//! - The change is in the broker's active segment, which its cleaner never reads. The cleaner may have read any other
+//!   segment, even one without gaps, because a running pass rewrites the earlier segments first. A mirror does not show
+//!   where the broker's segments end, so it can never meet this condition.
+//! - Between the last gap and the change, some key has two records. This condition is for a follower, which may have
+//!   copied a gap from a leader whose segments end elsewhere. If the leader's compaction pass had read the second of
+//!   those records, it would have removed the first.
 
 use redrive::Error;
 use redrive::batch::{BatchFrame, Record};
@@ -90,7 +95,7 @@ pub(super) fn load(
     doubts.extend(implausible_time(&searches, time_ms));
     for directory in directories {
         doubts.extend(stale_mirror(&directory, &searches, time_ms));
-        // A load that ends early cannot tell lost segments from the ones that it leaves out.
+        // The second load stops at the cut, so it cannot tell lost segments from those that it skips. Check here.
         let is_read = |path| current.partitions.iter().any(|outcome| &outcome.directory == path);
         for partition in directory.partitions().iter().filter(|partition| is_read(&partition.path)) {
             if let Err(error @ Error::MissingRecords(_)) = directory.check_complete(partition) {
@@ -110,10 +115,11 @@ pub(super) fn load(
     Ok(Past { loaded: loader.run_offsets(console)?, doubts, epochs })
 }
 
-/// Reports a partition without its start whose coordinator cannot vouch for the time.
+/// For partitions whose start retention has deleted, reports whether an election since the time may have lost offsets.
 ///
-/// An offset from before the log start that has changed since the time is a suspect of the search. Any other is still in the
-/// coordinator's memory, where the comparison finds it, unless a load has dropped it since.
+/// An offset from before the log start is normally noticed in one of two ways. If it has changed since the time, it is
+/// a suspect of the search. If it has not, it is still in the coordinator's memory, which `lost` has compared with the
+/// log. But an election reloads that memory from the log, and the offset then leaves no trace.
 pub(super) fn load_since(
     past: &Past,
     lost: &LostStart,
@@ -165,6 +171,8 @@ fn stale_mirror(directory: &LogDir, searches: &[Passed<Search<'_>>], time_ms: i6
     ))
 }
 
+/// The reasons why the loaded offsets may differ from those at the time: damage, compaction, or skewed clocks.
+/// `has_broker_segments` is false if the input includes a mirror.
 fn doubts(searches: &[Passed<Search<'_>>], has_broker_segments: bool) -> Vec<String> {
     let mut doubts = Vec::new();
     for Passed { partition, pass, end, error, .. } in searches {
@@ -240,6 +248,7 @@ impl<'a> Search<'a> {
     fn lost_keys(&self, active_segment: Option<Offset>) -> impl Iterator<Item = &String> {
         // A gap in the active segment was copied from another log.
         let active_segment = active_segment.filter(|base| self.last_gap <= *base);
+        // The offset from which both conditions in this file's header hold, if they hold anywhere.
         let unread_from =
             active_segment.zip(self.first_duplicate).map(|(base, duplicate)| base.max(duplicate));
         let may_be_cleaned = move |offset: Offset| unread_from.is_none_or(|from| offset < from);
@@ -270,7 +279,8 @@ impl Pass for Search<'_> {
         // Any key can show how far the cleaner has come.
         let is_tracked = |_: &OffsetKey<'_>| true;
         self.positions.apply(batch, record, is_tracked, |Update { key, before, after }| {
-            // A resumed copy may have fetched the records before a gap earlier than the pass that made it.
+            // Count two records of a key only if both are after the last gap. A resumed mirror may have fetched the
+            // records before a gap earlier, before the compaction pass that made the gap.
             if before.is_some_and(|before| before.log_offset >= self.last_gap) {
                 self.first_duplicate.get_or_insert(after.log_offset);
             }
@@ -281,6 +291,8 @@ impl Pass for Search<'_> {
             self.has_selected_key = true;
             let Some(cut) = self.cut else { return };
             self.backdated += u64::from(!is_late);
+            // The key is a suspect if this is its first change after the cut, and a gap before the cut may have held a
+            // newer commit than the one that the log still has.
             let is_first_change = before.is_none_or(|before| before.applied_at < cut);
             let may_lack_commit = self
                 .gap_before

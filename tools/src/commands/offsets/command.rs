@@ -1,4 +1,4 @@
-//! Loads `__consumer_offsets` and selects groups and offsets.
+//! Runs `redrive offsets`: loads `__consumer_offsets`, selects groups and offsets, and prints them with any warnings.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -100,7 +100,8 @@ pub(crate) struct OffsetsArgs {
     query: QueryFlags,
 }
 
-/// The Unix time in ms of a group's last commit or rebalance, unless it has members, an open transaction or no offsets.
+/// The Unix time in ms of a group's last commit or rebalance. Returns `None` if the group has members, has an open
+/// transaction, or has no offsets.
 pub(crate) fn idle_since(group: &Group) -> Option<i64> {
     let is_unused = group.group_type.is_some() && !group.has_members() && group.pending.is_empty();
     let last_commit =
@@ -203,9 +204,11 @@ fn print(
         problems.extend(deleted_state(lost_start));
     }
     problems.extend(args.narrow(&mut groups));
+    // Whether the CSV has a group column. It has none if exactly one group is named.
     let has_group = named.len() != 1;
     if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {
-        // Scripts need exact ids, and Kafka's tool splits its file into lines before it reads the quotes.
+        // These formats print ids unescaped, because scripts need exact ids. Quoting would not make a line break safe,
+        // because Kafka's tool splits its file into lines before it reads the quotes. So such groups are left out.
         problems.extend(groups.extract_if(.., |selected| selected.group.id.contains(is_hostile)).map(|Selected { group, .. }| {
             let id = cut(&group.id, NAME_CHARS_MAX);
             format!("left out group {id}, whose id has a control character; use ndjson, or export it alone with --group")
@@ -279,7 +282,8 @@ fn committed(groups: &[Selected]) -> impl Iterator<Item = (&str, &CommittedOffse
     groups.iter().flat_map(|Selected { group, .. }| group.offsets.iter().map(|offset| (&*group.id, offset)))
 }
 
-/// Finds the logs that the offsets point into. That follows the load, so that no commit is newer than its log's end.
+/// Finds the offset ranges of the logs that the committed offsets point into. Call it after the load, so that no commit
+/// is newer than the log end that it is compared with.
 fn ranges(groups: &[Selected], mirror: Option<&TemporaryMirror>, dirs: &[LogDir]) -> Result<Ranges, Failure> {
     let partitions =
         committed(groups).map(|(_, offset)| TopicPartition::new(&offset.topic, offset.partition));
@@ -289,7 +293,7 @@ fn ranges(groups: &[Selected], mirror: Option<&TemporaryMirror>, dirs: &[LogDir]
     }
 }
 
-/// Of a temporary mirror, opens only the partitions that were fetched.
+/// Prepares the load. For a temporary mirror of named groups, it selects only the partitions that were fetched.
 fn open<'a>(
     args: &'a OffsetsArgs,
     mirror: Option<&TemporaryMirror>,
@@ -324,7 +328,8 @@ fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
     }
 }
 
-/// Kafka's tool needs the exact names, so they cannot be escaped. A spreadsheet ignores the quotes around them.
+/// Warns if a spreadsheet would run a name in the CSV as a formula. The names cannot be escaped, because Kafka's tool
+/// needs them exactly, and quotes do not stop a spreadsheet.
 fn warn_about_formulas(groups: &[Selected], has_group: bool, console: &mut Console) {
     let mut names = committed(groups)
         .flat_map(|(group, offset)| has_group.then_some(group).into_iter().chain([&*offset.topic]));

@@ -1,4 +1,5 @@
-//! `offsets --history`: the changes of a group's offsets other than its consumers' progress.
+//! `offsets --history`: lists when a group's offsets were first set, rewound, skipped or deleted. The ordinary commits
+//! with which consumers advance are left out.
 
 use std::io::{self, Write};
 
@@ -25,8 +26,8 @@ const CLASSIC_GROUP: i16 = 2;
 const MEMBER_CREATED_GROUPS: [i16; 2] = [3, 17];
 /// The record types of one member of a consumer group, and of a streams group.
 const MEMBERS: [i16; 2] = [5, 19];
-/// Changes that are closer than this count as one event. Consumers that reset themselves each commit on their own
-/// timer, or after a poll, so this is the default of `max.poll.interval.ms`.
+/// Changes that are closer than this count as one event. When consumers reset their own offsets, each commits at a
+/// different time, on its own timer or after a poll. So this is the default of `max.poll.interval.ms`.
 const EVENT_PAUSE_MS: i64 = 300_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,7 +185,7 @@ fn start_of_last_loss(changes: &[Change]) -> Option<i64> {
 
 impl Pass for History<'_> {
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool) {
-        // `--as-of` goes by the same time.
+        // Use the batch's timestamp, as `--as-of` does, so that a time from the history works with that option.
         let timestamp_ms = batch.max_timestamp();
         if follows_gap {
             self.compacted_until_ms = Some(timestamp_ms);
@@ -235,11 +236,13 @@ impl Membership {
         }
     }
 
-    /// Returns `None` for a consumer's progress.
+    /// Returns the kind of a change, or `None` for a consumer's ordinary progress.
     fn classify(&self, Update { before, after, .. }: &Update<'_>) -> Option<ChangeKind> {
         let has_members = self.has_classic_members || !self.members.is_empty();
-        // A member's transaction can end after it has left.
+        // A transactional commit takes effect at its marker, which can come after its member has left. So only a commit
+        // that took effect at once counts as coming from outside the group.
         let is_from_outside = !has_members && after.applied_at == after.log_offset;
+        // The earlier offset is `None` if the key had no record, and `Some(None)` if it had a tombstone.
         match (before.map(|before| before.offset), after.offset) {
             (Some(None), None) => None,
             (_, None) => Some(ChangeKind::Deleted),

@@ -1,4 +1,7 @@
-//! A further sign that a listing of all groups lacks a partition of `__consumer_offsets`: where its groups are placed.
+//! Detects that the input may lack the last partitions of `__consumer_offsets`, when the partition count is unknown.
+//!
+//! A group's partition is the hash of its id modulo that count. If the highest partition that is known were the last,
+//! that would give the count, and so each group's partition. A group that is elsewhere suggests a higher count.
 
 use std::num::NonZero;
 
@@ -7,7 +10,7 @@ use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, partition_for};
 use super::rows::Selected;
 use crate::input::coverage::TopicPartitions;
 
-/// Describes what may be missing from whole log directories. `groups` are all that they have.
+/// Returns a warning if some group is misplaced in that way. `groups` must be all groups of the log directories.
 pub(super) fn hint(partitions: &TopicPartitions, groups: &[Selected]) -> Option<String> {
     let last = partitions.present.last().max(partitions.missing.last())?;
     let count = NonZero::new(last.unsigned_abs() + 1)?;

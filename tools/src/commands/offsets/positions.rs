@@ -1,7 +1,7 @@
 //! Follows a partition of `__consumer_offsets` in log order, to see each change of a committed offset.
 //!
-//! A load gives only the final state. This pass follows the load's rule: a key's offset is its value with the highest log offset
-//! among the plain and the committed ones, unless a tombstone is higher still.
+//! A load gives only the final state. This pass follows the same rule as the load: of a key's records, the one with the
+//! highest log offset counts. A commit in a transaction counts only once that transaction is committed.
 
 use hashbrown::HashMap;
 use redrive::Error;
@@ -110,7 +110,7 @@ pub(super) trait Pass: Send {
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool);
 }
 
-/// A pass, and how far it came.
+/// A finished pass over one partition, and how far it got.
 pub(super) struct Passed<P> {
     pub(super) partition: i32,
     pub(super) pass: P,

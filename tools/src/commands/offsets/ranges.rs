@@ -21,7 +21,7 @@ use crate::input::coverage::{Evidence, Reason};
 use crate::output::console::{Console, Style};
 use crate::output::text::{counted, cut};
 
-/// The offsets out of range that get a message of their own.
+/// At most this many offsets that are out of range get a message of their own.
 const MESSAGES_MAX: u64 = 20;
 
 /// The log start and end offsets of each partition, or why they are unknown.
@@ -135,7 +135,7 @@ fn read_range(
     Ok(start.0..copy.log.log_end_offset().0)
 }
 
-/// A negative offset means that there is none.
+/// Whether a committed offset is out of range. A negative offset never is, because it means that none is committed.
 fn is_outside(offset: &CommittedOffset, range: &Range<i64>) -> bool {
     (0..range.start).contains(&offset.commit.offset) || offset.commit.offset > range.end
 }

@@ -43,6 +43,7 @@ pub(super) enum Format {
     Csv,
 }
 
+/// A group that was selected for output.
 pub(super) struct Selected {
     pub(super) group: Group,
     /// The partition of `__consumer_offsets`.
@@ -142,7 +143,7 @@ pub(super) fn table<I: Iterator<Item = [String; 7]>>(
     numeric: Range<usize>,
     rows: impl Fn() -> I,
 ) -> io::Result<()> {
-    // The cells are formatted twice, because there can be millions.
+    // There can be millions of rows, so they are not kept. They are formatted once for the widths, and again to print.
     let lines = || [names.map(str::to_owned)].into_iter().chain(rows());
     let widths = lines().fold([0; 7], |widths, line| std::array::from_fn(|i| widths[i].max(line[i].width())));
     for line in lines() {

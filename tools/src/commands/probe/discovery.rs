@@ -37,7 +37,8 @@ impl<'a> Discovery<'a> {
         Ok(poller)
     }
 
-    /// Asks again while a coordinator is left out, or no broker answers at its known address, until the client is cancelled.
+    /// Keeps looking for coordinators until the client is cancelled. It asks only while a coordinator is left out, or
+    /// while no broker answers at its known address.
     pub(super) fn run(mut self, poller: &Poller<'_>) {
         while !self.client.cancel.is_cancelled() {
             let state = poller.state.lock();
@@ -56,7 +57,8 @@ impl<'a> Discovery<'a> {
             match self.find() {
                 Ok((topology, _)) => {
                     poller.watch(&topology);
-                    // More brokers or another setting can end an obstacle, but a running cluster gains none.
+                    // Repeat the check only if it has found an obstacle to creating the absent topic. More brokers or
+                    // another setting can remove an obstacle, but a running cluster gains no new one.
                     if poller.state.lock().creation_obstacle.is_some() {
                         self.check_absent(&topology, poller);
                     }
@@ -79,6 +81,7 @@ impl<'a> Discovery<'a> {
         Ok((topology, None))
     }
 
+    /// Records whether something keeps Kafka from creating an absent coordinator's topic.
     fn check_absent(&self, topology: &Topology, poller: &Poller<'_>) {
         let found = topology.creation_obstacle(self.client);
         let mut state = poller.state.lock();

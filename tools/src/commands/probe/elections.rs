@@ -1,17 +1,18 @@
 //! Decides whether a group coordinator's answer shows that it has loaded.
 //!
-//! If a Kafka 4 broker resigns and is elected again during a load, the end of that load activates an empty coordinator, which
-//! answers without an error until a second load has filled it. A client sees only that the leader epoch rose more than once.
+//! A Kafka 4 broker can resign and be elected again while it is still loading. When that first load ends, it activates
+//! an empty coordinator, which answers without an error until a second load has filled it. Such an answer is
+//! *premature*. The only sign of it that a client can see is that the leader epoch has risen more than once.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::Leader;
 
-/// The second load reads the same log as the first. It is allowed this many times as long, because the broker now also serves.
+/// How many times as long as the first load the second may take. It reads the same log, but the broker now also serves.
 const SECOND_LOAD_FACTOR: u64 = 2;
 /// The rate of a load on an overloaded broker, assumed for a load whose start the probe has missed.
 const SLOW_BYTES_PER_MS: u64 = 5000;
-/// The longest time that this rate may claim, because most brokers are far faster.
+/// The upper limit for a load time that is computed from that rate. Most brokers are far faster than the rate.
 const ASSUMED_LOAD_MS_MAX: u64 = 120_000;
 /// The time for such a load if its size is unknown.
 const UNKNOWN_LOAD_MS: u64 = 30_000;
@@ -23,7 +24,8 @@ pub(super) struct Elections {
     settled_epoch: Option<i32>,
     /// The time since which a load may have been running, in Unix ms.
     loading_since_ms: Option<u64>,
-    /// The epoch of each broker's load that was not seen to end. It can wait in the broker's queue while another broker serves.
+    /// For each broker whose load was not seen to end, the epoch of that load. Such a load can still be in the broker's
+    /// queue while another broker serves the partition.
     unfinished: BTreeMap<i32, i32>,
     /// Whether a coordinator has reported a load or has answered.
     has_response: bool,
@@ -55,6 +57,7 @@ impl Elections {
         self.loading_since_ms.get_or_insert(now_ms);
     }
 
+    /// Records that the leader has reported a load in progress.
     pub(super) fn loading(&mut self, leader: Leader, now_ms: u64) {
         self.has_response = true;
         self.loading_since_ms.get_or_insert(now_ms);
@@ -68,6 +71,8 @@ impl Elections {
         let unfinished = self.unfinished.remove(&leader.id);
         let assumed_ms = std::mem::take(&mut self.assumed_load_ms);
         let since_ms = self.loading_since_ms.take()?;
+        // An answer is suspect if the epoch has risen more than once since the last answer, or since this broker's
+        // unfinished load began.
         let earliest = settled.into_iter().chain(unfinished).min()?;
         (leader.epoch.saturating_sub(earliest) > 1)
             .then(|| assumed_ms.max(SECOND_LOAD_FACTOR * now_ms.saturating_sub(since_ms)))

@@ -1,4 +1,7 @@
-//! Decides when a cluster is ready for the next step of a rolling restart.
+//! Decides when a cluster is ready for the next step of a rolling restart, for `probe --wait-for`.
+//!
+//! A *window* is a period in which a partition's coordinator was unavailable. A *failback* is the return of a
+//! partition's leadership to its preferred replica.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +27,8 @@ pub(super) enum Goal {
 pub(super) struct Gate {
     goal: Goal,
     stable_for: Duration,
-    /// Since when the goal has held, and the number of windows and elections before that.
+    /// The time in ms since which the goal has held, and the count of windows and elections at that time. If the count
+    /// changes, the period starts again.
     held: Option<(u64, u64)>,
     /// Why the gate is closed, or `None` once it is open.
     pub(super) obstacle: Option<String>,
@@ -54,6 +58,8 @@ impl Gate {
         let brokers = self.required_brokers(state).into_iter().map(|id| answered_ms(state, id).unwrap_or(0));
         let confirmed_ms = partitions.chain(brokers).min().unwrap_or(0);
         let held_for = Duration::from_millis(confirmed_ms.saturating_sub(since_ms));
+        // After repeated elections, a group coordinator may answer before it has really loaded. `doubt` is the extra
+        // time that is allowed for that load.
         let doubt = state.report.doubt_ms.map(Duration::from_millis);
         if let Some(doubt) = doubt.filter(|doubt| held_for <= self.stable_for.saturating_add(*doubt)) {
             self.obstacle =
@@ -93,7 +99,9 @@ impl Gate {
         Some(format!("ready: every {covered} answers{in_sync}; {failback}{caveat}{others}"))
     }
 
+    /// Returns the first reason why the goal does not hold now, if there is one.
     fn find_obstacle(&self, state: &PollerState) -> Option<String> {
+        // A coordinator that only lacks replicas still answers. `failing_writes` reports that case below.
         let unavailable =
             state.report.partitions.iter().zip(&state.topology.leaders).filter(|(partition, leader)| {
                 match partition.open.as_ref().and_then(|window| window.phases.last()) {
@@ -141,6 +149,7 @@ impl Gate {
         Some(format!("{failback}; run kafka-leader-election.sh --election-type preferred"))
     }
 
+    /// The brokers that must answer and be in sync: none for `Goal::Serving`, and else every broker with a replica.
     fn required_brokers(&self, state: &PollerState) -> BTreeSet<i32> {
         let replicas = state.topology.replicas.iter().filter(|_| self.goal >= Goal::InSync);
         replicas.flat_map(|replicas| &replicas.assigned).copied().cold_collect()
@@ -174,7 +183,7 @@ fn failing_writes(state: &PollerState) -> Option<String> {
     })
 }
 
-/// The end of a verdict that cannot vouch for writes.
+/// A caveat for the end of the "ready" message, if the probe cannot tell whether writes work. It may be empty.
 fn unchecked_writes(state: &PollerState) -> &'static str {
     let mut partitions = state.report.partitions.iter().zip(&state.topology.replicas);
     if state.topology.replicas.iter().any(|of| of.assigned.is_empty()) {
@@ -188,6 +197,7 @@ fn unchecked_writes(state: &PollerState) -> &'static str {
     }
 }
 
+/// The oldest of the times at which a broker's coordinators last answered, or `None` if one of them does not answer.
 fn answered_ms(state: &PollerState, broker: i32) -> Option<u64> {
     state
         .topology

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::Client;
 use crate::failure::Failure;
 
-/// One more connection closes the oldest, so slow clients cannot lock a scraper out.
+/// Beyond this many connections, a new one closes the oldest, so that slow clients cannot lock a scraper out.
 const CONNECTIONS_MAX: usize = 32;
 /// The limit for a whole request and its response.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,6 +57,7 @@ pub(super) fn serve(listener: &TcpListener, client: &Client, render: Render<'_>)
                 Err(_) => client.sleep(ACCEPT_INTERVAL),
             }
             open.retain(|(_, stream)| stream.strong_count() > 0);
+            // Close the connections that have timed out, and the oldest ones beyond the limit.
             let expired = open.iter().take_while(|(since, _)| since.elapsed() >= SCRAPE_TIMEOUT).count();
             open.drain(..expired.max(open.len().saturating_sub(CONNECTIONS_MAX))).for_each(close);
         }

@@ -1,8 +1,9 @@
 //! `redrive probe`: records when the coordinators of a live cluster are unavailable.
 //!
-//! `command` starts a `poller`, whose threads send each coordinator a `question`, and record the answers as `windows`.
-//! `discovery` and `names` find the coordinators, and `elections` decides whether an answer can be trusted. `gate` and
-//! `restart` implement `--wait-for`, and `loading` estimates the time left. `formats` and `http` present the result.
+//! `command` starts a `poller`, whose threads send each coordinator a `question`. They record the periods without a
+//! good answer as `windows`. `discovery` and `names` find the coordinators, and `elections` decides whether an answer
+//! can be trusted. `gate` and `restart` implement `--wait-for`, and `loading` estimates the time left. `formats` and
+//! `http` present the result.
 
 mod command;
 mod discovery;

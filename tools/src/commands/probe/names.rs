@@ -21,7 +21,7 @@ use crate::input::coordinator::Coordinator;
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 
-/// The named ids, sorted by coordinator. Each takes the place of a partition.
+/// The ids that the user has named, sorted by coordinator. The rest of the probe treats each id as one partition.
 pub(super) struct Names {
     ids: BTreeSet<(Coordinator, StrBytes)>,
     /// Whether each coordinator's topic was denied. It is then no longer asked for, because brokers log each denial.
@@ -41,7 +41,8 @@ impl Names {
         self.ids.iter().filter(|(of, _)| *of == coordinator).map(|(_, id)| id.clone()).collect()
     }
 
-    /// Asks one broker about the ids of these coordinators. Each epoch is 0, and a hidden topic has no replicas.
+    /// Asks one broker where the named ids of these coordinators are, and returns a topology with one partition for
+    /// each id. FindCoordinator gives no leader epochs, so each is 0. If a topic is hidden, no replicas are listed.
     pub(super) fn locate(
         &self,
         broker: &mut Broker<'_>,

@@ -34,7 +34,8 @@ pub(super) struct Answer {
     codes: BTreeMap<StrBytes, i16>,
 }
 
-/// Describes transactional ids, or fetches the offsets of no topic for groups.
+/// Asks a coordinator about `ids`, only to see their error codes. It describes transactional ids. For groups, it
+/// fetches their offsets with an empty list of topics.
 pub(super) fn ask(
     broker: &mut Broker<'_>,
     coordinator: Coordinator,
@@ -68,7 +69,8 @@ pub(super) fn ask(
     Ok(Answer { throttle_time_ms, codes })
 }
 
-/// Takes partitions of `__consumer_offsets` with their leader epochs, and returns each one's last earlier epoch with a record.
+/// For each partition of `__consumer_offsets`, returns the last leader epoch before the current one that has a record.
+/// `epochs` has each partition's number and current epoch.
 pub(super) fn previous_epochs(
     broker: &mut Broker<'_>,
     epochs: &[(i32, i32)],
@@ -111,7 +113,7 @@ pub(super) fn last_write_ms(
     Ok(found.filter_map(|partition| u64::try_from(partition.timestamp).ok()).max())
 }
 
-/// Returns the error code for one id with this prefix.
+/// Tests whether the user may ask about ids with this prefix, and returns the error code for one such id.
 pub(super) fn test_access(
     broker: &mut Broker<'_>,
     of: Coordinator,
@@ -122,7 +124,7 @@ pub(super) fn test_access(
 }
 
 impl Answer {
-    /// Returns `None` if the coordinator of `id` is serving.
+    /// Returns why the coordinator of `id` is unavailable, or `None` if it is serving.
     pub(super) fn cause(&self, id: &StrBytes) -> Result<Option<Cause>, ClusterError> {
         let code =
             *self.codes.get(id).ok_or_else(|| ClusterError::Fatal("the response omits it".to_owned()))?;

@@ -1,4 +1,7 @@
-//! The last check of a gate: whether the loads of a restart or a failback keep the coordinators' state.
+//! The last check of a *gate*, which is the condition of `probe --wait-for` that lets a rolling restart continue.
+//!
+//! A restart or a leader change makes a coordinator load its log again. This checks that such a load would lose none of
+//! the offsets or transactional ids that the coordinator holds now.
 
 use crate::cluster::{Client, ClusterFlags};
 use crate::commands::facts::{Facts, LossFlags, LostStart, Subject, broker_names};
@@ -11,14 +14,15 @@ use crate::output::text::size;
 
 /// What the facts about the coordinators' logs mean for a gate.
 pub(super) enum Restart {
-    /// With the end of the gate's verdict, which is empty if everything was checked.
+    /// A load would lose nothing. The text lists what could not be checked, for the end of the gate's message.
     Safe(String),
+    /// A load can lose state, which the text names.
     Unsafe(String),
     /// A replica did not answer, so the check must be repeated.
     Undecided(String),
 }
 
-/// Prints each risk with its remedy.
+/// Checks the logs of these coordinators, and prints each risk with its remedy.
 pub(super) fn check(
     client: &Client,
     flags: &ClusterFlags,
@@ -48,7 +52,8 @@ pub(super) fn check(
         warn(of, &facts, console);
         for unchecked in &facts.unchecked {
             let clause = format!("; {} were not checked ({})", unchecked.subject, unchecked.reason);
-            // No setting of the brokers closes the gate, and both topics usually lack the same facts.
+            // The brokers' own settings never close the gate, so they need no caveat. Both topics usually lack the same
+            // facts, which are named only once.
             if unchecked.subject != Subject::BrokerSettings && !caveat.contains(&clause) {
                 caveat.push_str(&clause);
             }

@@ -1,7 +1,8 @@
 //! Finds hanging transactions on a running cluster.
 //!
-//! It lists the open transactions of the partitions, asks the coordinators about their producers, and confirms that
-//! each suspect is still open. Suspects are checked a second time, in case a leader changed during the first round.
+//! It lists the open transactions of the partitions, and asks the coordinators about their producers. A transaction
+//! that seems to need attention is a *suspect*, and its partition's leader must confirm that it is still open. Suspects
+//! are checked a second time, in case a leader changed during the first round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -36,8 +37,8 @@ use crate::output::text::{cut, now_ms};
 const PAUSE: Duration = Duration::from_millis(500);
 /// The states in which a coordinator will still write markers.
 const OPEN: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
-/// A topic that does not exist. Only a user who may describe every topic is told so, and any other is denied. That
-/// shows whether ACLs may hide topics.
+/// The name of a topic that does not exist, for a test of whether ACLs may hide topics. A user who may describe every
+/// topic is told that it does not exist. Any other user is denied.
 const UNUSED_TOPIC: &str = "unused-by-redrive";
 
 struct LiveCheck<'a> {

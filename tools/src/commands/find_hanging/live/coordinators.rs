@@ -108,6 +108,7 @@ fn has_denied_id(broker: &mut Broker<'_>) -> LeaderAnswer<bool> {
     }
     ClusterError::check(response.error_code)?;
 
+    // Test each name that an ACL mentions, and for a prefix an unused id that starts with it.
     let ids = response.resources.iter().map(|resource| {
         let suffix = if resource.pattern_type == PREFIXED { "unused-by-redrive" } else { "" };
         TransactionalId(format!("{}{suffix}", resource.resource_name).into())
@@ -130,6 +131,7 @@ impl Query<'_> {
         broker: &mut Broker<'_>,
         led: &LedPartitions,
     ) -> LeaderAnswer<LeaderAnswers<StatePartitionAnswer>> {
+        // Describe the unused ids, list the ids that have these producer ids, and then describe both.
         let unused: Vec<_> = led.iter().map(|(name, _)| self.unused[&name.partition].clone()).collect();
         let mut states = describe(broker, unused.clone())?;
         let filter = self.producer_ids.iter().map(|&id| id.into()).collect();

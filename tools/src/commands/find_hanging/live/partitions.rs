@@ -18,7 +18,7 @@ const EARLIEST: i64 = -2;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
-/// A partition as its leader sees it.
+/// A partition's open transactions and offsets, as its leader sees them.
 pub(super) struct Confirmed {
     pub(super) open: Vec<OngoingTransaction>,
     pub(super) last_stable_offset: i64,

@@ -3,7 +3,8 @@
 //! The first loads of a JVM are several times slower than the later ones, because its code is not compiled yet and the rest
 //! of the broker is starting too. So the newest loads count most, and the range narrows only as loads finish.
 //!
-//! The constants are fitted to restarts of Kafka 4.4 on two busy cores, with 50 partitions of either coordinator.
+//! A *pace* is the time per unit of size. The constants are fitted to restarts of Kafka 4.4 on two busy cores, with 50
+//! partitions of either coordinator.
 
 use serde::Serialize;
 
@@ -74,7 +75,8 @@ pub(crate) fn pace(
     assumed: Option<TimeRange>,
 ) -> Option<TimeRange> {
     let Some(measured) = recent_pace(samples) else { return assumed };
-    // The rest takes about half as long per partition as the first load, two thirds as long as the second, and so on.
+    // The JVM keeps warming up. After one load, the remaining ones are expected to take half of the measured time per
+    // unit of size. After two loads they take two thirds, and so on.
     let expected = measured * loads as f64 / (loads as f64 + 1.0);
 
     let narrowest = NARROWEST.map(|factor| factor * expected);

@@ -1,4 +1,7 @@
 //! The state of a load that has not ended, and the time that it has left.
+//!
+//! A model gives each partition a *modelled time* from its records or bytes, which serves as its size. The *pace* is
+//! the real time per unit of that size. It is assumed at first, and then measured as partitions finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -152,7 +155,7 @@ impl OpenLoad {
             let spent = self.current_seconds.min((1.0 - SHARE_LEFT_MIN) * pace * largest);
             pace * size_left - spent
         };
-        // A partition that is pending again has still warmed the JVM up.
+        // The number of loads that have warmed the JVM up. It includes a timed partition that is pending again.
         let loads = self.ready.len().max(samples.len());
         let expected = pace(&samples, loads, size_left, assumed)?;
         let mut left = expected.map(time_left);
@@ -175,7 +178,7 @@ struct Forecast {
 }
 
 impl LoadProgress {
-    /// Orders loads by the time at which they end. An unknown end counts as the latest.
+    /// The estimated time left, as a key for sorting loads. An unknown time counts as infinite.
     pub(crate) fn seconds_left(&self) -> f64 {
         self.left.map_or(f64::INFINITY, |left| left.seconds)
     }

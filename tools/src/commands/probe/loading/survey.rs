@@ -80,14 +80,14 @@ impl<'a> Survey<'a> {
         Ok(Self { client, topology, started, started_ms, answers: Mutex::new(answers) })
     }
 
-    /// Runs `work` once the coordinators have answered and any load has been timed briefly, and follows the loads until it
-    /// returns. Returns its result and the last answers. The client is cancelled afterwards.
+    /// Runs `work` while threads follow the loads. `work` starts once the coordinators have answered and any load has
+    /// been timed briefly. Returns the result of `work` and the last answers. The client is cancelled afterwards.
     pub(crate) fn during<T>(
         &self,
         work: impl FnOnce(SurveyResult) -> Result<T, Failure>,
     ) -> Result<(T, SurveyResult), Failure> {
         thread::scope(|scope| {
-            // The scope waits for its threads, also after an error or a panic.
+            // The scope waits for its threads, so they must be told to stop, also after an error or a panic.
             let _stop = CancelOnDrop(self.client);
             for (&id, address) in &self.topology.brokers {
                 thread::Builder::new()
@@ -156,11 +156,12 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Without a `topology`, the broker is asked for it, because an election can move a load.
+    /// Asks each coordinator of one broker. Without a `topology`, it first fetches the current one from that broker,
+    /// because an election can move a load.
     fn ask_broker(&self, id: i32, broker: &mut Broker<'_>, topology: Option<&Topology>) {
         for topic in &self.topology.topics {
             let key = (id, topic.coordinator);
-            // Brokers log each denied request.
+            // Do not repeat a request that has failed for good, because brokers log each denial.
             if matches!(self.answers.lock().errors.get(&key), Some(ClusterError::Fatal(_))) {
                 continue;
             }
@@ -197,7 +198,7 @@ impl<'a> Survey<'a> {
         if !led.is_empty() {
             let answer = ask(broker, of, led.iter().map(|&(_, name)| name.clone()))?;
             for &(number, name) in &led {
-                // The usual remedy for a denial names an option that only the probe has.
+                // Replace the usual message for a denial, which suggests `--id-prefix`. Only the probe has that option.
                 let denied = |_| {
                     ClusterError::Fatal(format!(
                         "broker {id} did not describe the {} {DEFAULT_ID_PREFIX}*, which needs a DESCRIBE ACL",

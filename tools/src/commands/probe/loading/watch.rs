@@ -6,7 +6,8 @@ use super::progress::{Age, FinishedLoad, OpenLoad};
 use crate::commands::probe::windows::Cause;
 use crate::input::coordinator::Coordinator;
 
-/// A longer time since the last write says nothing about the start of a load.
+/// The last write to a partition limits how long its load can have been running. If that write is older than this, the
+/// limit is too loose to be worth reporting.
 const IDLE_SECONDS_MAX: f64 = 3600.0;
 
 /// What the answers so far say about a coordinator's load. Times are Unix time in ms.
@@ -47,7 +48,8 @@ impl LoadWatch {
             };
         }
 
-        // If a partition that was ready is pending again, the broker has restarted or was elected again.
+        // Start afresh if the load has ended, or if a partition that was ready is pending again. The latter means that
+        // the broker has restarted or was elected again.
         if pending.is_empty() || !pending.is_disjoint(&self.ready) {
             *self = Self::default();
         }
