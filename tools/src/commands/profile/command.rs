@@ -1,4 +1,8 @@
-//! Runs `redrive profile`.
+//! Runs `redrive profile`: reads the broker logs, reports any load in progress, profiles each coordinator's log, and
+//! prints a verdict on it.
+//!
+//! A broker log is Kafka's application log, such as `server.log`. A window is a period in which a broker is loading a
+//! coordinator's partitions. A verdict says how long that takes, and whether it exceeds `--max-window`.
 
 use std::cell::{Cell, OnceCell};
 use std::path::PathBuf;
@@ -65,7 +69,7 @@ pub(crate) fn run_with(
     }
 
     let shows_details = flags.details || args.cold || !flags.has_default_runs && args.runs > 0;
-    // One screen has no load times, so the loads that only measure them are skipped.
+    // The default screen shows no load times, so for it the loads that only measure those times are skipped.
     let shows_runs = shows_details || args.format != Format::Text || out.is_some();
     let args = &ProfileArgs { runs: if shows_runs { args.runs } else { 0 }, ..args.clone() };
     let mut profiler = Profiler {
@@ -102,6 +106,7 @@ pub(crate) fn run_with(
 impl Profiler<'_> {
     /// Finds the loads in progress in the broker logs, given the node ids of the brokers that are known to run.
     fn find_logged_loads(&mut self, running: &[Option<i32>]) {
+        // An unknown node id, on either side, matches every broker.
         let is_running = |broker: Option<i32>| {
             running.iter().any(|id| id.zip(broker).is_none_or(|(id, broker)| id == broker))
         };
@@ -122,7 +127,8 @@ impl Profiler<'_> {
         self.logged_loads[of as usize].iter().map(|logged| logged.window).collect()
     }
 
-    /// Reports any load in progress at once, and then profiles a copy of the logs while it follows that load.
+    /// Reports any load in progress at once. Then profiles a copy of the logs, while a survey keeps asking the cluster
+    /// about that load. Returns the reports and the survey's result.
     fn measure_cluster(
         &mut self,
         console: &mut Console,
@@ -174,7 +180,7 @@ impl Profiler<'_> {
         }
     }
 
-    /// Profiles each selected log in the directories. With a `client`, they are the copy of its cluster.
+    /// Profiles each selected log in `directories`. If there is a `client`, those directories mirror its cluster.
     fn measure(
         &self,
         directories: &[PathBuf],
@@ -197,6 +203,7 @@ impl Profiler<'_> {
         Ok(reports)
     }
 
+    /// Describes the loads in progress, from the evidence that has been gathered so far.
     fn situation(&self, survey: Option<&SurveyResult>, reports: &ByCoordinator<Option<Report>>) -> Situation {
         let (connection, _) = measure::arguments(self.args, &self.flags.cluster);
         let token = self.flags.cluster.token_placeholder();
@@ -252,19 +259,22 @@ impl Profiler<'_> {
                 sections.push(Section::new(of, report, log, &open, max_window));
             }
         }
-        // A gate that passes must say that it has seen only one of the logs.
+        // With `--max-window`, a script relies on the exit code. If the input has only one of the two logs, the output
+        // must therefore say that the other log was not checked.
         let names_other_log = self.selected.is_none() && max_window.is_some();
         Ok(Profile::new(situation, sections, names_other_log))
     }
 }
 
-/// Without either log, the attempt to read the transaction log explains what is missing.
+/// Returns `found`, or the transaction coordinator if `found` is empty. The attempt to read its log then fails with a
+/// message that explains what is missing.
 fn or_transaction(found: Vec<Coordinator>) -> Vec<Coordinator> {
     if found.is_empty() { vec![Coordinator::Transaction] } else { found }
 }
 
 /// The coordinators that `--coordinator` or `--topic` names.
 fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static [Coordinator]>, Failure> {
+    // The transaction log is the default topic, so it selects nothing. An unknown topic is read as a transaction log.
     let by_topic = match Coordinator::ALL.into_iter().find(|of| of.topic() == args.load.topic) {
         Some(Coordinator::Transaction) => None,
         Some(Coordinator::Group) => Some(Coordinators::Group),
@@ -276,6 +286,7 @@ fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static
     Ok(flags.coordinator.or(by_topic).map(Coordinators::list))
 }
 
+/// The message for a broker log that has no load of the coordinator `of`.
 fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
     let line = of.choose(
         "\"Finished loading N transaction metadata\" line",
@@ -287,6 +298,7 @@ fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
     )
 }
 
+/// Writes the files of `--out`, prints the profile, and returns the exit status that its verdict calls for.
 fn print(
     profile: &Profile,
     files: Option<Out>,

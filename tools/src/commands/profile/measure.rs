@@ -1,4 +1,5 @@
-//! Loads and analyses one log, then times further loads.
+//! Profiles one coordinator's log: loads it, scans its records for statistics, estimates Kafka's load time from those,
+//! and then times further loads by redrive.
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZero;
@@ -46,7 +47,7 @@ const TRANSACTION_TIMEOUT_MS_MAX: u64 = 900_000;
 /// Above this size, repeated loads would dominate the command's time.
 const REPEATED_BYTES_MAX: u64 = 256_000_000;
 
-/// The level of 4.0-IV0.
+/// The `metadata.version` level of 4.0-IV0, the first of Kafka 4.
 const KAFKA_4_METADATA_VERSION: i16 = 22;
 /// A smaller difference between two models changes no decision.
 const CLEARLY_SLOWER_SECONDS: f64 = 1.0;
@@ -60,7 +61,8 @@ pub(crate) struct Input<'a> {
     pub(crate) flags: &'a ProfileFlags,
     /// Both logs are in the same directories, so a running broker needs only one warning.
     pub(crate) has_warned_about_broker: Cell<bool>,
-    /// The transaction log is measured first, and fills this in for `__consumer_offsets`.
+    /// The transactional id of each producer. The transaction log is measured first and fills this in, so that the
+    /// profile of `__consumer_offsets` can name the owners of its open transactions.
     pub(crate) owners: OnceCell<Owners>,
 }
 
@@ -87,11 +89,11 @@ impl Input<'_> {
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
 
-        // The comparison with the coordinators updates the mirror, so it precedes the load.
+        // `ask_cluster` can update the mirror when it compares it with the coordinators, so it must precede the load.
         let live = self.client.map(|client| self.ask_cluster(client, of, console)).transpose()?;
         let mut loader = load_args.open(self.directories, &flags.load, console)?;
         loader.cancel = self.client.map_or(loader.cancel, |client| client.cancel.clone());
-        // Kafka reads every record, so only the later loads may start from a checkpoint.
+        // The first load must read every record, as Kafka does. Only the timed loads may start from a checkpoint.
         let replay = loader.replay.clone();
         loader.replay = loader.replay.checkpoints(Checkpoints::Off);
 
@@ -184,7 +186,8 @@ impl Input<'_> {
         };
 
         warn_about_scans(&report, console);
-        // Only the leader's own files have a remedy.
+        // A repair applies to the broker's own files and not to a mirror, so for a mirror the command has a
+        // placeholder.
         report.verify_command = format!("redrive verify {}", if is_mirror { "LOG_DIR" } else { &input });
         report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
         report.cluster_id = dirs.iter().find_map(|dir| cluster_id(dir, of));
@@ -251,7 +254,7 @@ impl Input<'_> {
         facts
     }
 
-    /// Reports the problems of the first load, and lists its segments again.
+    /// Reports the problems of the first load, and lists each partition's segments again for the scan.
     fn prepare_scan(
         &self,
         view: &mut LoadView<'_>,
@@ -290,7 +293,7 @@ fn cluster_id(dir: &LogDir, of: Coordinator) -> Option<String> {
     dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
 }
 
-/// Skips a directory that cannot be opened, which the load reports.
+/// Opens the directories. One that cannot be opened is skipped here, because the load reports it.
 fn open(directories: &[PathBuf]) -> Vec<LogDir> {
     directories.iter().flat_map(|path| LogDir::open(Arc::new(FileSystem), path)).collect()
 }
@@ -322,7 +325,7 @@ fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
         return Loader::Group4;
     }
 
-    // Both are possible, and a gate must not pass on the faster one.
+    // Both versions are possible. The slower is assumed, so that `--max-window` does not pass by a lucky guess.
     let seconds = |loader: Loader| scans.iter().map(|scan| loader.seconds(scan.work)).sum::<f64>();
     if seconds(Loader::Group4) - seconds(Loader::Group3) > CLEARLY_SLOWER_SECONDS {
         Loader::Group4

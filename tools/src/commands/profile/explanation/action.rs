@@ -31,7 +31,8 @@ pub(crate) struct Step {
     pub(crate) command: Option<String>,
 }
 
-/// How soon an action takes effect, from the quickest to the slowest. Its text follows "takes effect".
+/// How soon an action takes effect, from the quickest to the slowest. It is displayed as the words that complete
+/// "takes effect", such as "within minutes".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Delay {
     None,
@@ -66,6 +67,7 @@ impl Action {
 }
 
 impl Step {
+    /// A step that asks the operator to run `command`.
     pub(super) fn run(text: impl Into<String>, command: impl ToString) -> Self {
         Self { command: Some(command.to_string()), ..Self::note(text) }
     }

@@ -1,7 +1,8 @@
-//! The action for each cause: its steps and commands, its preconditions, and when it takes effect.
+//! The action for each cause of a long load: its steps and commands, its preconditions, and when it takes effect.
 //!
-//! Every action is applied to a real broker by the deep tests. None lowers `segment.bytes`, because Kafka refuses a batch
-//! of tombstones or a follower's fetch that exceeds a segment; see [`Settings::oversized_append`].
+//! The deep tests, which `.ci/deep` runs, apply every action to a real broker. No action lowers `segment.bytes`,
+//! because Kafka refuses a batch of tombstones or a follower's fetch that exceeds a segment; see
+//! [`Settings::oversized_append`].
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ const DIRTY_RATIO: f64 = 0.1;
 const CLEANER_BYTES_PER_SECOND: u64 = 50 << 20;
 const DELETE_RETENTION_MS: u64 = 3_600_000;
 
-/// Depending on the release, the cleaner's death is in either file. Its cause is on the next line.
+/// The command that finds a cleaner's error. The release decides which of the two files has the message, and the cause
+/// is on the line after it.
 const CLEANER_ERRORS: &str = "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)|cleaner.enable = false' server.log* log-cleaner.log*";
 
 // The conditions that several steps have.
@@ -45,7 +47,7 @@ fn sentence(step: &find_hanging::Step) -> Step {
     Step { command: step.command().map(str::to_owned), ..Step::note(text) }
 }
 
-/// Puts a sentence that holds for all steps beside the first one.
+/// Adds `caution`, which applies to all steps, to the preconditions of the first step.
 fn with_caution(mut steps: Vec<Step>, caution: &str) -> Vec<Step> {
     if let Some(first) = steps.first_mut() {
         first.preconditions.push(caution.to_owned());
@@ -53,7 +55,7 @@ fn with_caution(mut steps: Vec<Step>, caution: &str) -> Vec<Step> {
     steps
 }
 
-/// How far the topic's settings should let compaction go.
+/// The records that the advised settings let compaction remove. Each variant includes the ones before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
     ClosedSegments,
@@ -61,12 +63,12 @@ enum Reach {
     Tombstones,
 }
 
-/// The facts that the commands need.
+/// Builds the action for each cause, from the facts that its commands need.
 #[derive(Clone, Copy)]
 pub(crate) struct Advisor<'a> {
     pub(crate) coordinator: Coordinator,
     pub(crate) settings: &'a Settings,
-    /// Makes the steps that other commands print too.
+    /// Builds the steps that other redrive commands also print.
     pub(crate) tools: &'a Connection,
     /// The options that connect Kafka's tools to the cluster, quoted.
     pub(crate) connection: &'a str,
@@ -75,6 +77,7 @@ pub(crate) struct Advisor<'a> {
     /// Whether `input` has broker directories, which `verify` can check.
     pub(crate) has_directories: bool,
     pub(crate) topic: &'a str,
+    /// The value of `segment.ms` to advise.
     pub(crate) segment_ms: u64,
 }
 
@@ -88,7 +91,7 @@ impl Advisor<'_> {
         format!("kafka-configs.sh {} --alter --topic {topic} --add-config {settings}", self.connection)
     }
 
-    /// Sets the topic's compaction settings, for a cleaner that must be running already.
+    /// The step that sets the topic's compaction settings, with the precondition that the cleaner is running.
     fn compact(&self, reach: Reach) -> Step {
         let step = self.tighten_settings(reach).only_if(CLEANER_RUNS);
         if reach == Reach::Tombstones { step.only_if(REPLICAS_KEEP_UP) } else { step }
@@ -107,6 +110,7 @@ impl Advisor<'_> {
             (Reach::Tombstones, "delete.retention.ms", DELETE_RETENTION_MS as f64),
         ];
         let limits = limits.into_iter().filter(|(needed, ..)| *needed <= reach);
+        // This is `None` if the current value is unknown, and the setting is then changed too.
         let is_above = |name, limit| self.settings.topic_max(name).map(|value| value > limit);
         let missing = limits.filter(|&(_, name, limit)| is_above(name, limit) != Some(false));
         let mut changes: Vec<_> = missing.map(|(_, name, limit)| format!("{name}={limit}")).collect();
@@ -133,13 +137,14 @@ impl Advisor<'_> {
         Step::run(text, self.alter_topic(&changes.join(",")))
     }
 
-    /// Has the closed segments compacted. A mirror does not show where they end, so there only a roll makes the result
-    /// predictable.
+    /// The step that has the closed segments compacted. A mirror does not show which records are in closed segments, so
+    /// for a mirror the step also rolls the active segment. Only then can its result be predicted.
     fn compact_closed(&self) -> Step {
         self.tighten_settings(if self.has_directories { Reach::ClosedSegments } else { Reach::ActiveSegment })
     }
 
-    /// Adds lines to a broker's configuration file, in which the last value of a setting counts.
+    /// The step that appends `lines` to each broker's configuration file. They override earlier lines, because Kafka
+    /// uses the last value of a setting.
     fn configure_brokers(lines: &str) -> Step {
         let text = "Change each broker's configuration, and do a rolling restart. The restart causes the loads that \
                     this report estimates.";
@@ -162,7 +167,8 @@ impl Advisor<'_> {
         )
     }
 
-    /// Restarts only the broker with the large replica. In a rolling restart, it would load that replica.
+    /// The action for a replica on `broker` that is far larger than its leader. It restarts only that broker, because a
+    /// rolling restart would make the broker take over the partition and load the large replica.
     pub(crate) fn oversized_replica(&self, broker: &str, is_cleaner_off: bool) -> Action {
         let mut steps = Vec::new();
         let mut restart = format!("Enable the cleaner of {broker}, and restart only that broker.");
@@ -220,8 +226,8 @@ impl Advisor<'_> {
         )
     }
 
-    /// For overdue compaction when the topic's settings are unknown. Overriding them comes first, because that needs no
-    /// restart and does no harm if they were not the cause.
+    /// The action for overdue compaction when the topic's settings are unknown. It overrides the settings first,
+    /// because that needs no restart and does no harm if they were not the cause.
     pub(crate) fn idle_cleaner(&self) -> Action {
         let search = "If the log has not shrunk after a few minutes, look in the broker's application logs for the \
                       cleaner's error, or for the setting that turns it off.";
@@ -237,7 +243,7 @@ impl Advisor<'_> {
         Step::run("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic))
     }
 
-    /// Ends some steps with a restart.
+    /// An action of `first_steps`, followed by a step that enables the cleaner and restarts the broker.
     fn revive_cleaner(first_steps: [Step; 3], delay: Delay) -> Action {
         let restart = Step {
             text: "If the cleaner is off or has given up, enable it and restart the broker.".to_owned(),
@@ -395,7 +401,8 @@ impl Advisor<'_> {
         let discards =
             "its group can process some records again, because an abort discards the transaction's offsets";
         let aborts = blocking.iter().flat_map(|&OpenCommit { partition, producer_id, first_offset, overdue, .. }| {
-            // A marker that the coordinator did not write would split a transaction that it goes on to commit.
+            // A transaction that is not overdue is ended through its coordinator, if its id is known. A marker that the
+            // coordinator did not write would split a transaction that the coordinator goes on to commit.
             if let Some(owner) = owners.get(&producer_id).filter(|_| !overdue) {
                 let mut steps: Vec<_> = self.tools.end_running(&owner.id).iter().map(sentence).collect();
                 let abort = steps.pop().map(|step| step.only_if(discards));
@@ -459,7 +466,8 @@ impl Advisor<'_> {
         )
     }
 
-    /// Copies the log again, because a group may have returned since the profiled log was copied.
+    /// The action that deletes abandoned groups. It starts with a fresh copy of the log, because a group may have
+    /// returned since the profiled copy was made. `group_bytes` is the size of the largest group's tombstones.
     pub(crate) fn abandoned_groups(&self, group_bytes: usize) -> Action {
         // Kafka writes the tombstones of one request as one batch, and deletes nothing if that is too large.
         let batch_bytes =
@@ -499,7 +507,8 @@ impl Advisor<'_> {
         Action::new(steps, Delay::Hours, effect)
     }
 
-    /// Deletes no group before it is abandoned, because one with a similar id may only be restarting.
+    /// The action for an application that keeps creating groups. It deletes a group only once that group is abandoned,
+    /// because a group with a similar id may belong to an application that is only restarting.
     pub(crate) fn group_explosion(&self, example: &str, group_bytes: usize) -> Action {
         let stop = Step::note(format!(
             "Give the application that created {example} a stable group.id, or turn off its commits. Take the following steps a day later."

@@ -1,4 +1,4 @@
-//! The conclusions about a log: Kafka's window and its causes.
+//! The conclusions about a log: Kafka's window, which is the time that a broker needs to load it, and the causes.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub(crate) struct Analysis {
     pub(crate) clock: Clock,
     #[serde(skip)]
     pub(crate) is_long: bool,
-    /// Says that the log has lost its start, if that loses nothing at the next load.
+    /// A notice that the log's first records were deleted. It is set only if the next load loses no state by that.
     #[serde(skip)]
     pub(crate) harmless_loss: Option<String>,
     #[serde(skip)]
@@ -107,9 +107,10 @@ impl Analysis {
         }
     }
 
-    /// The index of the finding whose action shortens the window soonest, if that is sooner than the first one's.
+    /// The index of the finding whose action shortens the window soonest. Returns `None` if no action takes effect
+    /// sooner than the first finding's.
     pub(crate) fn quicker_fix(&self) -> Option<usize> {
-        // A shorter load is of no use while it cannot finish.
+        // If the load runs out of heap, it never finishes, so a fix that only shortens it is of no use.
         let first = self.findings.first().filter(|_| !self.kafka.is_heap_exceeded())?;
         let helps = |finding: &Finding| finding.saving_seconds >= SAVING_MIN * self.kafka.window.seconds;
         let helpful = self.findings.iter().enumerate().filter(|(_, finding)| helps(finding));
@@ -117,7 +118,7 @@ impl Analysis {
         (quickest.action.delay < first.action.delay).then_some(index)
     }
 
-    /// Whether the coordinator's next load may lose state. The first finding is then about that.
+    /// Whether the coordinator's next load may lose state. That risk always ranks as the first finding.
     pub(crate) fn is_state_at_risk(&self) -> bool {
         self.findings.first().is_some_and(Finding::is_state_at_risk)
     }

@@ -1,11 +1,13 @@
-//! Scales the model to the hardware that wrote a broker log.
+//! Calibrates the model of Kafka's load time, by comparing it with the loads in a broker log. The result is a factor on
+//! the modelled time, which accounts for that broker's hardware.
 //!
 //! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records. Loads are
 //! therefore used only where the partition appears to be much the same now. The same ids can have far more or far fewer
 //! records, so a load without a record count is also checked against the log's timestamps and signs of compaction.
 //!
-//! The loads say how long their own partitions take. For the rest of the window they are only a sample, and an early one
-//! is from a JVM that is still slow, so that part gets the range of [`pace`].
+//! A window is a broker's time to load all its partitions, and the logged loads may cover only a part of it. That part
+//! gets the measured factor. For the other partitions, the loads are only a sample, and early ones are from a JVM that
+//! has not warmed up. [`pace`] extrapolates from the sample to those partitions, with a range that allows for this.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -22,15 +24,16 @@ use crate::output::text::counted;
 
 /// The range is the estimate divided and multiplied by this.
 const RANGE: f64 = 2.0;
-/// The same for the partitions that were loaded recently.
+/// Replaces `RANGE` for the partitions that were loaded recently.
 const CALIBRATED_RANGE: f64 = 1.5;
 /// The real time for each modelled second, without a calibration.
 pub(super) const UNCALIBRATED: TimeRange =
     TimeRange { seconds: 1.0, low_seconds: 1.0 / RANGE, high_seconds: RANGE };
-/// The note mentions a share of the window that the loads cover if it is below this.
+/// If the logged loads cover less than this share of the window, the calibration's note says so.
 const WHOLE_SHARE: f64 = 0.9;
 
-/// Loads within this time of the log's end are recent. It covers the unknown time zone of the broker log.
+/// Loads within this time of the log's end are recent. A day is longer than any error from the broker log's unknown
+/// time zone.
 const RECENT_MS: u64 = 86_400_000;
 /// Shorter loads are mostly noise.
 const SECONDS_MIN: f64 = 0.5;
@@ -41,7 +44,7 @@ const CHANGE_MAX: f64 = 0.25;
 const COMPACTED_FACTOR_MAX: f64 = 5.0;
 /// The largest factor for a log that has only grown. A slow disk or a busy machine explains that much.
 const FACTOR_MAX: f64 = 50.0;
-/// The same for a load that is not recent.
+/// Replaces `FACTOR_MAX` for a load that is not recent.
 const OLD_FACTOR_MAX: f64 = 20.0;
 
 /// The result of comparing the model with observed loads.
@@ -65,7 +68,7 @@ pub(crate) struct ObservedWindows<'a> {
     pub(crate) open: &'a [usize],
 }
 
-/// One load, or the sum of a broker's loads.
+/// The observed and the modelled time of one load, or of all loads of a broker.
 #[derive(Clone, Copy)]
 struct Comparison {
     observed_seconds: f64,
@@ -97,7 +100,7 @@ impl Comparison {
         }
     }
 
-    /// For a load in a window that is still open, which has read the log as it is now.
+    /// Compares a load whose window is still open. Such a load has just read the log, so the log cannot have changed.
     fn of_open_window(load: &ObservedLoad, modelled_seconds: f64) -> Self {
         Self {
             observed_seconds: load.seconds,
@@ -118,7 +121,7 @@ impl Comparison {
         }
     }
 
-    /// `None` if the times are mostly noise.
+    /// The observed time divided by the modelled time, or `None` if both are so short that they are mostly noise.
     fn factor(&self) -> Option<f64> {
         let is_long_enough = self.observed_seconds.max(self.modelled_seconds) >= SECONDS_MIN;
         is_long_enough.then(|| self.observed_seconds / self.modelled_seconds)
@@ -153,7 +156,8 @@ fn comparable_loads(
     now_ms: i64,
 ) -> Vec<Vec<Comparison>> {
     let scans: HashMap<_, _> = scans.iter().map(|scan| (scan.partition, scan)).collect();
-    // By broker and partition. Each load has its place in the order of loading.
+    // The comparisons by broker and partition, each with its place in the order of loading. A later load of a partition
+    // replaces an earlier one.
     let mut brokers: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for (index, Window { broker, start_ms, partitions, .. }) in observed.all.iter().enumerate() {
         let is_open = observed.open.contains(&index);
@@ -183,7 +187,8 @@ fn comparable_loads(
 }
 
 impl Calibration {
-    /// Compares the loads of the slowest broker with an uncalibrated model, which gives the window `window_seconds`.
+    /// Compares the loads of the slowest broker with `model`, which must be uncalibrated. `window_seconds` is that
+    /// model's estimate of the whole window.
     pub(crate) fn new(
         model: Model,
         scans: &[Scan],
@@ -216,6 +221,7 @@ impl Calibration {
         let rest =
             pace(&samples, samples.len(), unobserved_seconds, Some(UNCALIBRATED)).unwrap_or(UNCALIBRATED);
         let rest = rest.including(TimeRange::around(rest.seconds, range));
+        // The result is the mean of the observed part and the rest, weighted by their shares of the window.
         let share = (total.modelled_seconds / window_seconds).min(1.0);
         let scale =
             TimeRange::around(factor, range).zip(rest, |own, rest| share * own + (1.0 - share) * rest);

@@ -1,5 +1,12 @@
-//! Ranks the causes of a long window by what their actions achieve. Each prediction comes from running the model on the
-//! log that the action leaves. An action has no effect on a partition whose cleaner is blocked or down.
+//! Finds the causes of a long window, which is the time that a broker needs to load a coordinator's partitions.
+//!
+//! Each cause has an action, and two figures that come from running the model of Kafka's load on a changed log:
+//!
+//! - Its share of the window, `own_seconds`, is the time that the cause alone accounts for.
+//! - Its prediction is the window for the log that the action leaves. The causes are ranked by this.
+//!
+//! An action has no effect on a partition whose cleaner is blocked or down. A fault is a cause that needs repair even
+//! if the window is short, such as a dead cleaner.
 
 mod replicas;
 
@@ -76,7 +83,7 @@ struct Candidate {
     predicted_seconds: f64,
 }
 
-/// A setting that keeps a running cleaner from the closed segments.
+/// A setting that prevents a running cleaner from compacting the closed segments in time.
 #[derive(Clone, Copy)]
 enum Restriction<'a> {
     Policy(&'a str),
@@ -175,7 +182,8 @@ impl Diagnosis<'_> {
         self.estimate.window.seconds - self.brokers.window(|scan| scan.work - removed(scan))
     }
 
-    /// The window once the cleaner has left `remaining` of each partition in which it can work freely.
+    /// The window after compaction has reduced each partition to `remaining`. A partition whose cleaner is stalled does
+    /// not shrink, and one that an open transaction blocks loses only its cleanable records.
     fn after_compaction(&self, remaining: impl Fn(&Scan) -> Work) -> f64 {
         let keeps_surplus = |replica: &Replica<'_>| {
             self.is_stalled(replica.scan) || replica.is_oversized && !self.is_cleaner_repaired
@@ -205,13 +213,14 @@ impl Diagnosis<'_> {
         self.after_compaction(|scan| scan.work - scan.history.cleanable - rolled(scan) - removed(scan))
     }
 
-    /// The superseded records that the active segment would not hold with this `segment.ms`, at its past write rate.
+    /// The superseded records that would have left the active segment with this `segment.ms`, at its past write rate.
     fn rolled(&self, scan: &Scan, segment_ms: u64) -> Work {
         if self.is_blocked(scan) {
             return Work::default();
         }
         let age_ms = scan.history.active_since_ms.map_or(0, |since| self.now_ms.saturating_sub(since).max(0));
-        // A segment has half its maximum age on average. Once the setting is applied, only an older one is a cause.
+        // On average, an active segment is half as old as `segment.ms`. If the setting is already applied, the segment
+        // may be up to that old by design, so only the time beyond it counts.
         let kept_ms = if self.applied_segment_ms().is_some() { segment_ms } else { segment_ms / 2 };
         scan.history.active.scaled((1.0 - kept_ms as f64 / age_ms as f64).max(0.0))
     }
@@ -279,6 +288,7 @@ impl Diagnosis<'_> {
     fn segment_ms(&self) -> u64 {
         let [long, short] = SEGMENT_MS.map(|ms| self.saving(|scan| self.rolled(scan, ms)));
         let margin = SHARE_MIN * (self.estimate.window.seconds - short);
+        // Index 1 is the shorter `segment.ms`.
         self.applied_segment_ms().unwrap_or(SEGMENT_MS[usize::from(short - long > margin)])
     }
 
@@ -318,7 +328,8 @@ impl Diagnosis<'_> {
 
     /// Finds a policy that both compacts and deletes.
     ///
-    /// Without `compact`, the policy is a [`Restriction`] instead. The steps that save the state also stop retention.
+    /// A policy without `compact` is reported as a [`Restriction`] instead. If state is already at risk, nothing is
+    /// reported here, because the steps that save the state also stop retention.
     fn retention(&self) -> Option<Candidate> {
         let settings = self.advisor.settings;
         let is_covered = settings.policy_without_compaction().is_some()
@@ -338,7 +349,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes a compaction pass.
+    /// Finds a cleaner that is off, dead or overdue. Its share of the window is what a compaction pass would remove.
     fn stalled_cleaner(&self) -> Option<Candidate> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { scan.history.cleanable } else { Work::default() };
@@ -380,7 +391,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes a compaction pass.
+    /// Finds a setting that holds the cleaner back. Its share of the window is what a compaction pass would remove.
     fn restricted_cleaner(&self) -> Option<Candidate> {
         let (title, setting, action) = match self.restriction()? {
             Restriction::Policy(policy) => (
@@ -421,7 +432,8 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that the expired ids are gone.
+    /// Finds a `segment.bytes` that is too small for Kafka's own writes, so that ids stop expiring. Its share of the
+    /// window is that of the expired ids.
     fn small_segments(&self) -> Option<Candidate> {
         let (segment, append, setting) = self.advisor.settings.oversized_append()?;
         Some(Candidate {
@@ -437,7 +449,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that the tombstones and markers are gone.
+    /// Finds tombstones and transaction markers. Their share of the window assumes that they are gone.
     fn tombstones(&self) -> Option<Candidate> {
         let tombstones = self.total(|scan| scan.history.tombstones);
         let all = self.total(|scan| scan.work);
@@ -474,7 +486,8 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes a `segment.ms` of 10 minutes, or of 1 if that saves clearly more.
+    /// Finds superseded records in the active segments, which the cleaner never compacts. Their share of the window
+    /// assumes a `segment.ms` of 10 minutes, or of 1 minute if that saves clearly more.
     fn active_segment(&self) -> Option<Candidate> {
         let records = self.superseded(|scan| scan.history.active)?;
         let bytes = |scan: &Scan| scan.active_bytes.unwrap_or(scan.history.active.bytes);
@@ -547,7 +560,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that each skewed partition shrinks to the median.
+    /// Finds partitions that take far longer than the median. Their share assumes that each shrinks to the median.
     fn skew(&self) -> Option<Candidate> {
         let mut scans: Vec<_> = self.scans.iter().collect();
         let seconds = |work| self.brokers.model.loader.seconds(work);
@@ -578,7 +591,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that each wide record lists [`NARROW`] partitions.
+    /// Finds records that list very many partitions. Their share assumes that each lists only [`NARROW`] partitions.
     fn wide(&self) -> Option<Candidate> {
         let all = self.scans.iter().flat_map(|scan| [&scan.latest.wide, &scan.history.wide]);
         let (width, id) = all.clone().map(|wide| &wide.widest).max().filter(|(width, _)| *width > 0)?;
@@ -597,7 +610,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes an abort, a roll and a compaction pass.
+    /// Finds open transactions that stop the cleaner. Their share assumes an abort, a roll and a compaction pass.
     fn blocked_cleaner(&self) -> Option<Candidate> {
         let overdue =
             self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.blocks_cleaner);
@@ -639,7 +652,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that the groups commit every 5 s.
+    /// Finds groups that commit very often. Their share of the window assumes that they commit every 5 s instead.
     fn frequent_commits(&self) -> Option<Candidate> {
         let busy = self.scans.iter().flat_map(|scan| &scan.commits.busiest);
         let frequent =
@@ -676,7 +689,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that the records of past rebalances are gone.
+    /// Finds groups that rebalance very often. Their share assumes that the records of past rebalances are gone.
     fn frequent_rebalances(&self) -> Option<Candidate> {
         let largest = top(self.scans.iter().flat_map(|scan| &scan.commits.rebalancing), |group| group.bytes);
         let groups = largest.iter().take(3).map(|group| {
@@ -705,7 +718,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that the groups are deleted.
+    /// Finds groups without members or recent commits. Their share of the window assumes that they are deleted.
     fn abandoned_groups(&self) -> Option<Candidate> {
         let abandoned = self.total(|scan| scan.latest.expired);
         let removed = |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.latest.expired };
@@ -729,7 +742,8 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// This cause's share of the window assumes that the application keeps one `group.id`, and that its groups are deleted a day later.
+    /// Finds applications that keep creating groups. Their share of the window assumes that each application keeps one
+    /// `group.id`, and that its old groups are deleted a day later.
     fn group_explosion(&self) -> Option<Candidate> {
         let large = Families::large(self.scans.iter().map(|scan| &scan.commits.recently_idle), EXPLOSION_IDS);
         let ranked = large.ranked();
@@ -760,7 +774,7 @@ impl Diagnosis<'_> {
         self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes))
     }
 
-    /// This cause's share of the window assumes a heap that is large enough.
+    /// Finds a heap that is too small for the loaded state. Its share assumes a heap that is large enough.
     fn heap(&self) -> Option<Candidate> {
         let heap = self.brokers.model.heap?;
         let fullest = self.estimate.fullest()?;

@@ -1,7 +1,10 @@
-//! Kafka's load window per broker. One thread loads a broker's partitions in turn, so the window is their sum.
+//! Estimates each broker's window, which is its time to load a coordinator's partitions. One thread loads them in turn,
+//! so the window is the sum of their times.
 //!
-//! A broker loads its own replica, which its own cleaner compacts. Only one replica of a partition is scanned, so what another
-//! replica has beyond that size counts as superseded records of the same kind. A smaller replica has fewer superseded records.
+//! A broker loads its own replica, which its own cleaner compacts. Only one replica of a partition is scanned, and only
+//! the sizes of the others are known. A larger replica is assumed to have a surplus of superseded records, and a
+//! smaller one to have fewer superseded records. `Work` counts what a load must process, such as records, bytes and
+//! ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +36,8 @@ pub(crate) struct Replica<'a> {
 
 impl<'a> Replica<'a> {
     fn new(scan: &'a Scan, broker: Option<i32>, partition: &PartitionFacts, facts: &Facts) -> Self {
-        // A load skips a few bytes, such as those of a torn tail, so the scanned replica is the one that comes closest.
+        // Without a known leader, the scanned replica is recognized by its size. A load skips a few bytes, such as
+        // those of a torn tail, so the closest size is taken instead of an equal one.
         let closest =
             partition.replica_bytes.values().copied().min_by_key(|bytes| bytes.abs_diff(scan.work.bytes));
         let scanned_bytes = match partition.leader {
@@ -57,7 +61,8 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// The part of the scanned replica's `work` that this replica has too. Its cleaner has removed no live record.
+    /// The part of the scanned replica's `work` that this replica has too. A smaller replica lacks only superseded
+    /// records, because its cleaner removes no live record.
     fn share_of(&self, work: Work) -> Work {
         let superseded = without_keys(work - self.scan.latest.work);
         if self.bytes >= self.scanned_bytes || superseded.bytes == 0 {
@@ -73,7 +78,7 @@ impl<'a> Replica<'a> {
         let usual = Work { records: 1, bytes: USUAL_RECORD_BYTES, batches: 1, ..Work::default() };
         let sample =
             if self.scan.work.records > 0 && self.scan.work.bytes > 0 { self.scan.work } else { usual };
-        // The bound keeps the sums of a wrong size from overflowing.
+        // The limit of 2^48 keeps later sums from overflowing if a broker reports an absurd size.
         let bytes = self.bytes.saturating_sub(self.scanned_bytes).min(1 << 48);
         without_keys(sample.scaled(bytes as f64 / sample.bytes as f64))
     }
@@ -88,7 +93,7 @@ fn without_keys(work: Work) -> Work {
     Work { ids: 0, id_bytes: 0, live_topic_partitions: 0, groups: 0, ..work }
 }
 
-/// The replicas that each broker loads, in ascending order.
+/// The replicas that each broker loads, in ascending order of partition.
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
     pub(crate) model: Model,
@@ -100,7 +105,8 @@ pub(crate) struct Brokers<'a> {
 }
 
 impl<'a> Brokers<'a> {
-    /// A log directory does not say who leads, so there each broker gets all its replicas.
+    /// Assigns the replicas to their brokers. Log directories do not name the leaders, so with that input each broker
+    /// is assumed to lead every partition that it holds.
     pub(crate) fn new(model: Model, scans: &'a [Scan], facts: &Facts) -> Self {
         let has_leaders = facts.partitions.values().any(|partition| partition.leader.is_some());
         let mut brokers = Self { model, led: BTreeMap::new(), takeovers: BTreeMap::new(), has_leaders };
@@ -127,6 +133,7 @@ impl<'a> Brokers<'a> {
         brokers
     }
 
+    /// Each set of replicas that a broker may have to load together.
     fn sets(&self) -> impl Iterator<Item = &Vec<Replica<'a>>> {
         self.led.values().chain(self.takeovers.values())
     }

@@ -1,6 +1,7 @@
 //! Decides whether a broker log ends in a load that is still running, or was only cut off during one.
 //!
-//! The log's times have no zone, so its last line counts as recent if it is so in UTC or in this machine's zone.
+//! The load counts as running if the log's last line is recent. The log's times have no zone, so they are tried both as
+//! UTC and in this machine's zone. If the broker is known to be running, the line may be recent in any zone.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +31,7 @@ pub(crate) struct LoggedLoad {
     pub(crate) load: OpenLoad,
     /// The time of that line in the log's own zone.
     pub(crate) last_line_ms: i64,
-    /// The same as Unix time, if the line is recent.
+    /// The Unix time of that line, if it is recent.
     pub(crate) recent_ms: Option<i64>,
 }
 
@@ -66,7 +67,8 @@ impl LoggedLoad {
         load
     }
 
-    /// Adds the start and the earlier partitions to a load that the cluster reports, unless that is a different one.
+    /// Completes `live`, a load that the cluster reports, with the start and the finished partitions from the broker
+    /// log. Does nothing if `live` is a different load.
     pub(crate) fn complete(&self, live: &mut OpenLoad, now_ms: i64) {
         let logged = self.at(now_ms);
         let is_same_coordinator = (logged.coordinator, logged.broker) == (live.coordinator, live.broker);
@@ -113,7 +115,8 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
             .map(|load| load.partition)
             .filter(|number| !pending.contains(number))
             .collect(),
-        // Without the lines about the elections, a partition first appears when the one before it has finished.
+        // If the log lacks the lines about the elections, a partition first appears when the previous one has finished.
+        // More partitions may then be waiting than the log shows.
         has_unknown_queue: pending.len() == 1 && !finished.is_empty() && first_election >= last_end - 0.001,
         pending,
         finished: finished.iter().map(timed).collect(),

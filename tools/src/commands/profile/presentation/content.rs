@@ -1,4 +1,4 @@
-//! The parts of a report that differ between the two logs.
+//! The parts of a profile's report that differ between the transaction log and `__consumer_offsets`.
 
 use std::time::Duration;
 
@@ -23,10 +23,11 @@ pub(crate) enum LogContent {
     Offsets(Offsets),
 }
 
-/// Each ranking covers all partitions, and starts with the largest.
+/// The figures of the transaction log. Each ranking covers all partitions, and starts with the largest.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Transactions {
+    /// The name of the way in which the load tells ids apart.
     identity: &'static str,
     /// The CRC implementation.
     crc: &'static str,
@@ -49,6 +50,7 @@ pub(crate) struct AgeClass {
     pub(crate) transactions: u64,
 }
 
+/// The figures of `__consumer_offsets`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Offsets {
@@ -73,7 +75,7 @@ pub(crate) struct AbandonedGroups {
     pub(crate) live_bytes: u64,
 }
 
-/// The largest patterns of all partitions.
+/// The largest sets of ids that share a name pattern, merged over all partitions.
 fn patterns(scans: &[Scan]) -> impl Iterator<Item = Group> {
     merge(scans.iter().flat_map(|scan| &scan.latest.groups.all)).into_iter().take(PATTERNS_MAX)
 }

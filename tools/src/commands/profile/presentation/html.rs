@@ -1,4 +1,7 @@
-//! `report.html`.
+//! Renders a profile as `report.html`: the verdict, and then each coordinator's causes, timelines and statistics.
+//!
+//! In the column titles of a table, a leading `>` aligns the column to the right, and a leading backtick sets it as
+//! code.
 
 use std::cmp::Reverse;
 use std::io;
@@ -48,7 +51,7 @@ pub(crate) fn render(profile: &Profile) -> io::Result<String> {
         page.text(&caveat);
     }
 
-    // The coordinator that needs attention comes first.
+    // A coordinator with a bad verdict comes first, and then the one with the longer window. False sorts before true.
     let mut sections: Vec<_> = sections.iter().collect();
     sections.cold_sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
     for &of in &sections {

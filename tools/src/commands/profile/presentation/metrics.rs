@@ -15,7 +15,8 @@ use crate::failure::Failure;
 use crate::output::metrics::{Dialect, Kind, Metrics};
 use crate::output::text::now_ms;
 
-/// Replaces the file atomically. A run that fails earlier leaves the old one, whose timestamp then raises an alert.
+/// Writes the metrics file, and replaces the old one atomically. If a profile fails before this call, the old file
+/// stays, and its ageing timestamp raises an alert.
 pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>) -> Result<(), Failure> {
     let mut bytes = Vec::new();
     write(&mut bytes, profile, max_window)

@@ -30,7 +30,7 @@ pub(crate) struct Partition {
     /// The time from the start of the load until a thread started on this partition.
     #[serde(rename = "waitSeconds", serialize_with = "seconds")]
     pub(crate) wait: Duration,
-    /// The time from then until its map was published.
+    /// The time from the end of `wait` until the partition's map of ids was published, that is, ready for lookups.
     #[serde(rename = "seconds", serialize_with = "seconds")]
     pub(crate) elapsed: Duration,
     pub(crate) phases: Phases,
@@ -73,10 +73,12 @@ pub(crate) struct Phases {
     pub(crate) decode: Duration,
 }
 
+/// Serializes a duration as a number of seconds.
 pub(crate) fn seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(time.as_secs_f64())
 }
 
+/// Serializes the number of ids in each transaction state as a map.
 pub(crate) fn by_state<S: Serializer>(
     counts: &[(&'static str, u64)],
     serializer: S,

@@ -1,4 +1,4 @@
-//! The profile's data, in its JSON form.
+//! The profile of one coordinator's log, in its JSON form. The text and HTML outputs are made from it too.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::output::json::RefusedJson;
 use crate::output::text::sanitize;
 use crate::process::memory;
 
-/// The results for a log. Figures of partitions are those of the first load.
+/// The results for a log. The log is loaded several times, and the partitions' figures are from the first load.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
@@ -52,7 +52,7 @@ pub(crate) struct Report {
     tombstones: u64,
     pub(crate) partitions_loaded: usize,
     pub(crate) partitions_refused: usize,
-    /// `None` if nothing was loaded.
+    /// The partition that was ready last, or `None` if nothing was loaded.
     pub(crate) last: Option<Last>,
     pub(crate) runs: Vec<TimedLoad>,
     pub(crate) spreads: Vec<Spread>,
@@ -105,7 +105,8 @@ impl Report {
             scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
         let partition = |(stats, scan)| Partition::new(coordinator, loaded.topic, stats, scan);
         let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
-        // Only these gaps in the coverage make the estimate incomplete. The others hardly change the time of a load.
+        // The coverage lists the reasons why the input may not show every record. Only these three make the estimate
+        // incomplete, because the others hardly change the time of a load.
         let mut hidden = loaded.coverage().iter().flat_map(Coverage::hidden);
         let lacks_records =
             hidden.any(|reason| matches!(reason, Reason::Lost | Reason::Unreadable | Reason::Remote));

@@ -37,7 +37,7 @@ pub(crate) fn write(
     let wrap = wrap.at_most(COLUMNS);
     let paragraph = |text: &str| wrap.lines("  ", 2, text);
     let main = profile.main_section();
-    // No advice that shortens a load helps while the load fails.
+    // If the load fails, advice that shortens it is of no use. The causes are then shown only if state is at risk.
     let loadable = main.report.as_ref().filter(|_| !main.has_fault || main.is_state_at_risk);
     let findings = loadable.map_or(&[][..], |report| &report.analysis.findings);
     let quicker_index = loadable.and_then(|report| report.analysis.quicker_fix());
@@ -62,8 +62,9 @@ pub(crate) fn write(
     footer.extend(profile.verdict.caveat().iter().flat_map(|text| paragraph(text)));
     footer.extend(paragraph(&paint.style(Style::Dim, what_details_adds(profile, causes_shown, files))));
 
-    // One next step is enough, and a command is never shown without its preconditions. So the step of a slower fix gives
-    // way first, and then the explanations.
+    // If the lines do not fit, some are dropped. The first cause's step goes first if a quicker fix is shown, because
+    // one next step is enough. Then its evidence goes, and then the end of the verdict's detail. A step is never
+    // shortened, because its command must not appear without its preconditions.
     let rows = |lines: &[String]| lines.iter().map(|line| wrap.rows(line)).sum::<usize>();
     let fixed = rows(&situation) + rows(&headline) + rows(&first.title) + rows(&quicker) + rows(&footer);
     let explanations = rows(&detail) + rows(&first.evidence);
@@ -78,7 +79,8 @@ pub(crate) fn write(
         first.evidence.clear();
     }
     let free = free - rows(&first.evidence);
-    // Nothing else on the screen says which groups may have skipped records.
+    // If a coordinator answered before it had loaded, the detail stays whole. Nothing else on the screen says which
+    // groups may have skipped records as a result.
     let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
     if rows(&detail) > free && !has_early_answers {
         while !detail.is_empty() && rows(&detail) + 1 > free {
@@ -95,7 +97,7 @@ pub(crate) fn write(
         .try_for_each(|line| writeln!(out, "{line}"))
 }
 
-/// The verdicts' details, from the main section on, without what other lines of the screen say.
+/// Joins the details of all verdicts, starting with `main`. Omits what other lines of the screen already say.
 fn detail(profile: &Profile, main: &Section, shows_first_cause: bool) -> String {
     let others = profile.sections.iter().filter(|section| section.coordinator != main.coordinator);
     let mut sentences = Vec::from_iter(profile.comparison.clone());
@@ -133,7 +135,7 @@ fn cause(finding: &Finding, rank: usize, fix: &str, paint: Paint, wrap: Wrap) ->
     let steps = &finding.action.steps;
     let mut shown = 1;
     if finding.is_state_at_risk() {
-        // The evidence names what is at risk, so it must not give way.
+        // The evidence names what is at risk. It is moved among the steps, so that it is not dropped to save rows.
         lines.steps.append(&mut lines.evidence);
         shown = steps.len();
     }
@@ -146,7 +148,7 @@ fn cause(finding: &Finding, rank: usize, fix: &str, paint: Paint, wrap: Wrap) ->
     lines
 }
 
-/// Takes the place of the first cause if a partition cannot be loaded.
+/// The lines about a partition that cannot be loaded. They take the place of the first cause.
 fn fault(section: &Section, paint: Paint, wrap: Wrap) -> CauseLines {
     let title = format!("A partition of {} is damaged or fails to load", section.coordinator.topic());
     let action = "Action: Find the record and its remedy in the log directories of its broker.";

@@ -15,10 +15,10 @@ use crate::output::wrap::Wrap;
 
 /// The number of loads that the terminal shows. The JSON output and the HTML report have all.
 const LOADS_SHOWN_MAX: usize = 2;
-/// Figures from a broker log are dated if the profile has taken this long since it was read.
+/// If the broker log was read at least this long ago, the output says how old its figures are.
 const STALE_MS: i64 = 5000;
 
-/// The evidence about the present.
+/// The sources from which the loads in progress are determined.
 pub(crate) struct Evidence<'a> {
     /// The answers of a live cluster.
     pub(crate) survey: Option<&'a SurveyResult>,
@@ -38,7 +38,7 @@ pub(crate) struct Evidence<'a> {
 /// What is happening now.
 #[derive(Debug)]
 pub(crate) struct Situation {
-    /// The loads in progress, from the one that ends last. `None` if the input cannot show them.
+    /// The loads in progress, starting with the one that will end last. `None` if the input cannot show them.
     pub(crate) loads: Option<Vec<LoadProgress>>,
     /// What to do, and the limits of the evidence, as sentences.
     advice: Vec<String>,
@@ -47,7 +47,8 @@ pub(crate) struct Situation {
 }
 
 impl Evidence<'_> {
-    /// Prefers the cluster's answers to a broker log, which can be out of date.
+    /// The loads in progress. The cluster's answers are preferred to a broker log, which can be out of date. The log
+    /// alone is used if there is no cluster, or if the cluster showed no load and could not be asked fully.
     fn open_loads(&self) -> Vec<OpenLoad> {
         let Some(survey) = self.survey.filter(|survey| !survey.loads.is_empty() || survey.obstacle.is_none())
         else {
@@ -68,6 +69,7 @@ impl Evidence<'_> {
         let estimate = &report.analysis.kafka;
         let factor = estimate.calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
         let mut brokers: Vec<_> = estimate.brokers.iter().collect();
+        // The loading broker sorts first, and `or_insert` keeps the first size of each partition.
         brokers.cold_sort_by_key(|broker| broker.broker != load.broker);
         for partition in brokers.iter().flat_map(|broker| &broker.partitions) {
             load.bytes.entry(partition.partition).or_insert(partition.work.bytes);
@@ -169,7 +171,8 @@ impl Situation {
         self.lines(paint, wrap).iter().try_for_each(|line| writeln!(out, "{line}"))
     }
 
-    /// The same as messages for standard error, for when standard output is not ready or has JSON.
+    /// The text of `lines` as messages for standard error. They are used if standard output has JSON, or if the report
+    /// must wait for a long read.
     pub(crate) fn messages(&self) -> Vec<String> {
         let loads = self.loads().iter().map(|load| format!("{}. {}", load.headline(), figures(load)));
         let advice =

@@ -1,4 +1,7 @@
-//! The whole result of the command, with one verdict on both coordinators.
+//! The whole result of `redrive profile`. It has a section for each coordinator, and one verdict that combines theirs.
+//!
+//! A verdict is a headline with some sentences of detail. It is mainly about the window, which is the time that a
+//! broker needs to load a coordinator's partitions.
 
 use serde::{Serialize, Serializer};
 
@@ -14,7 +17,7 @@ use crate::output::html::Tone;
 pub(crate) struct Profile {
     pub(crate) verdict: Verdict,
     pub(crate) situation: Situation,
-    /// The sentence that compares the two windows, unless the headline does.
+    /// The sentence that compares the two coordinators' windows. It is `None` if the headline already compares them.
     pub(crate) comparison: Option<String>,
     /// The sentence about a coordinator whose log the input lacks.
     pub(crate) uncovered: Option<String>,
@@ -50,7 +53,8 @@ impl Serialize for Profile {
 }
 
 impl Profile {
-    /// `sections` must not be empty. With `names_other_log`, a single one says which log was not found.
+    /// Combines the sections, of which there must be one or two. If there is one and `names_other_log` is set, the
+    /// verdict says that the other coordinator's log was not found.
     pub(crate) fn new(situation: Situation, sections: Vec<Section>, names_other_log: bool) -> Self {
         if let [first, second] = &sections[..] {
             let (verdict, comparison) = combine([first, second]);
@@ -68,7 +72,8 @@ impl Profile {
         Self { verdict, situation, comparison: None, uncovered, sections }
     }
 
-    /// The text below the headline, for the outputs that give each of two sections its own verdict further down.
+    /// The text below the headline in `--details` and the HTML report. With two sections it is only their comparison,
+    /// because those outputs print each section's own verdict further down.
     pub(crate) fn lead(&self) -> String {
         let own = match &self.sections[..] {
             [only] => Some(only.screen_detail(false)),
@@ -91,7 +96,8 @@ impl Profile {
     }
 }
 
-/// Returns the verdict on both coordinators, and the comparison of their windows if the headline has something else.
+/// Returns the verdict on both coordinators. The second value is the sentence that compares their windows, if the
+/// headline is about a failure instead and the windows can be compared.
 fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
     let [first, second] = sections;
     let [longer, shorter] = if second.seconds > first.seconds { [second, first] } else { sections };
@@ -108,7 +114,8 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
         () => Tone::Warning,
     };
 
-    // A failure matters more than the comparison.
+    // A failure takes the headline from the comparison. The first that applies wins: state at risk, a partition that
+    // cannot be loaded, any other bad verdict, and a window without a known end.
     let at_risk = [longer, shorter].into_iter().find(|section| section.is_state_at_risk);
     let faulty = at_risk.or([longer, shorter].into_iter().find(|section| section.has_fault));
     let exceeded = faulty.or([longer, shorter].into_iter().find(|section| section.verdict.is_bad()));
@@ -141,6 +148,7 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
     (verdict, comparison)
 }
 
+/// Describes the length of a section's window, for the comparison.
 fn window(section: &Section) -> String {
     match (&section.report, longest(&section.log.windows, 1).pop()) {
         (Some(_), _) if section.seconds.is_infinite() => "a load that runs out of heap".to_owned(),

@@ -1,4 +1,7 @@
 //! The output of `redrive profile --details`.
+//!
+//! For each coordinator it prints the causes and the estimate of Kafka's load, then the loads observed in a broker log,
+//! and then the figures of redrive's own loads.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -146,6 +149,7 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::
     assumptions(report).iter().try_for_each(|sentence| wrap.paragraph(out, 2, sentence))
 }
 
+/// Writes the figures of redrive's own loads of one log.
 struct Text<'a> {
     report: &'a Report,
     paint: Paint,
@@ -273,6 +277,7 @@ impl Text<'_> {
         });
         table(out, &["LOADS", "THREADS", "RUNS", "MEDIAN", "MIN", "MAX"], rows)?;
 
+        // Finds the timings of one kind of load: with one thread if `is_one` is true, and with several if not.
         let find = |kind, is_one: bool| {
             let fits = |spread: &&Spread| spread.kind == kind && (spread.threads == 1) == is_one;
             spreads.iter().find(fits)

@@ -1,4 +1,8 @@
 //! The verdict on one coordinator, and the wording that its text and HTML forms share.
+//!
+//! A verdict is a level (good, warning or bad), a headline and some sentences of detail. It is mainly about the window,
+//! which is the time that a broker needs to load the coordinator's partitions. The window is estimated from the
+//! coordinator's log if that was read, and is otherwise the longest one observed in a broker log.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,7 +42,8 @@ pub(crate) struct Section {
     /// The estimated window, or else the longest observed one.
     #[serde(skip)]
     pub(crate) seconds: f64,
-    /// Whether a load failed, or its log or its end is missing, so that the window may be any longer.
+    /// Whether the window may be longer than `seconds` by any amount. That is so if a load fails, or if part of its log
+    /// or its end is missing.
     #[serde(skip)]
     pub(crate) is_open_ended: bool,
     /// Whether the window is open-ended only because of redrive's own memory limit.
@@ -73,7 +78,7 @@ pub(crate) struct Verdict {
     /// The topic with the longer window, if there are two and that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) longer_window: Option<Coordinator>,
-    /// Whether a load in progress or gaps in the broker log leave it open if `--max-window` is met.
+    /// Whether it is unknown if `--max-window` is met, because a load is in progress or the broker log has gaps.
     #[serde(skip)]
     pub(crate) is_undecided: bool,
     /// The sentences of `detail` about faults in the broker log.
@@ -89,7 +94,8 @@ pub(crate) struct OpenLoads<'a> {
     pub(crate) current: Option<&'a LoadProgress>,
 }
 
-/// A verdict's detail, with the parts apart that the default screen has elsewhere.
+/// The sentences of a verdict's detail. The default screen shows the load in progress and the first cause in other
+/// places, so those two are kept separate and can be left out.
 #[derive(Debug)]
 struct Sentences {
     load_in_progress: Option<String>,
@@ -109,7 +115,7 @@ struct Assessment {
 
 /// What the broker log says about loads that failed or have no known end.
 struct LogFaults {
-    /// The sentences about a window that may have been any longer.
+    /// The sentences about missing evidence or a failed load, either of which leaves a window without a known end.
     gaps: Vec<String>,
     /// The sentence about a failure that does not make the window too long.
     failure: Option<String>,
@@ -123,7 +129,7 @@ impl Verdict {
         self.level == Tone::Bad
     }
 
-    /// The limits of a verdict that lets the command pass.
+    /// The sentence that lists what was not checked. Only a verdict that lets the command pass has one.
     pub(crate) fn caveat(&self) -> Option<String> {
         let is_wanted = !self.is_bad() && !self.not_checked.is_empty();
         is_wanted.then(|| format!("Not checked: {}.", self.not_checked.join("; ")))
@@ -139,12 +145,14 @@ impl Verdict {
 }
 
 impl LogFaults {
+    /// Finds the faults. `closed` has the windows of `log` that are no longer in progress.
     fn find(of: Coordinator, log: &BrokerLog, closed: &[&Window], max_window: Option<Duration>) -> Self {
         let mut gaps = Vec::new();
         let mut failure = of.choose(failed(&log.windows), None);
         let lockout = of.choose(None, Lockout::longest(&log.windows));
         if let Some(lockout) = lockout {
-            // A failed load makes the window last until a later load.
+            // After a failed load, the partition is unavailable until a later load succeeds. That period is a lockout.
+            // It counts as a gap if it has no end or exceeds `--max-window`.
             if lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window)) {
                 gaps.push(lockout.describe());
             } else {
@@ -191,7 +199,7 @@ impl Section {
         let past = closed.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds)).filter(|_| report.is_some());
         let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
         let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
-        // With a report, this is its first cause.
+        // With a report, a dead cleaner is already among its causes.
         let dead_cleaner = (report.is_none() && log.cleaner.is_dead).then(|| {
             "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
         });
@@ -204,7 +212,7 @@ impl Section {
             level = Tone::Warning;
         }
 
-        // Wrong answers take the headline from anything but another failure.
+        // A coordinator that answered before it had loaded takes the headline, unless the verdict is already bad.
         let early_answers = early_answers(&log.early_answers);
         let mut before_cause = Vec::from_iter(early_answers.clone());
         if early_answers.is_some() && level != Tone::Bad {
@@ -277,7 +285,7 @@ impl Sentences {
     }
 }
 
-/// Lists the subjects that have the same reason together.
+/// Describes the facts that were not checked. Consecutive subjects with the same reason share one entry.
 fn not_checked(unchecked: &[Unchecked]) -> Vec<String> {
     let describe = |same: &[Unchecked]| {
         let mut subjects = same[0].subject.to_string();
@@ -290,7 +298,8 @@ fn not_checked(unchecked: &[Unchecked]) -> Vec<String> {
     unchecked.chunk_by(|a, b| a.reason == b.reason).map(describe).collect()
 }
 
-/// Names the follower that the estimate is for, if it is clearly slower than every leader.
+/// A sentence which says that the estimate is for a follower that takes over. It is returned only if that follower is
+/// clearly slower than every present leader.
 fn slow_takeover(estimate: &Estimate) -> Option<String> {
     let takeover = estimate.takeovers.first()?;
     let led_seconds = estimate.brokers.first()?.window.seconds;
@@ -308,6 +317,7 @@ fn is_over(seconds: f64, max_window: Option<Duration>) -> bool {
     max_window.is_some_and(|max| seconds > max.as_secs_f64())
 }
 
+/// A sentence that counts the failed loads of the transaction coordinator, if there are any.
 fn failed(windows: &[Window]) -> Option<String> {
     let failed =
         windows.iter().flat_map(|window| &window.partitions).filter(|load| load.failed).count() as u64;
@@ -377,6 +387,7 @@ fn unfinished(windows: &[&Window]) -> Option<String> {
     ))
 }
 
+/// A sentence about the lines of the broker log that could not be parsed, if there are any.
 pub(crate) fn unparsed(log: &BrokerLog) -> Option<String> {
     let first = log.first_unparsed_line.as_ref()?;
     let lines = counted(log.unparsed_lines, "line");
@@ -391,6 +402,7 @@ pub(crate) fn length(window: &Window) -> String {
     format!("{bound}{}", time(window.seconds))
 }
 
+/// Assesses the window that was estimated from the coordinator's log.
 fn estimated(report: &Report) -> Assessment {
     if let Some(failure) = failure(report) {
         return failure;
@@ -462,6 +474,7 @@ fn failure(report: &Report) -> Option<Assessment> {
     Some(Assessment { seconds, level: Tone::Bad, headline, detail: Some(detail), first_cause: None })
 }
 
+/// Assesses the longest window in the broker log, for a run without the coordinator's log.
 fn observed(of: Coordinator, windows: &[Window], max_window: Option<Duration>) -> Assessment {
     let longest = longest(windows, 1).pop();
     let seconds = longest.map_or(0.0, |window| window.seconds);

@@ -1,5 +1,8 @@
-//! The pass over a loaded partition of `__consumer_offsets`. It finds the live records, what keeps the cleaner from removing
-//! the superseded ones, and the groups that write them.
+//! Reads a loaded partition of `__consumer_offsets` again, to collect the statistics for a profile.
+//!
+//! A record is live if it is the latest of its key, and otherwise superseded. The pass counts both kinds as `Work`,
+//! which is what Kafka's load must process. It also finds what keeps the cleaner from removing the superseded records,
+//! and which groups write them.
 
 use std::hash::BuildHasher;
 use std::iter::Peekable;
@@ -26,25 +29,25 @@ use crate::commands::offsets::idle_since;
 use crate::load_model::Work;
 use crate::output::text::{age, sanitize};
 
-/// The default of `auto.commit.interval.ms`, which the saving for such groups assumes.
+/// The default of `auto.commit.interval.ms`. A group that commits too often is compared with this interval.
 const USUAL_MS: f64 = 5000.0;
 /// A transaction that is open for longer than the default of `transaction.max.timeout.ms` holds up the cleaner.
 const BLOCKING_AFTER: Duration = Duration::from_secs(900);
 /// A group rebalances too often if this many of its records are superseded.
 const REBALANCE_RECORDS_MIN: u64 = 20;
-/// Fewer superseded commits of a partition do not show a rate.
+/// A key needs this many superseded commits before their interval is computed.
 const COMMITS_MIN: u64 = 10;
 /// The size of an offset's tombstone, without the names in its key.
 const TOMBSTONE_BYTES: usize = 22;
 /// The version of an offset commit's value that Kafka 3.9 does not write.
 const KAFKA_4_COMMIT_VERSION: u8 = 4;
 
-/// What the pass needs to know about a group, and finds out.
+/// The statistics of one group.
 #[derive(Default)]
 struct Activity {
     commits: u64,
     offsets: u64,
-    /// Its index in `latest.groups`, if it is abandoned.
+    /// If the group is abandoned, the index of its id's name pattern in `latest.groups`.
     pattern: Option<u16>,
     /// Its live records, if it is idle but not yet abandoned.
     recently_idle: Option<Box<Work>>,
@@ -65,7 +68,7 @@ struct SupersededKey {
     series: Series,
 }
 
-/// The superseded commits of one key. The greater of two has more commits.
+/// The number and time span of one key's superseded commits. The derived order compares the number first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Series {
     commits: u64,
@@ -73,7 +76,8 @@ struct Series {
     last_ms: i64,
 }
 
-/// The part of the log that a record is in.
+/// The part of the log that a record is in: a closed segment that the cleaner can compact, a closed segment that an
+/// open transaction keeps it from, or the active segment.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Zone {
     #[default]
@@ -94,12 +98,12 @@ struct CommitPass<'a> {
     hasher: DefaultHashBuilder,
     /// Space for encoding a key.
     encoded: Vec<u8>,
-    /// Whether the fast path may be used, which relies on the load's validation.
+    /// Whether `extend_run` may be used. It does not validate records, and so relies on a load that has validated all.
     takes_runs: bool,
     run: CommitRun,
     /// The latest record of each key that describes a group.
     metadata: HashMap<Box<[u8]>, (Work, Zone)>,
-    /// The live records that the cleaner cannot read.
+    /// The number of live records outside the cleanable zone.
     uncleanable_keys: u64,
     /// The last offset of the last batch that was counted.
     counted_batch: Option<Offset>,
@@ -122,7 +126,8 @@ struct CommitRun {
     collections: u64,
 }
 
-/// Counts the collections that Kafka 4.x creates for transactional commits (OffsetMetadataManager).
+/// Counts the Java collections that Kafka 4.x's `OffsetMetadataManager` creates while it loads transactional commits.
+/// They add to its load time.
 #[derive(Default)]
 struct Collections {
     /// The base offset of the current batch.
@@ -137,11 +142,12 @@ impl Collections {
     /// One collection for the producer's pending offsets, one for the group in those, and one for the group in the index of
     /// open transactions.
     const PER_BATCH: u64 = 3;
-    /// The topic has a collection in both of the group's.
+    /// Each topic gets one collection inside each of the group's two collections.
     const PER_TOPIC: u64 = 2;
     /// The set of producers that have a pending offset for the partition.
     const PER_RECORD: u64 = 1;
 
+    /// Returns the topic's number, and assigns one if it is new.
     fn number(&mut self, topic: &[u8]) -> usize {
         if let Some(number) = self.topics.get(topic) {
             return *number;
@@ -151,7 +157,8 @@ impl Collections {
         self.last_batches.len() - 1
     }
 
-    /// Treats each batch as a transaction, which is how clients send their offsets.
+    /// Returns the number of collections for a record of `batch`. Each batch counts as one transaction, because
+    /// clients send a transaction's offsets together.
     fn count(&mut self, batch: Offset, topic: &[u8]) -> u64 {
         let is_new = self.batch.replace(batch) != Some(batch);
         let topic = self.number(topic);
@@ -253,6 +260,7 @@ pub(crate) fn read(
     Ok(())
 }
 
+/// Lists the oldest open transactions in `scan`, and finds the segment at which one of them stops the cleaner.
 fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Context<'_>) {
     let open = map.open_transactions().iter().take(IDS_MAX).map(|open| {
         let age = age(open.first_timestamp_ms, context.now_ms).unwrap_or_default();
@@ -282,8 +290,10 @@ fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Co
 }
 
 impl CommitPass<'_> {
-    /// The fast path, with the effect of [`add`](Self::add). The load has validated the value, and the first record of the run
-    /// has created the group, so `load_check` has nothing to do.
+    /// The fast path of [`add`](Self::add), for a record that continues the current run. Returns `None` if it does not.
+    ///
+    /// It skips `load_check`, which tests whether Kafka can load a record. That test cannot fail here, because the load
+    /// has validated the value, and the first record of the run has created the group.
     #[inline(always)]
     fn extend_run(&mut self, record: &Record<'_>) -> Option<()> {
         let run = &mut self.run;
@@ -300,6 +310,7 @@ impl CommitPass<'_> {
         Some(())
     }
 
+    /// Adds the records that the fast path has counted to the scan.
     fn end_run(&mut self) {
         if self.run.end.take().is_some() {
             let CommitRun { first, records, collections, zone, .. } = self.run;
@@ -329,6 +340,7 @@ impl CommitPass<'_> {
         entry.or_insert_with(new).into_mut().series.add(ms);
     }
 
+    /// Counts any record. A superseded commit also starts a run, which the following records may extend.
     #[inline(never)]
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>) {
         self.end_run();
@@ -341,7 +353,8 @@ impl CommitPass<'_> {
         // A running broker's cleaner may have removed records since the load.
         while self.live.next_if(|offset| *offset < record.offset).is_some() {}
         let is_live = self.live.next_if_eq(&record.offset).is_some();
-        // A batch stays as long as one of its records, so it counts with the first live one if it has any.
+        // Each batch is counted once. The cleaner keeps a batch as long as it keeps any of its records, so a batch with
+        // a live record is counted with the first such record, and not with a superseded one before it.
         let last = batch.last_offset();
         let has_live_later = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
         let counts_batch = !has_live_later && self.counted_batch.replace(last) != Some(last);
@@ -375,7 +388,8 @@ impl CommitPass<'_> {
                 Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
         }
 
-        // The map does not know the records that describe groups, so the pass keeps the latest of each key itself.
+        // The loaded map does not have the records that describe groups. The pass therefore keeps the latest such
+        // record of each key, and counts the previous one as superseded.
         if let Some(Key::Group { record_type, group, .. }) = parsed {
             self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
             let previous = match record.value {
@@ -462,13 +476,14 @@ impl Series {
         (self.commits >= COMMITS_MIN).then(|| period_ms as f64 / (self.commits - 1) as f64)
     }
 
-    /// The commits that the usual interval would have saved, if they are frequent.
+    /// The number of commits that would not have been written at the usual interval, or 0 if they are not frequent.
     fn excess(&self) -> u64 {
         let frequent = self.interval_ms().filter(|ms| *ms < FREQUENT_MS);
         frequent.map_or(0, |ms| (self.commits as f64 * (1.0 - ms / USUAL_MS)) as u64)
     }
 }
 
+/// The scan's total for the superseded records in `zone`.
 fn superseded(scan: &mut Scan, zone: Zone) -> &mut Work {
     let History { cleanable, active, .. } = &mut scan.history;
     match zone {
@@ -478,6 +493,7 @@ fn superseded(scan: &mut Scan, zone: Zone) -> &mut Work {
     }
 }
 
+/// Ranks a group among those that rebalance often, if it has enough superseded records about its members.
 fn add_rebalances(commits: &mut Commits, id: &[u8], activity: &Activity) {
     let Some(&work) = activity.rebalances.as_deref().filter(|work| work.records >= REBALANCE_RECORDS_MIN)
     else {

@@ -9,7 +9,8 @@ use crate::load_model::Work;
 
 /// A group without members is abandoned after this time without a commit.
 pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
-/// A consumer that uses assign() is no member, but commits within the default of `max.poll.interval.ms`.
+/// A group without members is idle after this time without a commit. It is the default of `max.poll.interval.ms`,
+/// within which a running consumer commits even if it uses assign() and so is no member.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// A group commits too often if it commits a partition again in less than this time.
 pub(crate) const FREQUENT_MS: f64 = 1000.0;
@@ -26,7 +27,7 @@ pub(crate) struct Commits {
     pub(crate) excess_records: u64,
     /// The groups that rebalance often, with the most bytes first.
     pub(crate) rebalancing: Vec<RebalancingGroup>,
-    /// The superseded records that describe all such groups.
+    /// The superseded member and assignment records of all groups that rebalance often.
     pub(crate) rebalances: Work,
     /// The size of the tombstones that would delete the largest idle group.
     pub(crate) deletion_bytes_max: usize,
@@ -36,7 +37,8 @@ pub(crate) struct Commits {
     pub(crate) open: Vec<OpenCommit>,
     /// The index of the segment at which a hanging transaction stops the cleaner.
     pub(crate) blocked_segment: Option<usize>,
-    /// The superseded records in the closed segments from there on. They are not in `History::cleanable`.
+    /// The superseded records in the closed segments, starting at `blocked_segment`. They are not in
+    /// `History::cleanable`.
     pub(crate) blocked: Work,
     /// Whether the partition has records that Kafka 3.9 does not write by default.
     pub(crate) is_kafka4: bool,
@@ -73,9 +75,9 @@ pub(crate) struct OpenCommit {
     pub(crate) producer_id: i64,
     pub(crate) first_offset: i64,
     pub(crate) age_ms: u64,
-    /// Its own timeout has passed or, if that is unknown, `transaction.max.timeout.ms`.
+    /// Whether it is older than its own timeout. If that timeout is unknown, `transaction.max.timeout.ms` is used.
     pub(crate) overdue: bool,
-    /// It is overdue, or has a long timeout and has used much of it.
+    /// Whether it is overdue, or has a known longer timeout and has been open for over 15 minutes.
     #[serde(skip)]
     pub(crate) blocks_cleaner: bool,
 }

@@ -6,7 +6,7 @@ use hashbrown::{HashMap, HashTable};
 const IDS_MAX: usize = 1 << 20;
 /// The maximum total size of the ids that are kept.
 const ID_BYTES_MAX: usize = 64 << 20;
-/// The number of counters however little memory there is.
+/// The minimum number of counters, even with very little memory.
 const IDS_MIN: usize = 1 << 12;
 /// The bytes for a counter and its id, including the old table while the new one is filled.
 const MEMORY_PER_COUNTER: usize = 256;
@@ -19,13 +19,14 @@ const FILTER_WORDS: usize = 1 << 11;
 /// frees at least half. A count is never too high, and too low by at most the sum of the medians. Uses up to
 /// about 150 MiB.
 ///
-/// An id is known by a 64-bit hash with a random key. The id's live record removes the counter and supplies the text, so only
-/// an id that may have no live record needs a [name](Self::name).
+/// A counter is found by a 64-bit hash of its id, and does not store the id. When the caller reaches an id's live
+/// (latest) record, it takes the counter out and has the id's text from that record. Only an id that may have no live
+/// record therefore needs its text stored, as a [name](Self::name).
 #[derive(Debug)]
 pub(crate) struct Counters {
     counts: HashTable<Counter>,
-    /// A bit is set for each hash that has had a counter. Most ids of a compacted log have none, and a lookup in the table
-    /// would mispredict too many branches to find that out.
+    /// A Bloom filter with one bit for each hash that has had a counter. Most ids of a compacted log have no counter.
+    /// The filter shows that more cheaply than a lookup in the table, which mispredicts too many branches.
     filter: Box<[u64; FILTER_WORDS]>,
     /// By hash, for the counters that have a name.
     names: HashMap<u64, Box<[u8]>>,
@@ -113,6 +114,7 @@ impl Counters {
         self.counts.len()
     }
 
+    /// Subtracts the median from every count, and removes the counters that reach zero.
     fn make_room(&mut self) {
         let mut counts: Vec<u64> = self.counts.iter().map(|counter| counter.count).collect();
         let middle = counts.len() / 2;

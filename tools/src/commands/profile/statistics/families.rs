@@ -1,7 +1,10 @@
 //! Finds an application that takes a new `group.id` at each start, before its groups are old enough to be abandoned.
 //!
-//! Such ids are a fixed *stem* and a random rest. Random letters look like a name, and base64 has separators of its own, so
-//! no single id shows where its stem ends. A stem with too few groups therefore counts towards the next shorter one.
+//! Such ids have a fixed prefix, the *stem*, and a random rest. The groups with one stem are a *family*.
+//!
+//! A single id does not show where its stem ends, because random letters look like a name, and base64 contains
+//! separators. The stem is therefore first guessed too long. If it then has too few groups, its last word is dropped,
+//! and its groups count towards that shorter stem.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -11,7 +14,7 @@ use redrive::internals::ColdSort;
 use super::pattern::{ID_BYTES_MAX, write_pattern};
 use crate::load_model::Work;
 
-/// With this many stems in a partition, a further one counts towards a shorter one at once.
+/// The maximum number of stems in a partition. Beyond it, a new id is counted under a shorter stem that already exists.
 const STEMS_MAX: usize = 4096;
 
 /// Idle groups whose ids have the same stem.
@@ -42,7 +45,8 @@ impl Families {
         }
 
         let mut large = Self::default();
-        // A stem sorts after its prefixes, so each has its final size when it is taken.
+        // The stems are taken in descending order, and a stem sorts after its prefixes. All longer stems have therefore
+        // been merged into a stem by the time it is taken.
         while let Some((stem, family)) = all.0.pop_last() {
             if family.work.groups >= groups_min {
                 large.0.insert(stem, family);

@@ -1,4 +1,8 @@
 //! Groups transactional ids by the pattern of their names, to find the application that owns them.
+//!
+//! A pattern is an id with `*` in place of its numbers and random parts. A group here is the set of ids with one
+//! pattern, and not a consumer group. Each group has an example id. One whose records list a topic is preferred,
+//! because the topic helps to identify the application.
 
 use hashbrown::HashMap;
 use redrive::internals::ColdSort;
@@ -43,8 +47,8 @@ impl Group {
         }
     }
 
-    /// Remembers an id with a completed transaction and superseded records. The record before a completed transaction's
-    /// is its decision, which lists the topics.
+    /// Remembers `id` as a fallback example. Its latest record must be a completed transaction, which lists no topics,
+    /// and it must have superseded records. The last of those is the commit or abort decision, which does list them.
     pub(crate) fn offer_completed(&mut self, id: &[u8]) {
         if self.completed_example.is_none() && id.len() <= ID_BYTES_MAX {
             self.completed_example = Some(id.into());
@@ -68,8 +72,8 @@ impl Groups {
         self.templates.find(id).unwrap_or_else(|| self.index_and_learn(id))
     }
 
-    /// Gives the groups whose live records list no topic their completed example. Frees the templates, which can take
-    /// 2 MiB for each partition.
+    /// Ends the collection. A group that has no example with a topic takes its `completed_example`. The templates are
+    /// freed, because they can take 2 MiB for each partition.
     pub(crate) fn finish(&mut self) {
         self.templates = Templates::default();
         for group in &mut self.all {
@@ -81,7 +85,8 @@ impl Groups {
 
     #[inline(never)]
     fn index_and_learn(&mut self, id: &[u8]) -> u16 {
-        // A pattern keeps its index, also that of `OTHER`, so a template never becomes wrong.
+        // A template caches the index for ids of the same shape. It never becomes wrong, because a pattern keeps its
+        // index for good, even if that is the index of `OTHER`.
         let index = self.index_by_pattern(id);
         self.templates.learn(id, index);
         index

@@ -1,6 +1,8 @@
-//! Statistics of the superseded records, and whether Kafka's cleaner could remove them.
+//! Statistics of the superseded records, and whether Kafka's cleaner could remove them. A record is live if it is the
+//! latest of its key, and otherwise superseded.
 //!
-//! An id needs a counter only from its first record to its latest, so a compacted log needs almost none.
+//! To find the busiest ids, the pass counts each id's records. An id needs a counter only between its first record and
+//! its live one, so a compacted log needs almost no counters.
 
 use std::borrow::Cow;
 use std::hint::select_unpredictable;
@@ -40,7 +42,8 @@ pub(crate) struct History {
     pub(crate) tombstones: Work,
     /// The time of the first record that is in the active segment and after the last gap.
     pub(crate) active_since_ms: Option<i64>,
-    /// The offset after the last gap. Only compaction leaves gaps, so it has come at least this far.
+    /// The offset after the last gap in the offsets. Only compaction leaves gaps, so the cleaner has reached this
+    /// offset.
     pub(crate) last_gap: i64,
     /// The first timestamp of each segment that has records.
     pub(crate) first_ms: Vec<Option<i64>>,
@@ -57,7 +60,10 @@ impl History {
             / self.sampled_ms.len().max(1) as f64
     }
 
-    /// The cleaner does not read the active segment, so it keeps one record of each key that continues there.
+    /// Moves about `keys` records from `cleanable` to `active`.
+    ///
+    /// `keys` is the number of keys that have a later record in the active segment. The cleaner does not read that
+    /// segment, so it takes each such key's last record in the closed segments for the latest, and keeps it.
     pub(crate) fn keep_cleanable(&mut self, keys: u64) {
         let kept = self.cleanable.scaled((keys as f64 / self.cleanable.records.max(1) as f64).min(1.0));
         self.active += kept;
@@ -122,7 +128,7 @@ impl<'a> Cursor<'a> {
             history.sampled_ms.push(timestamp);
         }
 
-        // In a compacted log, gaps come at random.
+        // In a compacted log, gaps come at random, so a branch on `is_gap` would often be mispredicted.
         let is_gap = mem::replace(&mut self.next_offset, offset.next()) != offset;
         history.last_gap = select_unpredictable(is_gap, offset.0, history.last_gap);
 
@@ -157,6 +163,8 @@ impl<'a> HistoryPass<'a> {
     #[inline(always)]
     pub(crate) fn add(&mut self, record: &WalkedRecord<'_>, hash: u64, group: Option<&mut Group>) {
         if self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history) {
+            // This is the first record of the active segment. An id that still has a counter either has its live record
+            // from here on, or has been deleted by a tombstone.
             self.history
                 .keep_cleanable((self.counters.len() as u64).saturating_sub(self.history.tombstones.records));
         }
@@ -184,7 +192,7 @@ impl<'a> HistoryPass<'a> {
         }
 
         if value.is_none() {
-            // Tombstones share batches.
+            // Tombstones share batches, so no batch header is added to their size.
             history.tombstones += Work { records: 1, bytes: size as u64, ..Work::default() };
             return;
         }
@@ -214,7 +222,7 @@ impl<'a> HistoryPass<'a> {
     }
 
     pub(crate) fn finish(mut self) -> History {
-        // The remaining counters belong to expired ids.
+        // An id that still has a counter had no live record, so it has expired. It can still be among the busiest.
         let counters = mem::replace(&mut self.counters, Counters::new(0));
         let error = counters.error();
         counters.top(IDS_MAX).iter().for_each(|(id, records)| self.rank(id, *records));
@@ -248,7 +256,7 @@ fn is_ascii(id: &[u8]) -> bool {
     all & HIGH_BITS == 0
 }
 
-/// `id > other`, without a call for ids that differ before their last 16 bytes.
+/// Computes `id > other`. It compares 16 bytes at a time, which avoids a call to `memcmp` if the ids differ early.
 #[inline(always)]
 fn is_after(id: &[u8], other: &[u8]) -> bool {
     for (part, other_part) in id.as_chunks().0.iter().zip(other.as_chunks().0) {

@@ -29,7 +29,7 @@ pub(crate) struct LargestId {
 pub(crate) struct BusiestId {
     /// Partition of the transaction log.
     pub(crate) partition: i32,
-    /// As Kafka reads it.
+    /// The id, decoded as Kafka decodes it.
     pub(crate) transactional_id: String,
     /// Records in the log, tombstones among them; may be too small by `records_error`.
     pub(crate) records: u64,
@@ -55,7 +55,8 @@ pub(crate) fn owned_id(entry: EntryRef<'_>) -> Id<'static> {
     Id { transactional_id: transactional_id.into_owned().into(), transactional_id_base64 }
 }
 
-/// Offers a new item to a ranking. `stays_ahead` says whether a ranked item comes before it.
+/// Inserts a new item into a ranking, if it is among the best. `stays_ahead` says whether an item of the ranking comes
+/// before the new one. `item` builds the new item, and is called only if it is inserted.
 #[inline(always)]
 pub(crate) fn rank<T>(ranking: &mut Vec<T>, stays_ahead: impl Fn(&T) -> bool, item: impl FnOnce() -> T) {
     if !ranking.get(IDS_MAX - 1).is_some_and(&stays_ahead) {

@@ -23,7 +23,7 @@ pub(crate) const AGES: [(&str, u64); 6] = [
 ];
 /// A transaction with this many partitions is very wide.
 pub(crate) const WIDE: u64 = 100;
-/// The width that the saving for wide transactions assumes.
+/// The advice for wide transactions estimates its saving as if each of them had only this many partitions.
 pub(crate) const NARROW: u64 = 10;
 /// The default interval of Kafka's expiry task.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -33,7 +33,7 @@ pub(crate) struct Context<'a> {
     /// The Unix time in ms from which ages count.
     pub(crate) now_ms: i64,
     pub(crate) id_expiration: Duration,
-    /// An older transaction is hanging, unless its owner has a longer timeout.
+    /// An open transaction that is older than this counts as hanging, unless `owners` has its own timeout.
     pub(crate) transaction_timeout_max: Duration,
     pub(crate) owners: &'a Owners,
     pub(crate) cancel: &'a Cancel,
@@ -69,6 +69,7 @@ impl Wide {
     fn add(&mut self, id: &[u8], width: u64, is_live: bool) {
         self.records += 1;
         self.excess.topic_partitions += width - NARROW;
+        // A partition number takes 4 bytes in the record.
         self.excess.bytes += 4 * (width - NARROW);
         self.excess.live_topic_partitions += u64::from(is_live) * (width - NARROW);
         if width > self.widest.0 {

@@ -8,7 +8,7 @@ use redrive::transaction_log::TransactionState;
 
 use crate::commands::facts::Deadline;
 
-/// By producer id. It is empty unless the transaction log was profiled too.
+/// The owner of each open transaction, by producer id. The map is empty unless the transaction log was profiled too.
 pub(crate) type Owners = BTreeMap<i64, Owner>;
 
 pub(crate) struct Owner {
@@ -16,7 +16,8 @@ pub(crate) struct Owner {
     pub(crate) deadline: Deadline,
 }
 
-/// Finds the Ongoing transactions that include offsets. The scans report an entry that cannot be read.
+/// Finds the Ongoing transactions that include offsets. An entry that cannot be read is skipped here, because the scan
+/// of its partition reports it.
 pub(crate) fn find(loaded: &Loaded) -> Owners {
     let mut owners = Owners::new();
     for entry in loaded.maps().flat_map(|map| map.in_states(&[TransactionState::Ongoing])).flatten() {

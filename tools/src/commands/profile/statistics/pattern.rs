@@ -1,4 +1,7 @@
 //! The pattern of an id: its name without the parts that differ between the ids of one application.
+//!
+//! For example, `kafka-sink-12-90817` has the pattern `kafka-sink-*`. An id is split into words at each ASCII character
+//! that is neither a letter nor a digit, and each word is classified by the kinds of its bytes.
 
 use std::ops::Range;
 
@@ -40,6 +43,7 @@ pub(crate) fn write_pattern(id: &[u8], pattern: &mut Vec<u8>, mut visit: impl Fn
     pattern.clear();
     let used = &id[..id.len().min(ID_BYTES_MAX)];
     let mut rest = used;
+    // Whether the previous word ended in a variable part.
     let mut in_run = false;
     while !rest.is_empty() {
         // Each round takes the separators up to `start`, and the word from there to `end`.
@@ -90,6 +94,8 @@ fn fixed_len(word: &[u8], flags: u8, follows_variable: bool) -> usize {
     if !has(DIGIT) || len <= 2 {
         return len;
     }
+    // A name followed by a number, such as "producer42", keeps the name. Another mix of letters and digits is a name if
+    // it is as short as "k8s", and random if it is longer.
     let letters = word.iter().take_while(|byte| !byte.is_ascii_digit()).count();
     match word[letters..].iter().all(u8::is_ascii_digit) {
         true => letters,

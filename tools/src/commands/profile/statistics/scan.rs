@@ -22,7 +22,7 @@ pub(crate) struct Scan {
     pub(crate) commits: Commits,
     /// The size of the live records, or the reason why it is unknown.
     pub(crate) live_bytes: Option<Result<u64, String>>,
-    /// The time that the scan took. JSON reports it as the time to decode, which counting the live bytes needs.
+    /// The time that the scan took. The JSON output calls it the decode time, because the scan counts the live bytes.
     pub(crate) decode: Duration,
     /// The size of the active segment. It is unknown for a mirror, which has its own segment boundaries.
     pub(crate) active_bytes: Option<u64>,

@@ -81,7 +81,7 @@ impl Scanner<'_> {
         let started = Instant::now();
         let mut scan = Scan { partition: name.partition, ..Scan::default() };
 
-        // A broker that has started since the load may truncate a segment under a mapping.
+        // A running broker may truncate a segment, and reading a mapping beyond the new end would crash the process.
         let io = if load.loaded.is_moving { IoUsed::Pread } else { load.loaded.io };
         let walk = LogWalk::new(map, io, self.context.cancel);
         let read = if !stats.skipped.any() && self.read_in_one_pass(&mut scan, &walk, log, stats) {
@@ -97,7 +97,8 @@ impl Scanner<'_> {
         Some(scan)
     }
 
-    /// Returns false if the files have changed since the load or cannot be read. Two passes then find out why.
+    /// Reads all statistics in one pass. Returns false if the files have changed since the load, or cannot be read. The
+    /// caller then falls back to two passes, which also report the error.
     fn read_in_one_pass(
         &self,
         scan: &mut Scan,
@@ -118,6 +119,7 @@ impl Scanner<'_> {
         read.is_ok()
     }
 
+    /// Reads the live records through the loaded map, and then the superseded records from the files.
     fn read_in_two_passes(
         &self,
         scan: &mut Scan,
@@ -193,8 +195,8 @@ impl Scanner<'_> {
     }
 }
 
-/// Returns the time of the segment roll that took the log over the default `min.cleanable.dirty.ratio` of 0.5, which is
-/// when compaction became due.
+/// Returns the time at which compaction became due. That is the segment roll at which the uncompacted closed segments
+/// first exceeded the compacted ones, which is the default `min.cleanable.dirty.ratio` of 0.5.
 fn due_since(log: &LogListing, Scan { history, commits, .. }: &Scan) -> Option<i64> {
     let checkpoint = log.directory.with_file_name("cleaner-offset-checkpoint");
     let checkpoint = read_small(&FileSystem, &checkpoint, CHECKPOINT_BYTES_MAX).ok();
@@ -205,6 +207,7 @@ fn due_since(log: &LogListing, Scan { history, commits, .. }: &Scan) -> Option<i
     let mut clean = 0;
     let mut dirty = 0;
     let cleanable = log.segments.iter().take(commits.blocked_segment.unwrap_or(usize::MAX));
+    // A segment was rolled at the time of the next segment's first record.
     for (segment, rolled_ms) in cleanable.zip(history.first_ms.iter().skip(1)) {
         if segment.base_offset.0 < first_dirty {
             clean += segment.len;

@@ -1,8 +1,11 @@
-//! A cache that finds the group of an id without splitting it into words.
+//! A cache that finds the group of an id without splitting the id into words. A group is the set of ids that have one
+//! name pattern, such as `kafka-sink-*`.
 //!
-//! An application's ids usually differ only in their digits. A template has the bytes that each position of such an id may
-//! have, and the compiler turns its comparison into a few vector instructions. It is found by a hash that ignores
-//! hexadecimal digits, or without one while all ids match the same template.
+//! An application's ids usually differ only in their digits. A template describes such ids by the bytes that are
+//! allowed at each position. The compiler turns the comparison of an id with a template into a few vector instructions.
+//!
+//! Templates are looked up by a hash that ignores hexadecimal digits. While many ids in a row match the same template,
+//! that template is tried first, without hashing.
 
 use std::hint::{black_box, select_unpredictable};
 
@@ -16,11 +19,11 @@ const LANES: usize = 16;
 const WAYS: usize = 6;
 /// The maximum number of templates in all.
 const TEMPLATES_MAX: usize = 8192;
-/// The cache starts over after this many misses for each template that it has. Ids with random letters match no template, and
-/// must not pay for a new one each.
+/// The cache is cleared once it has turned away this many ids for each template that it holds. The limit is high
+/// because ids with random letters never match, and building a new template for each of them would only cost time.
 const MISSES_PER_TEMPLATE: usize = 32;
-/// A template is tried before hashing once it has matched this many more ids in a row. Among mixed ids, trying it first would
-/// only mispredict a branch.
+/// The last template is tried before hashing once it has matched this many times in a row. Among mixed ids, trying it
+/// first would only mispredict a branch.
 const REPEATS_MIN: usize = 8;
 
 /// The templates of one partition.
@@ -31,7 +34,7 @@ pub(crate) struct Templates {
     /// The number of the template that matched last, and how often it has matched again since another did.
     latest: usize,
     repeats: usize,
-    /// The ids for which there was no space.
+    /// The number of ids that got no template, because the cache or their bucket was full.
     misses: usize,
 }
 
@@ -133,7 +136,7 @@ impl Ends {
         for (at, byte) in fixed.iter_mut().enumerate() {
             *byte = unless_hex(self.first[at]).wrapping_add(unless_hex(self.last[at]));
         }
-        // Otherwise the compiler assembles the words byte by byte.
+        // Without `black_box`, the compiler assembles the words byte by byte.
         let fixed = u128::from_be_bytes(black_box(fixed));
         let product = u128::from(fixed as u64 ^ SPREAD)
             * u128::from((fixed >> 64) as u64 ^ SPREAD.wrapping_mul(len as u64));
@@ -187,20 +190,21 @@ impl Template {
 }
 
 impl Part {
-    /// Makes the positions of `excess` nonzero at which `bytes` has a byte that is not allowed.
+    /// Returns `excess` with a nonzero byte added at each position where `bytes` has a byte that is not allowed.
     #[inline(always)]
     fn excess(&self, bytes: &[u8; LANES], mut excess: [u8; LANES]) -> [u8; LANES] {
         for at in 0..LANES {
             let above_range = bytes[at].wrapping_sub(self.lowest[at]).saturating_sub(self.span[at]);
             // This bit turns a capital letter into a small one.
             let above_letters = (bytes[at] | 0x20).wrapping_sub(b'a').saturating_sub(b'f' - b'a');
+            // Each distance is 0 for an allowed byte, so the minimum is 0 if the byte is allowed in either way.
             excess[at] |= above_range.min(above_letters | self.no_letters[at]);
         }
         excess
     }
 }
 
-/// The last [`LANES`] bytes, or all of fewer with zeros after them.
+/// The last [`LANES`] bytes. A shorter slice is padded with zeros at its end.
 #[inline(always)]
 fn last_part(bytes: &[u8]) -> [u8; LANES] {
     bytes.last_chunk().copied().unwrap_or_else(|| {

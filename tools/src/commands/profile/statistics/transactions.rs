@@ -1,7 +1,8 @@
 //! Reads the statistics of a loaded partition of the transaction log.
 //!
-//! One pass is enough while the files are as they were loaded. If a broker's cleaner has replaced one, or a lenient load has
-//! skipped corruption, two passes get what they still can: one over the map's entries, and one over the files.
+//! One pass is enough while the files are as they were loaded. That is not so if a broker's cleaner has replaced a
+//! file, or if a lenient load has skipped corruption. Two passes are then used: the first reads the live (latest)
+//! records through the loaded map, and the second reads the superseded records from the files.
 
 use std::hash::BuildHasher;
 use std::ops::ControlFlow;
@@ -38,7 +39,8 @@ pub(crate) fn read_all(
     let mut live_numbers = Vec::new();
 
     log.for_each_hashed(&mut |records, hashes| {
-        // Live records come at random, so they are picked out without a branch.
+        // Collects the indexes of the live records. They come at random, so a branch would be mispredicted. Instead,
+        // every index is written, and `count` moves past it only if the record is live.
         live_numbers.resize(records.len(), 0);
         let mut count = 0;
         for (number, record) in records.iter().enumerate() {
@@ -101,7 +103,8 @@ pub(crate) fn read_history(
 ) -> Result<History, Error> {
     let mut live = live.offsets.into_iter().zip(live.groups).peekable();
     let mut pass = HistoryPass::new(partition, layout, counters);
-    // If the map was loaded again, live records can be after `layout.end`.
+    // If the first pass had to load the map again, an id's live record can be after `layout.end`. This pass never
+    // reaches that record, so it must take the id's text from an earlier one.
     pass.names_all_ids = true;
     let hasher = DefaultHashBuilder::default();
 

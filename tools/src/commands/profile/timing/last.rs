@@ -15,7 +15,7 @@ pub(crate) struct Last {
     /// The time from the start of the load until its map was published.
     #[serde(rename = "endSeconds", serialize_with = "seconds")]
     pub(crate) end: Duration,
-    /// The time since the previous partition finished, if there is one.
+    /// The time since the second-to-last partition finished, if there is one.
     #[serde(rename = "leadSeconds", serialize_with = "some_seconds")]
     pub(crate) lead: Option<Duration>,
     pub(crate) cause: Cause,
@@ -58,6 +58,7 @@ impl Last {
     }
 }
 
+/// Finds the reason why `last` finished last, and puts it into words.
 fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
     let threads_text = match threads {
         1 => "one thread".to_owned(),

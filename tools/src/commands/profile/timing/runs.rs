@@ -90,8 +90,10 @@ impl TimedLoad {
     }
 }
 
-/// Runs the loads after the first. Thread counts alternate, so that changes in machine speed affect both
-/// equally.
+/// Runs the loads after the first, and appends their timings to `runs`. `all` is the loader with all threads.
+///
+/// With `compares_threads`, each warm load is followed by one with a single thread. They alternate so that a change in
+/// the machine's speed affects both kinds equally.
 pub(crate) fn more_runs(
     runs: &mut Vec<TimedLoad>,
     (coordinator, all): (Coordinator, &Loader<'_>),
@@ -146,7 +148,7 @@ fn evict(logs: &[Option<PinnedLog>]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Loads of one kind with the same number of threads.
+/// The median, minimum and maximum time of the loads that have one kind and one number of threads.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Spread {

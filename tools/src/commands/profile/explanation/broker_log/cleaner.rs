@@ -7,7 +7,8 @@
 //! [kafka-log-cleaner-thread-0]: Starting
 //! ```
 //!
-//! Both faults last until the broker restarts. The messages name no broker, so they count for the broker of their file.
+//! Both faults last until the broker restarts. The messages name no broker, so they are attributed to the broker that
+//! the other lines of their file name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use crate::input::coordinator::Coordinator;
 
 const THREAD: &str = "[kafka-log-cleaner-thread-";
 
-/// The faults that no later start has ended.
+/// The faults that are still in effect, because the cleaner has not started again since.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CleanerFaults {
     pub(crate) is_dead: bool,
@@ -32,7 +33,7 @@ pub(super) enum CleanerEvent {
     Uncleanable(Coordinator, i32),
 }
 
-/// The time in ms of an entry if it has one, then its position among all entries.
+/// Orders the entries: first by the time in ms, if an entry has one, and then by its number among all entries.
 type Position = (Option<i64>, u64);
 
 /// The last occurrence of each event.
@@ -57,11 +58,13 @@ impl CleanerLog {
         }
     }
 
+    /// Returns the faults in effect on any broker, with the uncleanable partitions of the coordinator `of`.
     pub(super) fn faults(&self, of: Coordinator) -> CleanerFaults {
         let starts: Vec<_> =
             self.by_broker.iter().filter(|((_, event), _)| *event == CleanerEvent::Started).collect();
         let mut faults = CleanerFaults::default();
         for (&(broker, event), position) in &self.by_broker {
+            // A later start on the same broker ends a fault. An unknown broker may be any broker.
             let may_be_same = |other: Option<i32>| broker.zip(other).is_none_or(|(a, b)| a == b);
             if starts.iter().any(|((other, _), start)| may_be_same(*other) && *start > position) {
                 continue;

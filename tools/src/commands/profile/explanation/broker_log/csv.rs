@@ -17,7 +17,7 @@ pub(super) struct CsvReader {
 }
 
 impl CsvReader {
-    /// Returns a reader of the following lines, if this one is a header with a time column.
+    /// Returns a reader for the rows, if `header` names a time column and at least one other column.
     pub(super) fn of_header(header: &str) -> Option<Self> {
         if header.contains(['{', '[']) {
             return None;

@@ -10,7 +10,8 @@
 //! Ignored load completion from __consumer_offsets-7 because context is in ACTIVE state.
 //! ```
 //!
-//! The period is between the last two lines. The last is missing if the broker resigns again or the log ends first.
+//! The period is between the last two lines. The "Ignored" line is missing if the broker resigns again, or if the log
+//! ends first.
 
 use std::collections::BTreeMap;
 
@@ -35,13 +36,13 @@ pub(crate) struct EarlyAnswers {
 /// One partition's coordinator, from an election to the next resignation.
 #[derive(Default)]
 struct Leadership {
-    /// Whether the log shows the resignation before it.
+    /// Whether the log shows the resignation that ended the previous leadership.
     follows_resignation: bool,
     /// The epoch of its first election.
     epoch: Option<i32>,
-    /// The time from which it answered.
+    /// The time from which the coordinator answered requests.
     activated: Option<Time>,
-    /// Whether its own load was still running then.
+    /// Whether this leadership's own load was still running at `activated`.
     is_early: bool,
     /// The time of the last ignored load.
     loaded: Option<Time>,
@@ -74,8 +75,10 @@ impl Leadership {
     fn apply(&mut self, GroupEvent { epoch, step, .. }: GroupEvent, time: Option<Time>) {
         match step {
             Step::Scheduled(_) => self.epoch = self.epoch.or(epoch),
-            // Kafka logs a resignation before it applies it, so the old load can still end in its own coordinator. The new
-            // load then finishes as usual, which withdraws the suspicion. An ignored load is proof, and stays.
+            // If a load of an earlier epoch finishes here, it may have activated this coordinator. That is only a
+            // suspicion: Kafka logs a resignation before it applies it, so the old load can still end in the old
+            // coordinator. The new load then finishes as usual, and this arm clears `is_early` again. An ignored load
+            // is proof, so nothing is cleared once `loaded` is set.
             Step::Finished { loader: Loader::Group4, .. } if self.loaded.is_none() => {
                 self.activated = time;
                 self.is_early = self.follows_resignation && epoch.is_some() && epoch < self.epoch;
@@ -88,6 +91,7 @@ impl Leadership {
         }
     }
 
+    /// The period of early answers, if this leadership had one. It ends with the ignored load, or else at `resigned`.
     fn period(self, broker: Option<i32>, partition: i32, resigned: Option<Time>) -> Option<EarlyAnswers> {
         let end = self.loaded.or(resigned);
         self.is_early.then(|| EarlyAnswers {

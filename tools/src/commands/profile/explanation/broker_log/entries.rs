@@ -1,4 +1,5 @@
-//! Keeps the lines of one file that matter, gives each its time, and puts them in the order in which they were written.
+//! Keeps the lines of one broker log that are about loads, the cleaner or a restart. Each becomes an entry with a time,
+//! and the entries are put in the order in which the broker wrote them.
 //!
 //! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's, and is
 //! preferred. The second may be in another time zone, or be the time at which a log service received the line.
@@ -14,7 +15,7 @@ use super::time::Time;
 use super::timeline::{Stamp, Timeline};
 use crate::input::coordinator::Coordinator;
 
-/// The limit for each coordinator.
+/// The maximum number of events for each coordinator.
 pub(super) const EVENTS_MAX: usize = 5_000_000;
 /// Each message about a load has at most one of these.
 const MESSAGE_STARTS: [&str; 6] = [
@@ -51,7 +52,7 @@ pub(super) enum Message {
 enum TimeSource {
     Text,
     Record,
-    /// An earlier line, if any has a time.
+    /// The line has no time of its own. It takes the time of an earlier line, if there is one.
     EarlierLine,
 }
 
@@ -106,8 +107,11 @@ impl Entries {
         if self.kept.len() > Coordinator::ALL.len() * EVENTS_MAX { Err(too_many_events()) } else { Ok(()) }
     }
 
-    /// Adds the time of a record. It dates the entries from number `first` on that have no time yet. `is_line` is false if the
-    /// record seems to wrap other records, so that its time counts only if an entry needs it.
+    /// Adds the time of a JSON or CSV record, whose entries start at index `first`. Those without a time of their own
+    /// get `time`.
+    ///
+    /// `is_line` is false if the record seems to wrap other records. Its time is then added to the timeline only if an
+    /// entry takes it.
     pub(super) fn add_record_time(&mut self, time: Time, first: usize, is_line: bool) {
         let is_undated = |entry: &LogEntry| entry.source == TimeSource::EarlierLine;
         let entries = &mut self.kept[first..];
@@ -130,7 +134,8 @@ impl Entries {
             return Ok((self.kept, timeline.last));
         }
 
-        // A line takes the time of the line before it only in the broker's own order.
+        // The entries must be sorted, so each needs a time. A time taken from the preceding line is valid only if the
+        // file is in the order in which the broker wrote it.
         let is_undated = |entry: &LogEntry| {
             matches!(entry.message, Message::Coordinator { .. })
                 && entry.source == TimeSource::EarlierLine
@@ -142,7 +147,7 @@ impl Entries {
             ));
         }
 
-        // The sort is stable, so lines with the same time must be in order before it.
+        // The sort is stable and does not reorder lines with the same time. Reversing first puts those oldest first.
         if timeline.is_mostly_newest_first() {
             self.kept.reverse();
         }
@@ -153,7 +158,8 @@ impl Entries {
         Ok((self.kept, timeline.sorted_stamp(timeline.last.order)))
     }
 
-    /// A record can have a line twice: whole, and as a bare message. Their times may be in different zones.
+    /// Drops the second copy of a line that a record holds twice: whole, and as a bare message that took the record's
+    /// time. The two times may be in different zones, and the copy with the time in its text is kept.
     fn drop_copies_without_text_time(&mut self) {
         self.kept.dedup_by(|later, earlier| {
             let sources = [earlier.source, later.source];
@@ -168,7 +174,8 @@ impl Entries {
     }
 }
 
-/// Whether an unknown format has put several lines into one. Reading only the first would shorten a window.
+/// Whether an export in an unknown format has joined several messages into one line. Reading only the first message
+/// would make a load seem shorter than it was.
 fn has_several_messages(text: &str) -> bool {
     MESSAGE_STARTS.iter().flat_map(|start| text.matches(start)).nth(1).is_some()
 }

@@ -9,7 +9,9 @@
 //!     epoch 2
 //! ```
 //!
-//! Clients wait from the first message to the last. Between the last two, Kafka installs the map.
+//! Clients wait from the first message to the last. Between the last two, Kafka installs the loaded ids in its cache.
+//!
+//! This file parses these messages into events, and defines the events of both coordinators.
 
 use std::str::FromStr;
 
@@ -51,7 +53,8 @@ pub(super) enum Event {
     /// The other events of the group coordinator's loads.
     Group(GroupEvent),
     ShuttingDown,
-    /// The process started again. Its time is that of the previous process's last entry, if the file has that.
+    /// The process started again. The event has the time of the previous process's last line, if the file has that
+    /// line.
     Restarted,
     /// The last entry of a file.
     End,
@@ -70,7 +73,8 @@ pub(super) enum Step {
     Scheduled(Loader),
     /// The partition was already loaded or loading, so the election starts no load.
     Skipped,
-    /// The total and the time in the queue. The preview in Kafka 3.7 logs neither, and only 4.x counts the records.
+    /// The load has ended. `times_ms` has its total time and its time in the queue; the preview in Kafka 3.7 logs
+    /// neither. Only 4.x counts the records.
     Finished {
         loader: Loader,
         times_ms: Option<(u32, u32)>,
@@ -91,6 +95,7 @@ pub(super) fn broker(text: &str) -> Option<i32> {
     node_id(text, &[MANAGER, COORDINATOR])
 }
 
+/// Returns the number between the first matching one of `prefixes` and the next `]`.
 pub(super) fn node_id(text: &str, prefixes: &[&str]) -> Option<i32> {
     prefixes.iter().find_map(|prefix| text.split_once(prefix)?.1.split_once(']')?.0.parse().ok())
 }
@@ -103,6 +108,7 @@ pub(super) fn says(text: &str, prefix: &str, start: &str) -> bool {
 
 /// Returns the event of a line, or `None` if the line is about something else.
 pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
+    // Most lines are rejected by this quick test. "ransaction" matches the word with either initial.
     if !text.contains("ransaction") && !text.contains("txn coord") {
         return Ok(None);
     }
@@ -143,8 +149,10 @@ fn load_event(text: &str) -> Option<Event> {
         .or_else(|| finished(text))
 }
 
+/// Parses a "Finished loading" message.
 fn finished(text: &str) -> Option<Event> {
-    // The unit proves that the time is whole. Before Kafka 2.6 the message ends there.
+    // The unit after the total proves that the line was not truncated inside that number. Before Kafka 2.6 the message
+    // ends with that unit, and has no time in the queue.
     let (head, tail) = text.split_once(" milliseconds")?;
     let labels = ["Finished loading ", " transaction metadata from __transaction_state-", " in "];
     let [ids, partition, total]: [i32; 3] =
@@ -155,7 +163,7 @@ fn finished(text: &str) -> Option<Event> {
     Some(Event::Finished { partition, ids, total_ms, wait_ms })
 }
 
-/// Reads the number after each of consecutive labels.
+/// Finds the pattern "label, number, label, number" and so on in `text`, and returns the numbers.
 pub(super) fn numbers<T: FromStr + Copy + Default, const N: usize>(
     text: &str,
     labels: [&str; N],

@@ -1,4 +1,5 @@
-//! The messages that Kafka logs about a load of the group coordinator, up to 3.9 and from 4.0:
+//! Parses the messages that Kafka logs about a load of the group coordinator. They have one form up to Kafka 3.9, and
+//! another from 4.0:
 //!
 //! ```text
 //! [GroupMetadataManager brokerId=1] Scheduling loading of offsets and group metadata from __consumer_offsets-7 for
@@ -11,23 +12,25 @@
 //!     was spent in the scheduler. Loaded 392 records which total to 38992 bytes.
 //! ```
 //!
-//! The share coordinator logs the second form too, about its own topic.
+//! The share coordinator logs the second form too, about its own topic, and those lines are ignored. The preview of the
+//! new coordinator in Kafka 3.7 ends its "Finished" message with a `LoadSummary` instead of the times.
 
 use super::events::{Event, GroupEvent, Step, Unparsed, node_id, numbers, says};
 use crate::load_model::Loader;
 
-/// The starts of the errors of 4.x and 3.x.
+/// The starts of the messages about a failed load, in Kafka 4.x and in 3.x.
 pub(crate) const GROUP_FAILURES: [&str; 2] = ["Failed to load metadata from", "Error loading offsets from"];
 /// The start of the message about a load whose coordinator is no longer loading.
 pub(crate) const IGNORED_LOAD: &str = "Ignored load completion from";
 const PREFIXES: [&str; 3] =
     ["[GroupMetadataManager brokerId=", "[GroupCoordinator id=", "[GroupCoordinator "];
 const TOPIC: &str = "__consumer_offsets-";
-/// The two forms name their subject like this.
+/// The words after "loading" that tell the two forms apart, each with the version of Kafka's loader that logs it.
 const SUBJECTS: [(&str, Loader); 2] =
     [("offsets and group metadata from ", Loader::Group3), ("of metadata from ", Loader::Group4)];
 /// The reasons of a "Failed to load" message that are no fault of the log.
 const STOPS: [&str; 2] = ["Stopped loading records from", "Coordinator loader is closed"];
+/// Phrases which say that an election starts no load, as when the partition is already loaded or loading.
 const SKIPS: [&str; 5] = [
     " is already active",
     " is already loading",
@@ -43,6 +46,8 @@ pub(super) fn broker(text: &str) -> Option<i32> {
 
 /// Returns the event of a line, or `None` if the line is about something else.
 pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
+    // A line is skipped if it has none of the three phrases, or if it is about the share coordinator. "oading" matches
+    // both "Loading" and "loading".
     if !text.contains("[Group") && !text.contains("oading") && !text.contains(TOPIC)
         || text.contains("__share_group_state")
     {
@@ -50,7 +55,9 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     }
 
     let has = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    // Whether the message after the logging prefix begins with `start`.
     let starts = |start| PREFIXES.iter().any(|prefix| says(text, prefix, start));
+    // The loader whose form of message continues after `verb`.
     let loader = |verb: &str| {
         let (_, rest) = text.split_once(verb)?;
         SUBJECTS.iter().find(|(subject, _)| rest.starts_with(subject)).map(|(_, loader)| *loader)
@@ -82,7 +89,10 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     Ok(Some(Event::Group(GroupEvent { partition: partition.ok_or(Unparsed)?, epoch, step })))
 }
 
-/// Reads a line about an ignored load. It names the state in which the end of an earlier load has left the coordinator.
+/// Parses a message about an ignored load.
+///
+/// Kafka ignores a load if an earlier load has already ended the coordinator's loading state. The message names the
+/// state that the coordinator is in instead, which shows whether it is answering requests.
 fn ignored(text: &str) -> Option<Step> {
     let (state, _) = text.split_once(" context is in ")?.1.split_once(" state")?;
     Some(match state {
@@ -92,8 +102,9 @@ fn ignored(text: &str) -> Option<Step> {
     })
 }
 
-/// Reads each number together with its unit, which proves that the line was not cut inside it.
+/// Parses a "Finished loading" message. Returns `None` if a time is missing from it.
 fn finished(text: &str, loader: Loader) -> Option<Step> {
+    // The number after `label` and before `unit`. The unit proves that the line was not truncated inside the number.
     let before = |label: &str, unit: &str| -> Option<u64> {
         let (_, message) = text.split_once("Finished loading ")?;
         message.split_once(label)?.1.split_once(unit)?.0.parse().ok()
@@ -105,6 +116,7 @@ fn finished(text: &str, loader: Loader) -> Option<Step> {
             (ms(" in ", " milliseconds")?, ms(", of which ", " milli")?)
         }
         Loader::Group3 => (ms(" in ", " milliseconds")?, 0),
+        // The preview in Kafka 3.7.
         _ if text.contains(" and LoadSummary") => {
             return Some(Step::Finished { loader, times_ms: None, records: None });
         }

@@ -11,12 +11,13 @@ use super::time::Time;
 struct Scheduled {
     epoch: Option<i32>,
     at: Option<Time>,
-    /// The time of a resignation or shutdown.
+    /// Set once the broker has resigned or shut down. The inner value is the time of that line, if it has one.
     stopped: Option<Option<Time>>,
 }
 
 impl Scheduled {
-    /// The load, if it has no message about its end by `now`.
+    /// Ends a load that has no message about its end. If the broker had resigned or shut down, the load was interrupted
+    /// then. If not, it ends at `now` with `outcome`.
     fn cut_short(self, partition: i32, now: Option<Time>, outcome: Outcome) -> Load {
         let (end, outcome) = self.stopped.map_or((now, outcome), |stopped| (stopped, Outcome::Interrupted));
         let outcome = if self.at.is_some() { outcome } else { Outcome::Unfinished };
@@ -29,6 +30,7 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let mut queues = BTreeMap::<i32, Vec<Scheduled>>::new();
     let mut loads = Vec::new();
     let mut now = None;
+    // The restart that is added at the end closes all loads that are still open.
     for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
         now = if event == Event::Restarted { time.or(now) } else { time };
         let stop = |scheduled: &mut Scheduled| _ = scheduled.stopped.get_or_insert(now);
@@ -59,13 +61,15 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
         Step::Failed | Step::Stopped | Step::Ignored => (None, None),
     };
 
-    // The loader takes the elections in order, so the event ends every election up to its epoch, or else the first.
+    // Kafka's loader takes the elections in order, so the event ends every election up to its epoch. An event without
+    // an epoch ends only the oldest election. The last one ended is the event's own, and the others were interrupted.
     let count = epoch.map_or(queue.len().min(1), |_| queue.iter().take_while(|it| it.epoch <= epoch).count());
     let mut ended: Vec<_> = queue.drain(..count).collect();
     let own = ended.pop();
     loads.extend(ended.iter().map(|it| it.cut_short(partition, now, Outcome::Interrupted)));
 
     let mut load = Load { partition, start: now, records, failed: step == Step::Failed, ..Load::default() };
+    // The times in the message are preferred. Without them, the load is timed from the line about its election.
     match (times_ms, own.filter(|own| own.at.is_some())) {
         (Some((total_ms, wait_ms)), _) => {
             load.total_ms = total_ms.into();

@@ -9,7 +9,7 @@ use super::lines::{Line, PIECE_BYTES_MAX, plain_char};
 use super::records::{Container, Records};
 use super::time::FIELD_BYTES_MAX;
 
-/// A string that is longer than this is passed on at each of its line breaks.
+/// A string that is longer than this is passed to `Records` line by line, so that it need not be held whole.
 const STRING_BYTES_USUAL: usize = 64 << 10;
 
 /// The position inside a token.
@@ -21,12 +21,12 @@ enum InToken {
     String,
     /// After a backslash.
     Escape,
-    /// In a `\u` escape, after this many digits with this value.
+    /// In a `\u` escape: the number of digits read so far, and their value.
     Unicode(u32, u32),
 }
 
 pub(super) struct JsonReader {
-    /// The depth of the records outside this JSON.
+    /// The number of records that were open when this JSON began. It is above 0 for JSON inside a field's value.
     outer_depth: usize,
     place: InToken,
     /// The current token so far, without escapes.
@@ -35,7 +35,7 @@ pub(super) struct JsonReader {
     expects_key: bool,
 }
 
-/// Whether a line starts with an object or an array, which `[2026-11-30 …]` and `{main} …` do not.
+/// Whether a line starts with a JSON object or array. Text that starts like `[2026-11-30 …]` or `{main} …` does not.
 fn starts_json(text: &str) -> bool {
     let rest = text.trim_start_matches(['[', ',', ' ', '\t']);
     let is_in_array = text[..text.len() - rest.len()].contains('[');
@@ -69,7 +69,7 @@ impl JsonReader {
             return records.text(line.text);
         }
 
-        // The start of the text that has not been passed on.
+        // The end of the last string. If the line turns out not to be JSON, the rest from here is passed on as text.
         let mut unread = 0;
         let line_break = line.is_complete.then_some((line.text.len(), '\n'));
         for (at, c) in line.text.char_indices().chain(line_break) {
@@ -136,7 +136,7 @@ impl JsonReader {
                 let value = value * 16 + c.to_digit(16).unwrap_or(0);
                 match digits {
                     ..3 => self.place = InToken::Unicode(digits + 1, value),
-                    // No message of Kafka has a surrogate pair.
+                    // A surrogate is dropped. No message of Kafka has a character that needs a pair of them.
                     _ => self.token.extend(char::from_u32(value).and_then(plain_char)),
                 }
             }

@@ -1,4 +1,5 @@
-//! Opens a broker log and splits it into lines, whatever its compression and encoding.
+//! Opens a broker log, plain or gzip, and splits it into lines. Other encodings than UTF-8 are read as far as possible,
+//! and other compression formats are refused.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -8,9 +9,10 @@ use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
 
-/// A longer line, or a longer string of an export, is read in pieces.
+/// A line that is longer than this is read in pieces. So is a longer string in a JSON file.
 pub(super) const PIECE_BYTES_MAX: usize = 1 << 20;
-/// Signatures of files that would otherwise look like text without loads, and the commands that print their content.
+/// The signatures of unsupported compression formats, each with the command that decompresses it. Without this check,
+/// such a file would be read as text and seem to contain no loads.
 const COMPRESSED: [(&[u8], &str); 5] = [
     (b"\x28\xb5\x2f\xfd", "zstdcat"),
     (b"\xfd7zXZ", "xzcat"),
@@ -23,7 +25,7 @@ const COMPRESSED: [(&[u8], &str); 5] = [
 #[derive(Clone, Copy)]
 pub(super) struct Line<'a> {
     pub(super) text: &'a str,
-    /// From 1.
+    /// The line number, counted from 1.
     pub(super) number: u64,
     /// False if another piece of the line follows.
     pub(super) is_complete: bool,
@@ -79,6 +81,7 @@ pub(super) fn each_line(
         for &byte in chunk.iter().filter(|byte| **byte != 0) {
             if matches!(byte, b'\n' | b'\r') {
                 flush(&mut piece, number, true)?;
+                // The LF of a CRLF is not counted as another line.
                 number += u64::from((previous, byte) != (b'\r', b'\n'));
             } else {
                 if piece.len() == PIECE_BYTES_MAX {
@@ -111,7 +114,8 @@ fn plain_text(line: &[u8]) -> Cow<'_, str> {
 pub(super) fn plain_char(c: char) -> Option<char> {
     match c {
         _ if c.is_ascii() => Some(c),
-        // A soft hyphen, characters without width, and a byte order mark, also as it remains of UTF-16.
+        // Dropped: a soft hyphen, zero-width characters and a byte order mark. FE and FF are the bytes of UTF-16's byte
+        // order mark, which `plain_text` has read as ISO 8859-1.
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{fe}' | '\u{ff}' => None,
         '\u{2010}'..='\u{2013}' => Some('-'),
         _ if c.is_whitespace() => Some(' '),

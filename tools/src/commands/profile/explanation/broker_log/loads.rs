@@ -1,4 +1,7 @@
 //! Pairs the transaction coordinator's events of one broker into loads, including those that never finished.
+//!
+//! A load logs "Elected", "Loading", "Finished" and "Completed", in that order. Between the last two, Kafka installs
+//! the loaded ids in its cache. Any of the lines can be missing, and "Finished" has no epoch.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -8,7 +11,8 @@ use serde::Serialize;
 use super::events::Event;
 use super::time::Time;
 
-/// Without epochs to pair them, a longer gap between "Finished" and "Completed" means that lines are missing.
+/// The longest time from "Finished" to "Completed" that is believed when no epoch pairs the two. A longer gap means
+/// that lines are missing.
 const INSTALL_MS_MAX: i64 = 600_000;
 const HOUR_MS: i64 = 3_600_000;
 /// The epoch of a load whose first message is "Finished".
@@ -49,9 +53,9 @@ pub(super) struct Load {
 struct Pending {
     epoch: i32,
     elected: Option<Time>,
-    /// The time at which it left the queue.
+    /// Set once the load has left the queue. The inner value is the time of that line, if it has one.
     loading: Option<Option<Time>>,
-    /// The time of a resignation or shutdown.
+    /// Set once the broker has resigned or shut down, with the time of that line in the same way.
     stopped: Option<Option<Time>>,
     /// The load's index in [`Tracker::loads`] once it has a "Finished" message, and the time of that message.
     finished: Option<(usize, Option<Time>)>,
@@ -66,6 +70,7 @@ struct Tracker {
     pending: BTreeMap<i32, Pending>,
     /// The epoch of each partition's last "Completed" message.
     completed: BTreeMap<i32, i32>,
+    /// Whether an error was logged. It names no partition, and belongs to the next "Finished" message.
     is_failing: bool,
     /// Whether the log has "Completed" messages. A filtered or very old one may not.
     has_completions: bool,
@@ -76,6 +81,7 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let has_completions = events.iter().any(|(_, event)| matches!(event, Event::Completed { .. }));
     let mut tracker = Tracker { has_completions, ..Tracker::default() };
     let mut last = None;
+    // The restart that is added at the end closes all loads that are still open.
     for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
         last = if event == Event::Restarted { time.or(last) } else { time };
         tracker.apply(last, event);
@@ -83,7 +89,8 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     tracker.loads
 }
 
-/// The time between two entries. With whole seconds, a difference of one second may be next to nothing.
+/// The time between two entries, or 0 if it is unknown. If a time has only whole seconds, a difference of one second
+/// also counts as 0, because the entries may be only milliseconds apart.
 pub(super) fn elapsed_ms(from: Option<Time>, to: Option<Time>) -> i64 {
     let Some((from, to)) = from.zip(to) else { return 0 };
     let noise_ms = if from.is_coarse || to.is_coarse { 1000 } else { 0 };
@@ -144,7 +151,7 @@ impl Tracker {
         }
     }
 
-    /// Starts a load, unless this one or a later one has already started.
+    /// Starts a load at `epoch`, unless a load at that epoch is still running or one at a later epoch is pending.
     fn begin(&mut self, partition: i32, epoch: i32, elected: Option<Time>) {
         let is_over = |it: &Pending| it.epoch < epoch || it.epoch == epoch && it.finished.is_some();
         if self.pending.get(&partition).is_none_or(is_over) {
@@ -167,7 +174,8 @@ impl Tracker {
         if pending.stopped.is_some() || pending.previous.is_some() {
             load.outcome = Outcome::Interrupted;
         }
-        // The loader takes the elections in order, so this ends the earlier load if there is one.
+        // Kafka's loader takes the elections in order. If an interrupted load still lacks its "Finished" message, the
+        // message therefore belongs to that load, and the pending load goes on.
         if let Some(index) = pending.previous.take() {
             return self.loads[index] = load;
         }
@@ -183,12 +191,13 @@ impl Tracker {
             _ => (time, outcome),
         };
 
+        // The "Finished" message gave the time of reading. The time to install the ids is added here.
         if let Some((index, finished)) = pending.finished {
             let load = &mut self.loads[index];
             let install_ms = elapsed_ms(finished, time);
             let is_paired = self.has_completions && pending.epoch != UNKNOWN_EPOCH;
             if outcome == Outcome::Finished && (HOUR_MS..HOUR_MS + 60_000).contains(&install_ms) {
-                // Daylight saving time began.
+                // A gap of just over an hour is taken to be the clock's jump at the start of daylight saving time.
                 load.total_ms += install_ms - HOUR_MS;
             } else if is_paired || outcome == Outcome::Finished && install_ms < INSTALL_MS_MAX {
                 load.total_ms += install_ms;

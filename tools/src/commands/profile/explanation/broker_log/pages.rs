@@ -1,4 +1,5 @@
-//! Notices when the files have only some pages of a search result. The windows of such a part would be too short.
+//! Detects an export from a log service that has only some pages of its search result. With lines missing, the loads
+//! would seem shorter than they were.
 
 /// What the responses of a log service say about their own size, summed over all files.
 #[derive(Default)]
@@ -7,8 +8,9 @@ pub(super) struct Pages {
     matches: u64,
     /// The number of results in their responses.
     results: u64,
-    /// The number of CloudWatch's responses, and of those that point to a further page.
+    /// The number of CloudWatch responses that list events.
     event_lists: u64,
+    /// The number of responses that point to a further page. In a complete export, the last response does not.
     next_tokens: u64,
     /// Whether Elasticsearch says that its search has timed out, or failed on a shard.
     has_failed_search: bool,
@@ -18,7 +20,7 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// Notes the value of the field `key`, in an object that is the field `outer_key` of another.
+    /// Notes the value of the field `key`. `outer_key` is the name of the enclosing object, or empty if it has none.
     pub(super) fn add_value(&mut self, outer_key: &str, key: &str, value: &str) {
         match (outer_key, key) {
             ("hits", "total") | ("total", "value") | ("statistics", "recordsMatched") => {

@@ -1,4 +1,5 @@
-//! Collects the events of several files, which may be in any order and may overlap.
+//! Reads the files of `--broker-log`, which may be in any order and may overlap. It collects each broker's events, and
+//! turns them into windows: the periods in which that broker was loading a coordinator's partitions.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
@@ -29,6 +30,7 @@ use crate::load_model::Loader;
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerLog {
+    /// Whether `--broker-log` named any file.
     #[serde(skip)]
     pub(crate) is_given: bool,
     /// By start time.
@@ -36,21 +38,22 @@ pub(crate) struct BrokerLog {
     pub(crate) windows: Vec<Window>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) early_answers: Vec<EarlyAnswers>,
-    /// The lines about a load that could not be parsed.
+    /// The number of lines about a load that could not be parsed.
     pub(crate) unparsed_lines: u64,
-    /// The file and line number of the first.
+    /// The file and line number of the first unparsed line.
     pub(crate) first_unparsed_line: Option<String>,
     /// The time of each broker's last line, in the log's own time zone. A broker that has exited has none.
     #[serde(skip)]
     pub(crate) last_line_ms: BTreeMap<Option<i32>, i64>,
-    /// The code of the group coordinator's last load.
+    /// The version of Kafka's loader that ran the group coordinator's last load.
     #[serde(skip)]
     pub(crate) loader: Option<Loader>,
     #[serde(skip)]
     pub(crate) cleaner: CleanerFaults,
 }
 
-/// The latest time in a file up to an entry. It keeps the file's order even if the clock steps back.
+/// An entry's sort key: the latest time in its file up to that entry. Unlike the entry's own time, it never decreases,
+/// so sorting keeps the file's order even if the clock steps back.
 type Order = Option<Time>;
 
 /// Collects the events of one coordinator.
@@ -59,14 +62,15 @@ struct Reader {
     coordinator: Coordinator,
     log: BrokerLog,
     events: BTreeMap<Option<i32>, Vec<(Order, Timed)>>,
-    /// Kafka writes the same lines to `server.log` and to standard output.
+    /// The events so far, to drop duplicates. Kafka writes the same lines to `server.log` and to standard output.
     seen: HashSet<(Option<i32>, Time, Event)>,
     count: usize,
     /// The last time in the files that have no event, and so name no broker.
     quiet_end: Option<Time>,
     /// The brokers that the current file names.
     brokers: BTreeSet<Option<i32>>,
-    /// The time of the entry before the first line of a process, until the coordinator has started.
+    /// Set between the first line of a process and its coordinator's start. The inner value is the time of the line
+    /// before, which is the last sign of the previous process.
     before_start: Option<Option<Time>>,
     /// Whether the current file has had the end of a shutdown since its last event.
     has_exited: bool,
@@ -74,7 +78,7 @@ struct Reader {
     exits: BTreeSet<(Option<i32>, i64)>,
 }
 
-/// Returns the result for each of [`Coordinator::ALL`].
+/// Reads the files, and returns what they say about each of [`Coordinator::ALL`].
 pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
     let mut readers = Coordinator::ALL.map(|coordinator| Reader { coordinator, ..Reader::default() });
     let mut cleaner = CleanerLog::default();
@@ -138,6 +142,7 @@ fn read_file(
         readers.iter_mut().try_for_each(|reader| reader.add_message(message, stamp, path))?;
     }
 
+    // The cleaner's messages name no broker. They are attributed to one only if the file names no other.
     let brokers: BTreeSet<_> = readers.iter().flat_map(|reader| &reader.brokers).flatten().collect();
     cleaner.end_file(brokers.first().filter(|_| brokers.len() == 1).map(|broker| **broker));
     readers.iter_mut().try_for_each(|reader| reader.end_file(end.order, end.time))
@@ -170,7 +175,7 @@ impl Reader {
     }
 
     fn end_file(&mut self, order: Order, time: Option<Time>) -> io::Result<()> {
-        // The file ends during the startup of a new process, so the old one is no longer loading.
+        // If the file ends during the startup of a new process, the old process is no longer loading.
         if let Some(at) = self.before_start.take() {
             self.brokers
                 .clone()
@@ -194,6 +199,8 @@ impl Reader {
         let mut log = self.log;
         let is_one_broker = self.events.len() == 1;
         for (broker, mut events) in self.events {
+            // A file without events can be attributed only if there is a single broker. It then extends that broker's
+            // log.
             events.extend(
                 self.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
             );
@@ -219,6 +226,7 @@ impl Reader {
         log
     }
 
+    /// Adds an event, unless it is a duplicate. An event without a time is always added.
     fn add(&mut self, broker: Option<i32>, order: Order, (time, event): Timed) -> io::Result<()> {
         if time.is_none_or(|time| self.seen.insert((broker, time, event))) {
             self.events.entry(broker).or_default().push((order, (time, event)));

@@ -51,7 +51,8 @@ struct OpenRecord {
     container: Container,
     /// The name of the field that is being read. It is empty in an array.
     key: String,
-    /// The best time so far, after the index of its name in [`TIME_KEYS`].
+    /// The best time so far, with its rank. The rank is the index of the field's name in [`TIME_KEYS`]; lower is
+    /// better.
     time: Option<(usize, Time)>,
     /// Log4j's `nanoOfSecond`.
     nanos: Option<u32>,
@@ -143,7 +144,7 @@ impl<'a> Records<'a> {
             record.key.clear();
             record.key.push_str(if is_name { key } else { "" });
         }
-        // A count by message has the lines as its keys.
+        // A long key may be a log line. A query that counts by message returns the lines as keys.
         if is_name { Ok(()) } else { self.text(key) }
     }
 
@@ -176,7 +177,7 @@ impl<'a> Records<'a> {
 
     /// Adds text that may have lines of the broker.
     pub(super) fn text(&mut self, text: &str) -> io::Result<()> {
-        // Elasticsearch repeats the matching lines there, with markup.
+        // Under this key, Elasticsearch repeats the matching lines with markup.
         if self.open.iter().any(|record| record.key == "highlight") {
             return Ok(());
         }
@@ -200,6 +201,7 @@ impl<'a> Records<'a> {
         }
     }
 
+    /// Ends a record. Its time goes to the entries that it contains, or to its parent if the record is only a time.
     fn end(&mut self, record: &OpenRecord) {
         let mut parent = self.open.last_mut();
         if let Some(parent) = &mut parent {
@@ -238,6 +240,7 @@ impl<'a> Records<'a> {
 }
 
 impl OpenRecord {
+    /// Takes `time` as the record's time, unless it already has one of an equal or better rank.
     fn offer_time(&mut self, rank: usize, time: Time) {
         if self.time.is_none_or(|(best, _)| rank < best) {
             self.time = Some((rank, time));

@@ -4,7 +4,7 @@ use jiff::civil::{DateTime, date};
 
 /// A text layout has its time within this many bytes. Later times belong to the message.
 const PREFIX_BYTES: usize = 160;
-/// A longer value of a field is more than a time.
+/// A field's value that is longer than this is not parsed as a time.
 pub(super) const FIELD_BYTES_MAX: usize = 40;
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
@@ -40,6 +40,7 @@ impl Time {
     }
 }
 
+/// Splits `text` into its leading digits and the rest.
 fn digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
@@ -70,6 +71,7 @@ fn kibana(text: &str) -> Option<Time> {
 /// Reads `2026-11-30 19:32:13`, `26/11/30 19:32:13` or `30 Nov 2026 19:32:13`, with an optional fraction.
 fn civil(text: &str) -> Option<Time> {
     let mut rest = text;
+    // Takes the next field, which is digits or a month's name, and the one of `separators` that must follow it.
     let mut next = |separators: &[char]| {
         let is_month = |month: &&str| rest.starts_with(month);
         let (field, tail) =

@@ -8,9 +8,10 @@ use std::mem;
 
 use super::time::Time;
 
-/// Beyond this many intervals, each two are merged.
+/// With more intervals than this, their length is doubled, which merges neighbouring pairs.
 const INTERVALS_MAX: usize = 1 << 14;
-/// Threads log slightly out of order, but less often than once in this many lines.
+/// Threads log slightly out of order, so time can step back. A file still counts as oldest first if it has this many
+/// steps forward for each step back.
 const STEPS_FORWARD_PER_STEP_BACK_MIN: u64 = 4;
 
 /// The place of a line on its file's [`Timeline`].
@@ -71,8 +72,10 @@ impl Timeline {
         self.steps_back > self.steps_forward
     }
 
-    /// The stamp that a line would have if the file were sorted by time. In a long file, `previous` can be too early by one
-    /// interval. It is exact after a pause that is longer than that, such as a restart.
+    /// The stamp that a line would have if the file were sorted by time.
+    ///
+    /// Only the latest time of each interval is known, so in a long file `previous` can be too early by one interval.
+    /// It is exact if the line follows a pause of more than an interval, such as a restart.
     pub(super) fn sorted_stamp(&self, time: Option<Time>) -> Stamp {
         let previous = time.and_then(|time| {
             let earlier = self.intervals.range(..=time.ms >> self.interval_bits);

@@ -1,4 +1,5 @@
-//! Joins the overlapping loads of a broker into windows.
+//! Joins the overlapping loads of a broker into windows, which are the periods in which it was loading any partition.
+//! Also finds lockouts, in which a partition stayed unavailable after a failed load.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +43,8 @@ pub(crate) struct ObservedLoad {
     pub(crate) outcome: Outcome,
 }
 
-/// What the broker logs about the size of a load.
+/// The size of a load, as the broker logs it: ids for the transaction coordinator, and records for the group
+/// coordinator.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Size {
@@ -76,6 +78,7 @@ pub(crate) struct Lockout {
 impl Lockout {
     /// Returns the longest lockout. A load that fails after a resignation or a shutdown locks nothing out.
     pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
+        // For each partition whose last load failed: its lockout, and the start of that lockout in seconds.
         let mut open = BTreeMap::new();
         let mut ended = Vec::new();
         for window in windows {
@@ -113,7 +116,7 @@ pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Lo
     let overlap = |a: &Load, b: &Load| match (a.start, b.start) {
         (Some(a_start), Some(b_start)) => {
             end_ms = end_ms.max(a_start.ms + a.total_ms);
-            // The loader can outrun the elections, which leaves short gaps.
+            // Kafka can finish a load before the next election arrives. Such a short gap does not end the window.
             b_start.ms <= end_ms + if b_start.is_coarse { 1100 } else { 100 }
         }
         // Without times, a long wait in the queue shows that a load followed the previous one.
@@ -123,6 +126,7 @@ pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Lo
     loads.chunk_by_mut(overlap).map(|loads| window(topic, broker, loads)).collect()
 }
 
+/// Builds one window from overlapping loads, which are sorted by start time.
 fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window {
     let start = loads[0].start;
     let delay = |load: &Load| elapsed_ms(start, load.start);

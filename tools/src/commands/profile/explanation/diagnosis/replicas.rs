@@ -1,4 +1,6 @@
-//! The causes that depend on how far each replica's cleaner has come.
+//! The causes of a long load that depend on how far each broker's cleaner has compacted its own replica.
+//!
+//! Only one replica of each partition is scanned. The bytes that another replica has beyond that size are its surplus.
 
 use super::{Candidate, Diagnosis};
 use crate::commands::profile::explanation::estimate::{Replica, broker_name};
@@ -7,12 +9,13 @@ use crate::load_model::Work;
 use crate::output::text::{counted, size};
 
 impl Diagnosis<'_> {
+    /// Finds replicas that are far larger than the scanned one.
     pub(super) fn oversized_replica(&self) -> Option<Candidate> {
         let oversized = self.brokers.oversized();
         let largest = oversized.first()?;
         let without_cleaner = self.advisor.settings.brokers_without_cleaner();
         let is_cleaner_off = largest.broker.is_some_and(|id| without_cleaner.contains(&id));
-        // One look at the sizes cannot tell a cleaner that has died from one that is at work.
+        // A single reading of the sizes cannot tell a dead cleaner from one that is still compacting.
         let cleaner =
             if is_cleaner_off { "is off" } else { "may still be compacting it, or may have stopped" };
         let others = match oversized.len() - 1 {
@@ -31,7 +34,8 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// Covers the closed segments of the scanned replicas, and the surplus that the settings allow on the others.
+    /// Finds records that a working cleaner has not removed yet. They are the superseded records in the scanned
+    /// replicas' closed segments, and any surplus of another replica that is not large enough to count as oversized.
     pub(super) fn lagging_cleaner(&self) -> Option<Candidate> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { Work::default() } else { scan.history.cleanable };
