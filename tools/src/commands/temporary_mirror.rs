@@ -21,7 +21,7 @@ use crate::output::console::Console;
 pub(crate) struct TemporaryMirror {
     /// The log directory.
     pub(crate) path: PathBuf,
-    /// The client that made the copy. A signal cancels it.
+    /// The client that made the copy. A signal such as Ctrl-C cancels its requests.
     pub(crate) client: Client,
     _place: MirrorPlace,
 }

@@ -1,4 +1,4 @@
-//! Reports on a log that is damaged or cannot be read.
+//! Checks a partition's transaction indexes for `redrive read`, and reports on a log that is damaged or cannot be read.
 
 use std::io::{self, Write};
 
@@ -16,7 +16,8 @@ use crate::output::shell::CommandLine;
 /// The maximum number of incorrect transaction indexes that are reported individually.
 const WRONG_INDEXES_MAX: usize = 10;
 
-/// Checks the transaction indexes against the log and reports incorrect ones. Later reads rely on the log.
+/// Checks the transaction indexes against the log, starting at offset `from`, and reports the incorrect ones. Later
+/// reads use the log's abort markers in place of such an index.
 pub(super) fn check_transaction_indexes(
     partition: &OpenPartition,
     from: Offset,
@@ -53,7 +54,8 @@ pub(super) fn suggest_dump(failure: Option<&Failure>, console: &mut Console) {
     }
 }
 
-/// Ends a partition's JSON object with its coverage, and the failure that ended its read.
+/// Ends a partition's JSON object with two fields: its coverage, which says what the input does not show, and the
+/// failure that ended its read.
 pub(super) fn end_object(
     out: &mut dyn Write,
     coverage: &Coverage,

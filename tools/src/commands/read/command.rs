@@ -1,4 +1,7 @@
 //! The options of `read`, and the read of one partition in offset order.
+//!
+//! A read keeps a `Coverage`, which lists the offsets that the input cannot show and why. It is reported at the end, so
+//! that a partial output is not taken for the whole log.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -155,7 +158,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     }
     let (partition, mut coverage) = args.partition.open_checked(console)?;
     let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
-    // Given one segment of a partition, start there.
+    // If the path names one segment file, the read starts at that segment, unless an option names another start.
     let segment =
         args.partition.directory.file_name().and_then(|name| SegmentFileName::parse(name.to_str()?));
     let from = from.or(segment.map(|segment| Start::At(segment.offset.0)));
@@ -226,7 +229,7 @@ struct Reading {
     directory: PathBuf,
     isolation: Isolation,
     options: ConsumeOptions,
-    /// The remaining number of records.
+    /// The number of records that `--max-records` still allows.
     left: u64,
     /// The offset after the last record that was read.
     next: Offset,
@@ -238,12 +241,15 @@ struct Reading {
 type Receiver<'a> = dyn FnMut(&ConsumedRecord<'_>) -> io::Result<()> + 'a;
 
 impl Reading {
+    /// Passes each record to `receive`. An error of the log ends the read and is kept in `failure`. Only an error of
+    /// `receive` is returned.
     fn for_each(&mut self, mut receive: impl FnMut(&ConsumedRecord<'_>) -> io::Result<()>) -> io::Result<()> {
         while self.left > 0 {
             let error = match self.records.next() {
                 Ok(Some(record)) => {
                     self.next = record.offset.next();
                     receive(&record).inspect_err(|_| self.coverage.end_at(self.next))?;
+                    // Control records do not count towards `--max-records`.
                     self.left -= u64::from(!record.batch.is_control());
                     continue;
                 }
@@ -261,7 +267,9 @@ impl Reading {
         Ok(())
     }
 
-    /// Reads some messages of format 0 or 1, if those are what `records` has refused as `unsupported`, and moves it past them.
+    /// Handles the error `unsupported` from `records`, which stops at messages of format 0 or 1. If it has stopped at
+    /// such messages, this reads some of them and restarts `records` after them.
+    ///
     /// Returns the error that ends the read, if there is one.
     fn read_old_formats(
         &mut self,
@@ -290,6 +298,7 @@ impl Reading {
             self.left -= 1;
         }
 
+        // No message was converted, so the unsupported batch is of another kind.
         if converted.next_offset() == start {
             return Ok(Some(unsupported));
         }

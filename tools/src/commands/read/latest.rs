@@ -1,7 +1,9 @@
 //! `read --latest`: the newest live record of each key.
 //!
-//! Partitions are loaded and printed one at a time, so the memory is that of the largest one's index, and of
-//! [`SharedKeys`].
+//! Each partition is loaded into a table, which is an index from each key to its latest record. Partitions are loaded
+//! and printed one at a time, so the command needs memory only for the largest table and for [`SharedKeys`].
+//!
+//! A partition's `Coverage` lists its gaps, which are the offsets that the input cannot show.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -34,7 +36,7 @@ use crate::output::text::{counted, quoted};
 use crate::parallel::threads_or_cores;
 use crate::process::memory;
 
-/// Decompressed batches get at most this fraction of the memory that is left.
+/// The cache of decompressed batches gets at most the remaining memory divided by this.
 const CACHE_DIVISOR: u64 = 8;
 
 #[derive(Debug, Default, clap::Args)]
@@ -89,7 +91,7 @@ impl LatestFlags {
         self.latest
     }
 
-    /// Names the settings that keep the cleaner from the dead bytes of a summary.
+    /// With `--summary`, warns about the settings that keep the cleaner from removing superseded records.
     fn explain_dead_bytes(&self, inputs: &Inputs, topic: &str, console: &mut Console) {
         if !self.summary {
             return;
@@ -142,7 +144,7 @@ enum View<'a> {
     Summary,
 }
 
-/// A record of a whole topic.
+/// A record as a line of NDJSON. It names its partition if a whole topic is read.
 #[derive(Serialize)]
 struct Located<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -209,11 +211,11 @@ struct LatestPrinter<'a> {
     status: Status,
     /// Whether a lookup has found its key.
     has_key: bool,
-    /// Whether its latest record may be among those that were not seen.
+    /// Whether the key's latest record may be in a part of the log that could not be seen.
     may_hide_key: bool,
     /// `None` for a summary or a single partition.
     shared_keys: Option<SharedKeys>,
-    /// Whether records of aborted or open transactions have counted.
+    /// Whether the tables may include records of aborted or open transactions, as with `read_uncommitted`.
     has_uncommitted: bool,
     keyless_records: u64,
     sum: Summary,
@@ -280,6 +282,7 @@ impl LatestPrinter<'_> {
         self.end_output(&mut *console.out)
     }
 
+    /// Reports a partition that could not be opened.
     fn refuse(&mut self, name: &TopicPartition, failure: &Failure, console: &mut Console) -> io::Result<()> {
         if self.prints_objects() {
             console.out.write_all(b"{\"topic\":")?;
@@ -327,7 +330,8 @@ impl LatestPrinter<'_> {
                 self.print(records, name.partition, console)
             }
         };
-        // The gaps also apply to the records that a reader got before it closed the pipe.
+        // If the output fails, as when a pipe is closed, the gaps are still reported. They also affect the records that
+        // were already printed.
         let error = printed.inspect_err(|_| self.report(&coverage, console))?;
         self.end_partition(coverage, error.map(Failure::of_log).as_ref(), console)
     }
@@ -347,11 +351,13 @@ impl LatestPrinter<'_> {
         }
         self.may_hide_key |= coverage.hidden().any(|reason| match reason {
             Reason::OpenTransaction => is_held_back(log, key).unwrap_or(true),
-            // The cleaner never removes a live record, but it may have removed the marker that commits one.
+            // The mirror lacks only what the cleaner removed before the copy. That is never a live record, but it may
+            // be the marker that commits one.
             Reason::MissedByMirror => self.request.isolation == Isolation::ReadCommitted,
             _ => true,
         });
-        // An acknowledged record there may have replaced the one that was found.
+        // A crashed store's journal can hold acknowledged records that the log lacks. One of them may have replaced the
+        // record that was found.
         if coverage.has(Reason::Journal) {
             self.raise(Status::Unreadable);
         }
@@ -375,7 +381,7 @@ impl LatestPrinter<'_> {
     }
 
     fn report(&mut self, coverage: &Coverage, console: &mut Console) {
-        // For a single partition, the line with its offsets shows where the log starts.
+        // Deleted offsets are reported only for a whole topic. A single partition's line of offsets shows its start.
         coverage.report_if(|reason| reason != Reason::Deleted || self.request.whole_topic.is_some(), console);
         self.raise(coverage.status());
     }
@@ -469,7 +475,7 @@ impl LatestPrinter<'_> {
         out.flush()
     }
 
-    /// Says what the output leaves out or should not be taken for.
+    /// Prints the closing warnings. For the lookup of a key, it also sets the exit status.
     fn conclude(&mut self, console: &mut Console) {
         self.shared_keys.iter().for_each(|keys| keys.report(console));
         if self.has_uncommitted {

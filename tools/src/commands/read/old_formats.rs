@@ -17,9 +17,10 @@ use crate::input::partition::segment_path;
 /// The stored bytes that are read at a time, and the converted bytes after which no further message is added.
 const BYTES_MAX: u32 = 1 << 20;
 
-/// Converts the old messages from `start` on, up to the first batch of format 2. The result is empty if the log has none there.
+/// Converts the old messages that begin at offset `start`, until a batch of format 2 or the size limit is reached. The
+/// result is empty if the log has no old message at `start`.
 ///
-/// A faulty message ends the result, or is the error if it is the first.
+/// If the first message cannot be converted, that is the error. A later such message only ends the result.
 pub(super) fn convert_from(
     log: &LogView,
     directory: &Path,

@@ -70,7 +70,7 @@ pub(super) struct DataJson<'a> {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct HeaderJson<'a> {
-    /// As Kafka reads it.
+    /// The key, decoded as Kafka decodes it.
     key: Cow<'a, str>,
     /// The stored bytes, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -18,14 +18,14 @@ use crate::process::memory;
 const EXAMPLES_MAX: usize = 10;
 /// The peak memory for each key, while the map grows.
 const ENTRY_BYTES: u64 = 100;
-/// The keys get at most this fraction of the memory that is left.
+/// The keys get at most the remaining memory divided by this.
 const MEMORY_DIVISOR: u64 = 8;
 /// With this many keys, the map has 420 MB, and two have the same hash with a probability of 1 in 200,000.
 const KEYS_MAX: u64 = 14_000_000;
 
 #[derive(Serialize)]
 pub(super) struct SharedKeys {
-    /// The keys that have a value in one partition, and a value or a tombstone in another.
+    /// The number of keys that have a value in one partition, and a value or a tombstone in another.
     count: u64,
     /// Whether the keys of all partitions that were read fitted into memory.
     complete: bool,
@@ -76,7 +76,9 @@ impl SharedKeys {
         for record in table.changes(table.log_start_offset())? {
             let record = record?;
             let hash = self.hasher.hash_one(&record.key()[..]);
-            // A checkpoint's record may be superseded. If it is the key's first, the later one replaces it.
+            // A table that was resumed from a checkpoint can list a key twice, with a superseded record first. The
+            // costly lookup is done only for a key that was seen before. For a new key, the later record replaces the
+            // superseded one in `seen`.
             let is_superseded = self.seen.contains_key(&hash)
                 && table.latest(&record.key())?.is_some_and(|latest| latest.offset() != record.offset());
             if !is_superseded {
@@ -96,6 +98,7 @@ impl SharedKeys {
             Place { partition, timestamp: record.consumed().timestamp, tombstone: record.is_tombstone() };
         match self.seen.get(&hash).copied() {
             None if self.seen.len() as u64 >= self.keys_max => self.complete = false,
+            // The key has already been counted as shared.
             Some(None) => {
                 if let Some(example) = self.examples.iter_mut().find(|example| example.hash == hash) {
                     example.records.push(place);
@@ -115,6 +118,7 @@ impl SharedKeys {
                     });
                 }
             }
+            // The key is new, or was seen only in this partition, or both of its records are tombstones.
             _ => _ = self.seen.insert(hash, Some(place)),
         }
     }

@@ -1,4 +1,5 @@
-//! `read --latest --summary`: the counts and sizes of a table, and its largest records.
+//! `read --latest --summary`: the counts and sizes of a partition's table, and its largest records. The table has the
+//! latest record of each key. Those records are live, and the others are dead.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};

@@ -1,4 +1,7 @@
-//! Loads the table of one partition, from a checkpoint if the partition is in a mirror.
+//! Loads the table of one partition, which is an index from each key to its latest record.
+//!
+//! In a mirror (a copy made by `redrive mirror`), the table is cached in a checkpoint file. The next load then scans
+//! only the tail, which is the part of the log after the checkpoint.
 
 use std::collections::HashMap;
 use std::fs::{File, TryLockError};
@@ -19,9 +22,10 @@ use crate::input::partition::OpenPartition;
 use crate::output::console::{Console, Style};
 use crate::process::memory;
 
-/// A checkpoint costs time for every key, so it is replaced only when the tail has this fraction of the bytes it covers.
+/// Writing a checkpoint costs time for every key. It is therefore replaced only once the tail is larger than the bytes
+/// that it covers, divided by this.
 const TAIL_DIVISOR: u64 = 100;
-/// Writing a checkpoint merges the index and encodes it. This multiple of its size is enough for both.
+/// Writing a checkpoint merges the index and encodes it. Both together need at most this many times the index's size.
 const WRITE_MEMORY_FACTOR: u64 = 4;
 
 /// Loads a table, and reports problems with the log that do not prevent that.
@@ -37,7 +41,7 @@ pub(super) fn load(
     let checkpoint = may_cache.then(|| mirror_checkpoint(log, settings.isolation)).flatten();
     let resumed = checkpoint.as_ref().and_then(|checkpoint| resume(log, settings, checkpoint));
 
-    // The run that wrote the checkpoint has checked the indexes before its end.
+    // The run that wrote the checkpoint has already checked the transaction indexes up to the checkpoint's end.
     let unchecked = match resumed.as_ref().map(TableSnapshot::checkpoint) {
         Some(checkpoint) if checkpoint.is_used => checkpoint.end_offset,
         _ => log.log_start_offset(),
@@ -47,7 +51,7 @@ pub(super) fn load(
         Isolation::ReadUncommitted => Status::Fine,
     };
 
-    // A table that was loaded with a wrong index may have aborted records.
+    // If a transaction index was wrong, the resumed table may include aborted records, so it is loaded again in full.
     let table =
         resumed.filter(|_| status == Status::Fine).map_or_else(|| TableSnapshot::load(log, settings), Ok);
     if let (Ok(table), Some(checkpoint), Status::Fine) = (&table, &checkpoint, status) {
@@ -61,7 +65,7 @@ fn mirror_checkpoint(log: &Log, isolation: Isolation) -> Option<TableCheckpoint>
     let directory = log.directory();
     let root = directory.parent()?;
     let is_mirrored = read_manifests(root).ok()?.contains_key(&log.topic_partition().topic);
-    // A mirror that was given to a broker is the broker's.
+    // With `meta.properties`, the mirror has become a broker's log directory, and must not be written to.
     if !is_mirrored || root.join(META_PROPERTIES).exists() {
         return None;
     }
@@ -72,7 +76,8 @@ fn mirror_checkpoint(log: &Log, isolation: Isolation) -> Option<TableCheckpoint>
     Some(TableCheckpoint { storage: Arc::new(FileSystem), path: directory.join(name) })
 }
 
-/// Loads the table if there is a checkpoint. An error is left to the full load, which follows the check of the indexes.
+/// Loads the table from the checkpoint, if one exists. An error gives `None`, so that the caller does a full load after
+/// its check of the transaction indexes, and reports any error from that.
 fn resume(log: &Log, settings: &TableSettings, checkpoint: &TableCheckpoint) -> Option<TableSnapshot> {
     if !checkpoint.path.exists() {
         return None;
@@ -86,11 +91,13 @@ fn resume(log: &Log, settings: &TableSettings, checkpoint: &TableCheckpoint) -> 
     Some(table)
 }
 
+/// Writes a new checkpoint, if the tail is long enough to be worth it.
 fn update_checkpoint(table: &TableSnapshot, checkpoint: &TableCheckpoint, console: &mut Console) {
     if table.scanned_bytes() <= table.checkpoint().covered_bytes / TAIL_DIVISOR {
         return;
     }
-    // Concurrent reads would share one temporary file, and one checkpoint is enough.
+    // If another process holds the lock, it is writing a checkpoint already. A second writer would use the same
+    // temporary file.
     let lock = checkpoint.path.parent().and_then(|directory| File::open(directory).ok());
     if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
         return;

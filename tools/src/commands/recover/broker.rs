@@ -33,7 +33,8 @@ pub(super) fn recover(
     settings: &Settings,
     progress: &(dyn Fn(usize, usize) + Sync),
 ) -> Result<(Report, Result<(), Error>), Failure> {
-    // A store may have crashed here before a broker took the directory over.
+    // A redrive store may have crashed in this directory before a broker took it over. If the store's journal no longer
+    // matches the logs, it is discarded only with `--accept-data-loss`.
     match found.journal_status() {
         Ok(JournalStatus::Inconsistent(_)) if settings.accepts_loss => {
             LogDir::open(Arc::clone(storage), found.root())?.discard_journal()?
@@ -42,7 +43,8 @@ pub(super) fn recover(
         _ => {}
     }
 
-    // Recovery overwrites the evidence of a loss, and the marker. An unreadable partition is reported when it is opened.
+    // Recovery overwrites the checkpoints that prove a loss, and the clean shutdown marker with its broker epoch, so
+    // both are read first. An unreadable partition is skipped here, and reported when it is opened.
     let find = |one: &PartitionDir| Some((one.topic_partition.clone(), found.missing_records(one).ok()??));
     let losses: Losses =
         parallel_map(found.partitions(), settings.threads, find)?.into_iter().flatten().collect();
@@ -79,7 +81,8 @@ pub(super) fn recover(
         files: BTreeMap::new(),
         missing_partition: None,
     };
-    // The previous broker epoch asserts that nothing is missing.
+    // A broker epoch in the marker tells the controller that the broker has lost no data. It is kept only if that is
+    // true.
     let keeps_epoch = report.was_clean && report.partitions.iter().all(PartitionReport::is_fine);
     let closed = root.close(broker_epoch.filter(|_| keeps_epoch).unwrap_or(UNKNOWN_BROKER_EPOCH));
     Ok((report, closed))
@@ -96,6 +99,7 @@ fn check_partition(
     control_records::check(&log)?;
 
     let Some(loss) = losses.get(&partition.topic_partition) else { return Ok(()) };
+    // With `--reset`, the user has accepted that a log which ends before its log start offset is emptied.
     let is_reset = settings.may_reset && log.log_start_checkpoint > Some(loss.offsets.start);
     if settings.accepts_loss || loss.may_be_unflushed || is_reset {
         return Ok(());

@@ -1,4 +1,5 @@
-//! The options of `recover`, and the choice between Kafka's recovery and a store's.
+//! The options of `recover`, and the choice between two kinds of recovery: Kafka's for a broker's log directory, and
+//! the engine's own for the directory of a redrive store.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -86,9 +87,9 @@ pub(crate) struct RecoverFlags {
     accept_data_loss: bool,
 }
 
-/// Largest value of both settings.
+/// The largest value of `index.interval.bytes` and of `segment.index.bytes`.
 const SETTING_MAX: i64 = i32::MAX as i64;
-/// Smallest size of an index file: one entry of a time index, and the one that a close needs.
+/// The smallest size of an index file. A time index needs two entries of 12 bytes, as one is reserved for closing it.
 const INDEX_BYTES_MIN: i64 = 24;
 
 /// Runs the command. Partitions that cannot be recovered are reported in the status.
@@ -157,7 +158,7 @@ fn recover(
     settings: &Settings,
     shows_progress: bool,
 ) -> Result<(Report, Result<(), Error>), Failure> {
-    // Opens read-only first, so that a mistyped path creates nothing.
+    // The directory is opened read-only first, so that a mistyped path creates nothing.
     let found = open_root(Arc::new(FileSystem), directory)?;
     let futures =
         found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);

@@ -1,7 +1,7 @@
 //! Refuses to rebuild producer state over a control record that this release does not know.
 //!
-//! A newer Kafka may give it an effect on the producers, as KIP-1279 does. A snapshot without that effect would be trusted
-//! by the broker that wrote the log.
+//! A newer Kafka may define a control record that changes producer state, as KIP-1279 does. Recovery would write a
+//! producer snapshot without that change, and the broker that wrote the log would then trust the snapshot.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use redrive::io::FileSystem;
 use redrive::log::LogListing;
 use redrive::segment::{Frame, SegmentFileState};
 
-/// Reads the batch headers of the segments that recovery replays after a crash.
+/// Fails if the segments that recovery would replay have a control record of an unknown type. After a clean shutdown,
+/// recovery replays nothing, so nothing is read.
 pub(super) fn check(log: &LogListing) -> Result<(), Error> {
     if log.recovery.clean_shutdown {
         return Ok(());
@@ -47,8 +48,9 @@ pub(super) fn check(log: &LogListing) -> Result<(), Error> {
     Ok(())
 }
 
-/// A batch with a producer id is one of that producer's transaction markers.
+/// Returns the type code of the batch's control record, if that type is unknown.
 fn unknown_type(frame: &BatchFrame<'_>) -> Option<i16> {
+    // A control batch with a producer id is one of that producer's transaction markers, and so is known.
     if !frame.is_control() || frame.producer_id().is_some() {
         return None;
     }

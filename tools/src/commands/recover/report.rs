@@ -31,7 +31,7 @@ pub(super) struct Settings {
 pub(super) struct Report {
     pub(super) root: PathBuf,
     pub(super) is_dry_run: bool,
-    /// Whether it had been shut down cleanly.
+    /// Whether the directory had been shut down cleanly.
     pub(super) was_clean: bool,
     /// All partitions, sorted.
     pub(super) partitions: Vec<PartitionReport>,
@@ -108,6 +108,7 @@ impl Recovered {
 }
 
 impl Report {
+    /// The number of inactive replicas, such as a future replica of a move, whose recovery failed.
     pub(super) fn inactive_failed(&self) -> usize {
         self.notices.iter().filter(|notice| matches!(notice.kind, NoticeKind::InactiveFailed(_))).count()
     }
@@ -177,7 +178,7 @@ impl Report {
     }
 }
 
-/// The word for a change, in the text and in the JSON.
+/// The word for a change of a file, such as "created". The text and the JSON output both use it.
 pub(super) fn participle(change: FileChange) -> &'static str {
     match change {
         FileChange::Created => "created",

@@ -1,4 +1,5 @@
-//! The sentences that describe the salvage of a store.
+//! The sentences that describe the salvage of a store. Salvage is the recovery of a damaged store with
+//! `--accept-data-loss`, which removes the damaged batches and keeps the rest.
 
 use std::ops::Range;
 
@@ -7,7 +8,7 @@ use redrive::internals::{SalvageReport, SalvagedLog};
 use crate::input::load::shown_path;
 use crate::output::text::numbered;
 
-/// A sentence for each change to a log. `be` is "would be " in a dry run.
+/// A sentence for each change to a log. `be` precedes each verb: it is "would be " in a dry run, and otherwise empty.
 pub(super) fn changes(log: &SalvagedLog, be: &str) -> Vec<String> {
     let mut changes = Vec::new();
     for lost in &log.lost_offsets {
@@ -22,6 +23,7 @@ pub(super) fn changes(log: &SalvagedLog, be: &str) -> Vec<String> {
     changes
 }
 
+/// Describes a range of offsets. An empty range stands for a loss whose end is unknown.
 fn offsets(Range { start, end }: &Range<i64>) -> String {
     match end - start {
         0 => format!("any offsets from {start} on"),

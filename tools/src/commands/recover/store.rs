@@ -1,4 +1,5 @@
-//! Runs a store's own recovery or its salvage, and puts the result into the command's report.
+//! Recovers the directory of a redrive store, and puts the result into the command's report. With
+//! `--accept-data-loss`, a damaged store is salvaged: its damaged batches are removed, and the rest is kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use super::report::{Outcome, PartitionReport, Recovered, Report, Settings, trunc
 use crate::failure::Failure;
 use crate::output::text::sanitize;
 
-/// Recovers and closes the directory `found`, through `storage`. A transaction spans logs, so a store is refused as a whole.
+/// Recovers and closes the directory `found`, through `storage`. A transaction can span several logs, so one log that
+/// cannot be recovered makes the whole store fail.
 pub(super) fn recover(
     found: &LogDir,
     storage: &Arc<dyn Storage>,
@@ -32,7 +34,7 @@ pub(super) fn recover(
 
     let mut partitions = Vec::new();
     for (topic_partition, RecoveredLog { offsets, mut recovery, is_complete }) in store.logs {
-        // A dry run lists a directory in another order than the disk does.
+        // A dry run lists a directory in a different order than a real run. Sorting makes their reports equal.
         recovery.tidied.sort();
         let directory = found.root().join(topic_partition.to_string());
         let recovered = Recovered {

@@ -19,6 +19,7 @@ const NAMES_MAX: usize = 6;
 
 /// A paragraph for each partition with findings, then the repairs and the changed files, and then the totals.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
+    // The functions below put `be` before each verb, as in "would be truncated".
     let be = if report.is_dry_run { "would be " } else { "" };
     for partition in &report.partitions {
         write_partition(out, partition, be, paint, wrap)?;

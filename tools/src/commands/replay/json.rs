@@ -30,9 +30,10 @@ pub(super) struct ReplayJson<'a> {
     /// A broker is running, so the result is not a consistent snapshot.
     moving: bool,
     lenient: bool,
-    /// The time until the last map was published.
+    /// The time until the last partition's map of ids was published, that is, ready for lookups.
     seconds: f64,
-    /// The time after that, to release the log and to read the live records whose sizes the scan did not keep.
+    /// The further time spent after `seconds`. In it, the load releases the log, and reads the live records whose sizes
+    /// the scan did not keep.
     decode_seconds: f64,
     peak_map_bytes: u64,
     bytes: u64,
@@ -42,7 +43,7 @@ pub(super) struct ReplayJson<'a> {
     tombstones: u64,
     by_state: ByState,
     pending_completion: u64,
-    /// The status of their markers by data partition, with `--markers`.
+    /// With `--markers`, the status of the pending transactions' markers in each data partition.
     #[serde(skip_serializing_if = "Option::is_none")]
     markers: Option<Vec<PartitionMarkers<'a>>>,
     partitions_loaded: usize,
@@ -148,7 +149,7 @@ struct LoadedJson {
     gap_offsets: u64,
     by_state: ByState,
     pending_completion: u64,
-    /// It is null if the log could not be read again to measure it.
+    /// The size of the live records, or null if the log could not be read again to measure it.
     live_bytes: Option<u64>,
     map_bytes: u64,
     wait_seconds: f64,

@@ -311,6 +311,7 @@ impl SummaryText<'_> {
         let loaded = &self.load.loaded;
         let mut notices: Vec<_> =
             loaded.notices.iter().chain(loaded.partitions.iter().flat_map(|p| &p.notices)).collect();
+        // False sorts first, so the notices about bad replicas come first.
         notices.cold_sort_by_key(|notice| !is_bad_replica(notice));
         for (i, notice) in notices.iter().take(ITEMS_MAX).enumerate() {
             let name = if i == 0 { "notices" } else { "" };

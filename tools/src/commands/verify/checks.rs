@@ -1,6 +1,8 @@
-//! What a broker reads between its start and serving both coordinators, and whether each item was checked.
+//! Lists the things that a broker reads at startup, up to the point where both coordinators serve, and whether `verify`
+//! has checked each of them.
 //!
-//! A good verdict needs all of these checks to have run. The absence of findings is not enough.
+//! `verify` predicts a good startup only if every required check has run. Having found no problem is not enough. Each
+//! check is a method of `Scope` that returns the reason why it is incomplete, or `None` if it is complete.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +31,7 @@ const SHARE_STATE_TOPIC: &str = "__share_group_state";
 pub(super) struct Check {
     name: &'static str,
     checked: bool,
-    /// Whether the prediction depends on it.
+    /// Whether the prediction of a good startup needs this check.
     pub(super) required: bool,
     /// Why it was not checked, or not completely.
     pub(super) reason: Option<String>,
@@ -83,6 +85,7 @@ impl Scope<'_> {
         self.configurations.iter().find(|configuration| configuration.names(dir))
     }
 
+    /// Returns a reason if some logs have segments in tiered storage, which is not read.
     fn remote_segments(&self) -> Option<String> {
         let mut evidence = Evidence::default();
         let mut tiered = self.files.partitions.iter().filter(|one| {
@@ -97,7 +100,7 @@ impl Scope<'_> {
         ))
     }
 
-    /// The node ids. A directory without one stands for an unknown broker.
+    /// The node ids of the directories. `None` stands for the unknown broker of any directory without an id.
     fn brokers(&self) -> impl Iterator<Item = Option<i32>> {
         self.inputs.dirs.iter().map(node_id).collect::<BTreeSet<_>>().into_iter()
     }
@@ -115,7 +118,7 @@ impl Scope<'_> {
         self.is_filtered || self.inputs.dirs.iter().any(LogDir::is_single_partition)
     }
 
-    /// Whether the inputs are whole log directories that only a broker has written.
+    /// Returns a reason unless the inputs are whole log directories that only a broker has written.
     fn directories(&self) -> Option<String> {
         let other_writer = self.inputs.dirs.iter().find_map(other_writer);
         other_writer.or_else(|| self.is_partial().then(only_some))
@@ -126,6 +129,7 @@ impl Scope<'_> {
         Some(format!("{} has no meta.properties, which a broker needs", shown_path(dir.root())))
     }
 
+    /// Returns a reason if some logs were not checked in full, or if there are signs that a log or its end is missing.
     fn logs(&self) -> Option<String> {
         if self.files.all_findings().any(is_skipped) {
             return Some("some files or batches were not checked".to_owned());
@@ -163,6 +167,7 @@ impl Scope<'_> {
         ))
     }
 
+    /// Returns a reason if the cluster metadata of `broker` is not available.
     fn metadata(&self, broker: Option<i32>) -> Option<String> {
         if self.is_partial() {
             return Some(only_some());
@@ -187,7 +192,7 @@ impl Scope<'_> {
         })
     }
 
-    /// Compares a broker's partitions with those that the cluster metadata assigns to it.
+    /// Returns a reason if a broker's partitions differ from those that the cluster metadata assigns to it.
     fn assignments(&self, broker: Option<i32>) -> Option<String> {
         if let Some(reason) = self.metadata(broker) {
             return Some(reason);
@@ -210,7 +215,8 @@ impl Scope<'_> {
                     assignments.replicas(topic_id, name.partition).is_some_and(|all| all.contains(&id))
                 };
                 let topic_id = Assignments::topic_id(dir, partition);
-                // Only an empty partition may lack its topic id without an error.
+                // A partition is stray unless both its name and its topic id are assigned to this broker. A missing
+                // topic id passes here, because it is an error of its own unless the partition is empty.
                 if !(absent.remove(name) && topic_id.is_none_or(is_assigned)) {
                     stray.push(name);
                 }
@@ -241,8 +247,8 @@ impl Scope<'_> {
         ))
     }
 
-    /// Describes the `-stray` directories that may have the only copy of their records. A replica that the cluster has moved
-    /// to other brokers does not.
+    /// Describes the `-stray` directories that may have the only copy of their records. A stray replica is left out if
+    /// the cluster has moved its partition to other brokers.
     fn strays(&self, id: i32, assignments: &Assignments) -> Option<String> {
         let inactive = self.dirs_of(Some(id)).flat_map(inactive_replicas);
         let mut strays = inactive.filter(|replica| {
@@ -281,7 +287,7 @@ impl Scope<'_> {
         if self.files.all_findings().any(|finding| finding.kind == Kind::PreviewRecords) {
             return Some(format!("only the release that wrote {CONSUMER_OFFSETS_TOPIC} can load it"));
         }
-        // The placement of groups depends on the partition count in the cluster metadata.
+        // The check that each group is in the right partition needs the partition count from the cluster metadata.
         let metadata = || self.brokers().find_map(|broker| self.metadata(broker));
         self.skipped_in(CONSUMER_OFFSETS_TOPIC).or_else(metadata)
     }
@@ -303,7 +309,7 @@ fn is_skipped(finding: &Finding) -> bool {
     matches!(finding.kind, Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_))
 }
 
-/// Says which program other than a broker has written to a directory.
+/// If a program other than a broker has written to a directory, returns a sentence that names it.
 pub(super) fn other_writer(dir: &LogDir) -> Option<String> {
     let root = shown_path(dir.root());
     let writer = match Origin::try_of(dir) {

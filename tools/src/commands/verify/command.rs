@@ -69,7 +69,8 @@ pub fn run(args: &VerifyArgs, console: &mut Console) -> Result<Status, Failure> 
     run_with(args, &[], &LimitFlags::default(), console)
 }
 
-/// `arguments` are the paths as they were given, which may be configuration files.
+/// Runs the command with all its options. `arguments` are the paths as the user gave them, which may name configuration
+/// files.
 pub(crate) fn run_with(
     args: &VerifyArgs,
     arguments: &[PathBuf],
@@ -98,6 +99,7 @@ pub(crate) fn run_with(
     console.finish(written, status(&report))
 }
 
+/// Runs the engine's verification and this command's own checks, and predicts a broker's startup from the findings.
 fn check(
     args: &VerifyArgs,
     configurations: &[Configuration],
@@ -115,6 +117,7 @@ fn check(
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = inspector.directories().to_vec();
     let is_filtered = args.topic.is_some() || !args.partition.is_empty();
+    // `transactions` is the cross-check of the transaction log against the data, or the reason why it was skipped.
     let (mut files, transactions) = if !is_filtered {
         let skipped = match inspector.is_live() {
             true => "a broker is running; use find-hanging",
@@ -181,7 +184,10 @@ fn check(
     })
 }
 
-/// Only a follower is truncated, so the only replica of a partition has lost its end.
+/// Turns each `UncertainEnd` finding into an error if the partition has no other replica.
+///
+/// Such a log has either lost its last records, or was truncated on purpose. Kafka truncates only a follower, so for a
+/// partition's only replica the records must be lost.
 fn settle_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
     for report in &mut files.partitions {
         let partition =

@@ -42,7 +42,7 @@ impl Configuration {
 
             let setting =
                 |name: &str| settings.get(name).map(|value| value.trim()).filter(|value| !value.is_empty());
-            // -1 is the default of both settings.
+            // `node.id` and `broker.id` both default to -1, which means that they are not set.
             let id = |name| setting(name)?.parse().ok().filter(|id| *id >= 0);
             let metadata_dir =
                 setting("metadata.log.dir").map_or(first.clone(), |dir| canonical(dir.as_ref()));
@@ -64,11 +64,13 @@ impl Configuration {
         Ok(all)
     }
 
+    /// Whether this configuration lists `dir` as a log directory or as its metadata directory.
     pub(super) fn names(&self, dir: &LogDir) -> bool {
         self.log_dirs.iter().chain(&self.metadata_dir).any(|named| named == dir.root())
     }
 
-    /// The contradictions with which Kafka exits (KafkaRaftServer.initializeLogDirs).
+    /// Finds the conflicts between this configuration and its directories that make Kafka exit at startup
+    /// (KafkaRaftServer.initializeLogDirs).
     pub(super) fn conflicts(&self, dirs: &[LogDir]) -> Vec<Finding> {
         let file = shown_path(&self.path);
         let mut conflicts = Vec::new();
@@ -94,12 +96,13 @@ impl Configuration {
         conflicts
     }
 
-    /// An only controller without a metadata log starts a new cluster, in which no partition is assigned to its broker.
+    /// Returns a finding if this node is the only controller, and has partitions but no metadata log. Kafka would start
+    /// a new cluster, in which none of those partitions is assigned to the node.
     pub(super) fn missing_metadata_log(&self, dirs: &[LogDir]) -> Option<Finding> {
         let path = self.metadata_dir.as_ref()?.join(format!("{METADATA_TOPIC}-0"));
         let own: Vec<_> = dirs.iter().filter(|dir| self.names(dir)).collect();
         let partitions: usize = own.iter().map(|dir| dir.partitions().len()).sum();
-        // A metadata log on another of the node's disks is a conflict.
+        // If the metadata log is on another of the node's disks, `conflicts` reports that instead.
         let is_absent = |dir: &&LogDir| lacks_metadata(&dir.root().join(format!("{METADATA_TOPIC}-0")));
         if !self.is_only_controller || partitions == 0 || !own.iter().all(is_absent) {
             return None;

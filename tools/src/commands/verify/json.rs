@@ -1,4 +1,4 @@
-//! JSON output.
+//! The JSON and NDJSON output of `redrive verify`.
 
 use std::io::{self, Write};
 
@@ -123,6 +123,7 @@ struct PartitionJson<'a> {
 }
 
 impl<'a> PartitionJson<'a> {
+    /// `all` is the result of the whole command, and `report` is the part about this partition.
     fn new(all: &Report, report: &'a PartitionReport) -> Self {
         Self {
             topic: report.topic_partition.topic.clone(),
@@ -152,6 +153,8 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     write_json(out, &report.prediction.startup)?;
     out.write_all(b",\"checks\":")?;
     write_json(out, &report.checks)?;
+    // `open.0` is the number of open transactions, and `open.1` the number of undecided ones. Both are null if the
+    // transaction log was not checked against the data.
     let open = transactions.as_ref().ok().map(|found| (found.open, found.undecided)).unzip();
     out.write_all(b",\"openTransactions\":")?;
     write_json(out, &open.0)?;
@@ -176,6 +179,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     out.write_all(b"]}\n")
 }
 
+/// Writes a line for each finding, and then one for each file that has more findings than are listed.
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     report.rows(report.files.all_findings()).try_for_each(|row| write_line(out, &FindingJson::from(row)))?;
     report

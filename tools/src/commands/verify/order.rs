@@ -1,4 +1,5 @@
-//! The order of findings: causes before their effects, and whatever stops a broker or a coordinator first.
+//! The order in which `verify` prints its findings. Those that stop a broker or a coordinator come first, and causes
+//! come before their effects.
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, Severity};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -9,15 +10,15 @@ use super::startup::{Startup, is_metadata};
 /// What a finding means to an operator, from most to least urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// The node exits before it opens any topic's log, so no other error has shown yet.
+    /// The node exits before it opens any topic's log, so this is the error that the operator sees first.
     StopsNode,
     StopsStartup,
     StopsCoordinator,
     LosesData,
-    /// Another file shows a loss, which a corrupt batch may explain.
+    /// A checkpoint, snapshot or epoch file shows that records are missing. A corrupt batch may be the cause.
     ShowsLoss,
     OtherError,
-    /// A startup may have failed on it, and the next one repairs it.
+    /// A note about something that may have made the last startup fail, and that the next startup repairs.
     MayHaveStoppedStartup,
     /// A note that limits the prediction, or that would be an error without the recovery after a crash.
     Doubt,
@@ -26,7 +27,7 @@ pub(super) enum Urgency {
 }
 
 impl Urgency {
-    /// `startup` is the outcome of this finding alone.
+    /// `startup` is the outcome that a broker's startup would have if this were the only finding.
     pub(super) fn of(finding: &Finding, startup: Startup) -> Self {
         if finding.severity == Severity::Note {
             return Self::of_note(finding);
@@ -57,8 +58,8 @@ impl Urgency {
 
     fn of_note(finding: &Finding) -> Self {
         match finding.kind {
-            // A broker that exits while it loads its logs has deleted the clean shutdown marker, so the cause of that
-            // exit now looks like the result of a crash.
+            // After a crash these are only notes. But a broker that failed on one of them while loading its logs had
+            // already deleted the clean shutdown marker. Its directory then also looks as if it had crashed.
             Kind::TornTail { .. } | Kind::IndexEntryFalse { .. } if !is_metadata(finding) => {
                 Self::MayHaveStoppedStartup
             }

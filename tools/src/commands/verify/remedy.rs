@@ -17,7 +17,8 @@ use crate::commands::find_hanging::{Step, advice};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
 
-/// The advice of `find-hanging`. A marker written offline to one of several replicas is lost or makes them diverge.
+/// The remedy for a hanging transaction, which is the advice of `find-hanging`. An offline abort is left out unless the
+/// partition has only one replica, because a marker written to one of several replicas is lost or makes them diverge.
 pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Directories) -> Vec<Step> {
     let mut steps = advice(open, &inputs.dirs);
     if !inputs.is_only_replica(&open.partition) {
@@ -51,9 +52,11 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
         return check_access(path);
     }
 
-    // The remedy for one program's directory can destroy another's data.
+    // The origin is the program that wrote the directory. Without it no repair is advised, because the remedy for one
+    // program's directory can destroy another's data.
     let Ok(origin) = Origin::try_of(dir) else { return check_access(dir.root()) };
 
+    // The reports are sorted by partition, so the replicas of this one are adjacent.
     let first = files.partitions.partition_point(|report| Some(&report.topic_partition) < name);
     let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
     choose_steps(&Remedy {
@@ -66,7 +69,8 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
     })
 }
 
-/// The kinds with a remedy of their own come first. The others depend on the program that wrote the directory.
+/// Chooses the remedy. Some kinds of finding have a fixed one, and for the others it depends on the program that wrote
+/// the directory.
 fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
     let &Remedy { finding, files, inputs, dir, .. } = remedy;
     let path = &finding.path;
@@ -78,7 +82,8 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
              hand, and lower the retention once it runs",
             format!("df -h {0} && df -i {0}", word(path)),
         )],
-        // A clean startup fails on these bytes after it has deleted the marker (LogManager.loadLogs).
+        // After a clean shutdown, startup fails on these bytes. By then it has deleted the clean shutdown marker
+        // (LogManager.loadLogs), so the next startup runs recovery and truncates them.
         (Kind::TornTail { .. }, Origin::Broker)
             if !dir.is_held() && !is_metadata(finding) && !has_damaged_log(files, dir) =>
         {
@@ -171,8 +176,11 @@ struct Remedy<'a> {
 }
 
 impl Remedy<'_> {
+    /// A first step for missing records that retention may have deleted on purpose.
+    ///
     /// Kafka rewrites the leader epochs in the background after it deletes segments. If it stops in between, its next
-    /// startup removes the `.deleted` files and keeps the epochs. Only its log then tells this from lost segments.
+    /// startup removes the `.deleted` files and keeps the old epochs. The files then look as if segments were lost, and
+    /// only the broker's application log shows the difference.
     fn rule_out_retention(&self) -> Option<Step> {
         let Kind::MissingRecords { offsets, evidence } = &self.finding.kind else { return None };
         let report = self.replicas.iter().find(|report| report.path == self.finding.path)?;
@@ -187,7 +195,8 @@ impl Remedy<'_> {
         })
     }
 
-    /// The steps are the same for all misplaced groups of a partition, so that they are printed and run once.
+    /// The remedy for groups whose offsets are in the wrong partition. The steps name all such groups of the partition.
+    /// They are therefore equal for all of those findings, and are printed and run only once.
     fn restore_misplaced_groups(&self) -> Vec<Step> {
         let path = &self.finding.path;
         let mut save = export(path);
@@ -234,12 +243,13 @@ impl Remedy<'_> {
                 ),
                 self.offline("move it away; a new one is written at startup", self.move_out(&word(path))),
             ],
-            // The file is written again with the fixed topic id.
+            // Kafka writes the metadata log's `partition.metadata` again at startup, because that topic id is a
+            // constant.
             Kind::Identity(_) | Kind::NodeConflict(_) if topic == METADATA_TOPIC && path.parent() == Some(&report.path) => {
                 vec![self.offline("move it away; a new one is written at startup", self.move_out(&word(path)))]
             }
-            // The copy has every batch of the original, and any that were appended since. The next startup recovers
-            // it, which would truncate it at a corrupt batch.
+            // The copy has every batch of the original, and any that were appended since, so it replaces the original.
+            // It must be intact, because the next startup recovers it and would truncate it at a corrupt batch.
             Kind::DuplicateSegment { original } if report.findings.iter().all(|one| one.path == *original || !is_log_damaged(one)) => vec![self.offline(
                 "keep one file under the original's name; the next startup rebuilds its indexes",
                 format!(
@@ -277,7 +287,8 @@ impl Remedy<'_> {
                     format!("rm -f {}", word(&offset_index(path))),
                 )]
             }
-            // Rebuilding an index runs log recovery, which would truncate the segment at the corrupt batch.
+            // The remedies below rebuild an index. That runs log recovery, which would truncate the segment at a
+            // corrupt batch, so a damaged log needs its own remedy.
             _ if report.findings.iter().any(is_log_damaged) => self.for_damaged_log(report),
             // After a clean shutdown, a broker recovers only segments that have no offset index.
             Kind::EpochMismatch { .. } | Kind::EpochsNotRising { .. } | Kind::Checkpoint(_) => vec![self.offline(
@@ -296,7 +307,7 @@ impl Remedy<'_> {
         }
     }
 
-    /// The repair of a finding that is about no partition of the log directory.
+    /// The repair of a finding that is not about one of the partitions in the log directory.
     fn for_directory(&self) -> Vec<Step> {
         let path = &self.finding.path;
         match &self.finding.kind {
@@ -325,7 +336,7 @@ impl Remedy<'_> {
                  that before the next startup; delete nothing until you know which copy is current",
                 format!("ls -ld {} && cat {}", word(path), word(&self.dir.root().join(META_PROPERTIES))),
             )],
-            // This is `bootstrap.checkpoint`.
+            // Outside the partitions, the only file with records is `bootstrap.checkpoint`.
             Kind::Records(_) => vec![self.offline(
                 "move it away; only a new cluster needs it",
                 self.move_out(&word(path)),
@@ -354,7 +365,8 @@ impl Remedy<'_> {
         }
     }
 
-    /// Names the copy of a partition that ends earlier, as the rest of a sentence. A damaged copy may only seem to.
+    /// Names the copy of a partition that ends earlier, as the rest of a sentence. Returns `None` if either copy is
+    /// damaged, because damage can make a copy seem shorter than it is.
     fn earlier_copy(&self, one: &Path, other: &Path) -> Option<String> {
         let intact = |path: &Path| {
             let report = self.files.partitions.iter().find(|report| report.path == path);
@@ -439,7 +451,8 @@ impl Remedy<'_> {
         Step::run(format!("{condition}, {action}"), command)
     }
 
-    /// Moves a file next to the log directory: a directory inside it would stop a broker.
+    /// The command that moves `source` into a new directory beside the log directory. It cannot stay inside, because an
+    /// unknown directory there stops a broker.
     fn move_out(&self, source: &str) -> String {
         let root = self.dir.root();
         format!("mv {source} \"$(mktemp -d -p {})\"", word(root.parent().unwrap_or(root)))
@@ -466,6 +479,7 @@ fn offset_index(file: &Path) -> PathBuf {
     }
 }
 
+/// The command that exports a partition's committed offsets as CSV.
 fn export(partition: &Path) -> CommandLine {
     CommandLine::new("offsets").path(partition).option("--format", "csv")
 }

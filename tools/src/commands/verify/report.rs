@@ -1,4 +1,7 @@
 //! The result of `verify`, with file findings and cross-check findings in one form.
+//!
+//! A file finding is about the files of one log or directory. The cross-check compares the transaction log with the
+//! transactions in the data partitions.
 
 use std::path::Path;
 
@@ -72,7 +75,7 @@ impl Report {
         findings.map(|finding| self.file_row(finding)).chain(cross.map(|finding| self.cross_row(finding)))
     }
 
-    /// `counts`, followed by those of the cross-check.
+    /// The counts of findings that are not listed: those in `counts`, followed by those of the cross-check.
     pub(super) fn left_out<'a>(
         &'a self,
         counts: impl Iterator<Item = &'a LeftOut>,

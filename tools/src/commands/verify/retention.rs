@@ -9,7 +9,8 @@ use crate::commands::facts::{Directories, Facts, LostStart, METADATA_TOPIC, node
 use crate::commands::find_hanging::{Connection, Step};
 use crate::input::coordinator::Coordinator;
 
-/// Keeps only the first future timestamp of each partition, and only where it stops retention by time.
+/// Drops most findings about timestamps in the future. Such a timestamp matters only because it stops retention by
+/// time, so a partition keeps its first such finding if its topic has that retention, and none otherwise.
 pub(super) fn settle_future_timestamps(files: &mut VerifyReport, inputs: &Directories) {
     for PartitionReport { topic_partition, findings, .. } in &mut files.partitions {
         let is_future = |finding: &Finding| matches!(finding.kind, Kind::FutureTimestamp { .. });
@@ -22,6 +23,7 @@ pub(super) fn settle_future_timestamps(files: &mut VerifyReport, inputs: &Direct
             Some(_) => settings.policy_with_retention().is_some(),
             None => topic != METADATA_TOPIC && settings.may_expire_by_time(),
         };
+        // `take` resets `is_wanted`, so at most one such finding is kept.
         findings.retain(|finding| !is_future(finding) || mem::take(&mut is_wanted));
     }
 }
@@ -64,7 +66,8 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
     }
 }
 
-/// The finding about a coordinator's topic, after the number of the first partition that it concerns.
+/// Returns the number of the first affected partition and the finding, if retention is a danger to the coordinator's
+/// topic.
 fn finding_about(of: Coordinator, facts: &Facts) -> Option<(i32, Kind)> {
     if let Some(lost) = LostStart::find(of, facts) {
         let text = lost.describe().trim_end_matches('.').to_owned();

@@ -1,7 +1,7 @@
 //! The steps that precede the repair of a damaged log while its broker is still running.
 //!
-//! The broker may be all that has the lost records: in files that were deleted but are still open, or in a coordinator's memory.
-//! Every repair stops it, so they must be saved first.
+//! The running broker may have the only copy of the lost records, either in deleted files that it still has open, or in
+//! a coordinator's memory. Every repair stops the broker, so those records must be saved first.
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
@@ -27,7 +27,8 @@ pub(super) fn save_first(
         let reports = files.partitions.iter().filter(|report| is_wanted(report));
         reports.flat_map(|report| losses(report, inputs)).collect()
     };
-    // The finding may be about a checkpoint of the log directory.
+    // The losses of the finding's own replica. The paths are compared by log directory, because the finding may be
+    // about a checkpoint file outside the partition's directory.
     let own = losses_of(&|report| {
         report.topic_partition == *name
             && report.path.parent().is_some_and(|root| finding.path.starts_with(root))
@@ -52,7 +53,8 @@ pub(super) fn save_first(
     match LostFiles::new(of, &losses_of(&|report| report.topic_partition.topic == name.topic)) {
         Some(lost) if lost.is_only_deleted => lost.steps(&connection),
         Some(lost) => {
-            // Saving stops the clients, which a single damaged replica of several does not call for.
+            // Saving the state means stopping the clients. That is unnecessary if another replica is intact, so the
+            // operator is offered a way to skip it.
             let mut replicas = files.partitions.iter().filter(|report| report.topic_partition == *name);
             let is_only_replica = replicas.any(|report| inputs.is_only_replica(&partition_dir(report)));
             let shortcut = (!is_only_replica).then(|| Step::new(SKIP_SAVING));
@@ -76,7 +78,8 @@ fn losses(report: &PartitionReport, inputs: &Directories) -> Vec<FileLoss> {
         _ => FileLoss::corrupt(dir, &partition, &finding.path),
     };
 
-    // Only the first missing range has a finding, so a short segment after it shows only in its index.
+    // `MissingRecords` reports only the first missing range. If a later segment is also too short, the only sign is
+    // that its index points beyond its end.
     let is_damaged = report.findings.iter().any(is_log_damaged);
     let is_sign = |finding: &&Finding| match finding.kind {
         Kind::IndexBeyondLog { .. } => is_damaged && !finding.is_repaired_at_start,

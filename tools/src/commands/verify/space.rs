@@ -64,10 +64,12 @@ pub(super) fn read_only_mount(dirs: &[LogDir]) -> Option<String> {
     ))
 }
 
-/// Names what a directory's file system has run out of. The error says why startup may fail all the same.
+/// Names the resource that a directory's file system has run out of, if any. An `Err` means that it is unknown whether
+/// there is enough, and gives the reason.
 fn exhausted(dir: &LogDir) -> Result<Option<&'static str>, String> {
     let found = statvfs(dir.root()).map_err(|error| format!("does not report its free space: {error}"))?;
-    // A volume's top directory often belongs to root, so a file shows the broker's user. Root may use reserved blocks.
+    // A broker that runs as root may also use the reserved blocks. Its user is taken from the owner of a file, because
+    // a volume's top directory often belongs to root whichever user runs the broker.
     let is_roots = dir.root().join(META_PROPERTIES).metadata().is_ok_and(|metadata| metadata.uid() == 0);
     // A total of 0 means that there is no limit, as for the inodes of Btrfs.
     let bytes = (found.blocks() > 0).then(|| found.blocks_available().saturating_mul(found.fragment_size()));
@@ -75,7 +77,7 @@ fn exhausted(dir: &LogDir) -> Result<Option<&'static str>, String> {
     let files = dir.partitions().len() as u64 * FILES_PER_PARTITION + OTHER_FILES;
 
     match (bytes, inodes) {
-        // An image of a disk is always full. A read-only mount of the disk itself shows its real space.
+        // A full read-only file system is only a doubt, because it may be an image of the disk, which is always full.
         (Some(0), _) | (_, Some(0)) if found.flags().contains(FsFlags::ST_RDONLY) => {
             Err("is read-only, and has no free space".to_owned())
         }

@@ -1,4 +1,7 @@
-//! The overall answer: will a broker start with all its data?
+//! Predicts from the findings of `verify` whether a broker will start with all its data.
+//!
+//! Each finding has an outcome of its own, and the worst one decides. A latent finding is a note about a file that does
+//! no harm now, but can cause wrong answers after a truncation or a crash.
 
 use std::fs;
 
@@ -31,7 +34,7 @@ pub(super) struct Prediction {
 }
 
 impl Startup {
-    /// The outcome of one finding alone.
+    /// The outcome of a startup if this were the only finding.
     pub(super) fn after(finding: &Finding, dirs: &[LogDir]) -> Self {
         match finding.kind {
             // These findings make a required check incomplete instead.
@@ -119,14 +122,15 @@ pub(super) fn is_metadata(finding: &Finding) -> bool {
     finding.topic_partition.as_ref().is_some_and(|name| name.topic == METADATA_TOPIC)
 }
 
-/// Whether damage is in a place that a broker reads while it loads the log.
+/// Whether the finding makes a broker fail while it loads the log, because it reads the damaged place at that time.
 fn fails_log_load(finding: &Finding, dirs: &[LogDir]) -> bool {
     let Some((dir, segment, is_last)) = segment_of(finding, dirs) else { return false };
     match finding.kind {
         // Recovery can neither index such a batch nor split it off. After a clean shutdown, a broker recovers only
         // segments that have no offset index.
         Kind::BelowBase { .. } => !dir.is_clean_shutdown() || !segment.has_index,
-        // A broker finds the log end offset by reading on from the last entry of the last index.
+        // A wrong index entry. A broker finds the log end offset by reading on from the last entry of the last
+        // segment's index, so only that entry matters.
         _ => {
             let entry_end = finding.position.map(|position| position + OFFSET_INDEX_ENTRY_BYTES);
             is_last && entry_end == fs::metadata(&finding.path).ok().map(|index| index.len())
@@ -134,7 +138,8 @@ fn fails_log_load(finding: &Finding, dirs: &[LogDir]) -> bool {
     }
 }
 
-/// For the kinds that [`fails_log_load`] is about: the directory, the segment, and whether that is its log's last.
+/// Returns the finding's directory and segment, and whether that segment is the last of its log. Returns `None` unless
+/// the finding is an error of one of the two kinds that [`fails_log_load`] examines.
 fn segment_of<'a>(finding: &Finding, dirs: &'a [LogDir]) -> Option<(&'a LogDir, SegmentInfo, bool)> {
     let is_relevant =
         matches!(finding.kind, Kind::BelowBase { .. } | Kind::IndexEntryFalse { found: None, .. });

@@ -1,4 +1,4 @@
-//! Predicts whether a store opens, by running its own recovery in memory.
+//! Predicts whether a redrive store can open its directory, by running the store's recovery in memory.
 
 use redrive::inspect::verify::{Finding, FindingKind, Severity};
 use redrive::internals::{can_salvage, check_store_recovery, check_stored_partitions};

@@ -1,4 +1,4 @@
-//! Text output.
+//! The text output of `redrive verify`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ use crate::output::wrap::Wrap;
 
 /// The width of the column of severities.
 const INDENT: usize = 7;
-/// The routine notes that are listed for each kind.
+/// The number of routine notes that are listed for each kind. A routine note is one that a healthy directory can have.
 const ROUTINE_NOTES_MAX: u64 = 2;
 
 /// Writes the findings, then a summary.
@@ -79,7 +79,8 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     let sentence = &report.prediction.sentence;
     let mut listed = BTreeSet::new();
     for reason in report.checks.iter().filter_map(|check| check.reason.as_ref()) {
-        // Several checks can lack the same input, and the prediction may name it.
+        // Each reason is printed once. Several checks can have the same reason, and the prediction may already end with
+        // it.
         if listed.insert(reason) && !sentence.ends_with(reason) {
             wrap.write(out, "  not checked: ", 4, &sanitize(reason))?;
         }
@@ -94,8 +95,8 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     writeln!(out, "  {verdict}, {}", counted(notes, "note"))
 }
 
-/// Writes the most urgent findings first. A crash leaves routine notes in every partition, which would push those off the
-/// screen, so most are only counted.
+/// Writes the findings, most urgent first. Most routine notes are only counted, because a crash leaves them in every
+/// partition and they would push the urgent findings off the screen.
 fn write_findings(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let mut rows: Vec<_> = report.rows(report.files.all_findings()).collect();
     rows.cold_sort_by_key(|row| row.urgency);
