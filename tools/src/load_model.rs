@@ -73,7 +73,7 @@ pub(crate) struct Work {
     pub(crate) live_topic_partitions: u64,
     /// The total length of the live ids.
     pub(crate) id_bytes: u64,
-    /// This and the following counts are only for `__consumer_offsets`, whose `ids` are its live keys.
+    /// This count and those below are only for `__consumer_offsets`. For that log, `ids` counts the live keys.
     pub(crate) batches: u64,
     pub(crate) transactional_records: u64,
     /// Transaction markers, which also count as records and batches.
@@ -213,6 +213,8 @@ impl Model {
         partitions.scan(Work::default(), move |loaded, work| {
             let before = *loaded;
             *loaded += work;
+            // Running at half speed doubles the first `WARM_UP_SECONDS` of work. This partition pays for its part of
+            // them.
             let warmed = |work| self.loader.seconds(work).min(WARM_UP_SECONDS);
             let warm_up = warmed(*loaded) - warmed(before);
 

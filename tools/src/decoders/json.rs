@@ -93,6 +93,7 @@ impl Formatter for JsonStyle {
         self.begin_string(out)
     }
 
+    // Only `Raw` serializes as bytes, so this is its text.
     fn write_byte_array<W: ?Sized + Write>(&mut self, out: &mut W, raw: &[u8]) -> io::Result<()> {
         out.write_all(raw)
     }

@@ -25,7 +25,7 @@ pub(super) struct StateImage<'a> {
     pub(super) partitions: &'a [u8],
     pub(super) last_update_ms: i64,
     pub(super) start_ms: i64,
-    /// This and the following fields exist only in version 1. A producer id of −1 means none.
+    /// This field and those below exist only in version 1. A producer id of −1 means none.
     pub(super) previous_producer_id: i64,
     pub(super) next_producer_id: i64,
     pub(super) client_version: i16,

@@ -31,7 +31,8 @@ const RECORD_BYTES: f64 = 74.0;
 const HEADER_BYTES: f64 = 61.0;
 /// The size of the tagged field with a commit's topic id.
 const TOPIC_ID_BYTES: u16 = 18;
-/// A prime above any number of keys. Steps of this size visit distinct keys that are not neighbours.
+/// The step between the keys of one commit. It is a prime above any number of keys, so steps modulo that number never
+/// visit a key twice, and usually do not visit neighbours.
 const KEY_STRIDE: u64 = 4_294_967_311;
 
 /// The `__consumer_offsets` to generate. Equal values give the same bytes, regardless of the thread count.
@@ -318,7 +319,7 @@ impl OffsetsWriter<'_> {
             return Ok(());
         }
 
-        // Kafka gives every batch sequence 0, with or without a producer.
+        // Kafka's coordinator gives every batch the base sequence 0, even one without a producer id.
         builder.leader_epoch(self.leader_epoch).producer(ProducerId::NONE, -1, 0);
         if !deletes && Chance::new(spec.transactional).happens(self.random.next()) {
             let first_unused = i64::from(self.summary.partition) << 32 | self.open.len() as i64;

@@ -78,7 +78,7 @@ pub(super) struct Assignment {
 }
 
 impl Plan {
-    /// Plans a log. `weight` is the number of bytes per transaction, by which a size is converted to counts.
+    /// Plans a log. `weight` is the number of bytes per transaction, which converts a requested size into counts.
     pub(super) fn new(spec: &Spec, weight: f64) -> Result<Self, GenerateError> {
         let transactions = f64::from(spec.transactions.get());
         // These counts are estimates, so rounding does not matter. A cast from a float saturates.

@@ -183,6 +183,7 @@ impl<'a> Schedule<'a> {
         while !open.is_empty() {
             let random = self.random.next();
             let at = scale(random, open.len());
+            // The lowest two bits give a lag of 0 to 3 ms.
             let progress = self.advance(&mut open[at], random & 3, writer)?;
             if progress != StepResult::GoesOn {
                 self.replace(&mut open, at, progress);
@@ -215,8 +216,8 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Writes the next record of a transaction, unless it is to look compacted away. The state changed `lag_ms` before
-    /// the append.
+    /// Writes the next record of a transaction, or only skips its offset to imitate compaction. The record's update
+    /// time is `lag_ms` before the timestamp of its batch.
     fn advance(
         &mut self,
         transaction: &mut Transaction,

@@ -30,8 +30,8 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Returns `now` (the value of `--now`), else the wall clock if a broker is running, else the time of the last write
-    /// to `topic`. Returns `None` if the topic has no readable batch.
+    /// Returns the first of these that applies: `now` (the value of `--now`), the wall clock if a broker is running,
+    /// and the time of the last write to `topic`. Returns `None` if that is needed and the topic has no readable batch.
     pub(crate) fn of(now: Option<i64>, dirs: &[LogDir], topic: &str) -> Option<Self> {
         Self::in_storage(&FileSystem, now, dirs, topic)
     }
@@ -106,6 +106,7 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool
                     at += batch.frame().size();
                 }
                 other => {
+                    // No batch starts here. `Ok` means that the header parsed and only the checksum was wrong.
                     mismatches += usize::from(other.is_ok());
                     at += 1;
                 }

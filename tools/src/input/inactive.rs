@@ -1,4 +1,5 @@
-//! Points to the `-stray`, `-future` and `-delete` directories that a command skips, where they may have what the user wants.
+//! Warns about the `-stray`, `-future` and `-delete` directories that a command skips, if they may have the records
+//! that the user wants. These are called inactive replicas here.
 //!
 //! A broker renames a partition to `-stray` if the cluster metadata does not assign it. After the loss of that metadata, these
 //! directories have all the data, and the partitions of the same name are new and empty.
@@ -40,7 +41,8 @@ pub(crate) fn warn_about_former_topic(dirs: &[LogDir], topic: &str, console: &mu
     warn(&former, console);
 }
 
-/// Warns about the other inactive replicas of the partitions that are not `present`.
+/// Warns about the inactive replicas of partitions that are not `present`, except those of an earlier topic of this
+/// name.
 pub(crate) fn warn_about_absent_partitions(
     dirs: &[LogDir],
     topic: &str,

@@ -37,7 +37,7 @@ use crate::progress::Bar;
 pub(crate) const RUNNING_BROKER: &str =
     "a running broker holds the directory: this is not a consistent snapshot";
 
-/// The typical size of a copied and sorted entry.
+/// The typical memory for one id's entry, once a command has copied it out of the map to sort it.
 const ENTRY_BYTES: u64 = 200;
 
 /// Options of the commands that load the transaction log.
@@ -366,8 +366,9 @@ impl Load {
         outcomes.filter_map(|outcome| Some((outcome.topic_partition.partition, outcome.map()?))).collect()
     }
 
-    /// Reads records through a map. If a broker's cleaner has deleted its segments since the load, which a slow
-    /// reader of the output makes likely, the partition is loaded again.
+    /// Calls `read` with a partition's map, whose entries refer to records in the segments. If a broker's cleaner has
+    /// deleted those segments since the load, the partition is loaded again and `read` is repeated. That is likely if
+    /// the command's output is consumed slowly.
     pub(crate) fn read_map<T>(
         &self,
         (partition, map): (i32, &PartitionMap),
@@ -376,7 +377,7 @@ impl Load {
         match read(map) {
             Err(Error::Changed { .. }) => retry_if_changed(|| {
                 let replay = self.replay.clone().partitions([partition]).threads(NonZero::<usize>::MIN);
-                // If the partition is refused now, the old map repeats its error.
+                // If the new load refuses the partition, the old map is read again, which returns the same error.
                 read(replay.run_with(&mut (), &self.cancel)?.maps().next().unwrap_or(map))
             }),
             result => result,
@@ -389,7 +390,8 @@ impl Load {
         Ok(LoadView::from(&self.loaded).pin_logs(&self.replay.directories()?))
     }
 
-    /// Starts a pool with as many threads as the load used, if each has the memory to copy a partition's entries.
+    /// Starts a pool with as many threads as the load used, or with fewer if the memory is too small for each of them
+    /// to copy a partition's entries.
     pub(crate) fn pool(&self) -> Result<ThreadPool, Error> {
         let ids_max = self.loaded.maps().map(PartitionMap::len).max().unwrap_or(0);
         let threads = threads_or_cores(NonZero::new(self.loaded.threads));
@@ -410,7 +412,7 @@ impl Load {
     }
 }
 
-/// [`warn_about_partitions`], and about a running broker.
+/// Like [`warn_about_partitions`], and also warns if a broker is running.
 pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
     warn_about_partitions(load, console);
     if load.is_moving {

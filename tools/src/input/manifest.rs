@@ -1,4 +1,5 @@
-//! The origin and progress of a directory written by `redrive mirror`.
+//! Reads and writes a mirror's manifests. A mirror is a directory written by `redrive mirror`, and a manifest records
+//! which cluster and topic it has copied, and how far.
 //!
 //! Each coordinator's topic has a file of its own. The other topics share one, because a topic's name can be too long to
 //! be part of a file name.
@@ -44,11 +45,11 @@ pub(crate) struct PartitionState {
     pub(crate) end_offset: i64,
     /// Whether the copy has reached the leader's high watermark at least once.
     pub(crate) complete: bool,
-    /// Unix time in ms. A complete copy has every record committed before it. For an incomplete copy it is the start of
-    /// the first fetch, or 0 after a leader change.
+    /// A Unix time in ms. If the copy is complete, it has every record that was committed before this time. If not,
+    /// this is the start of the first fetch, or 0 after a leader change.
     pub(crate) as_of_ms: i64,
-    /// The smallest `delete.retention.ms` that was seen since `as_of_ms`. Raising the setting does not extend the life of
-    /// a tombstone that has been cleaned once (KIP-534).
+    /// The smallest `delete.retention.ms` that was seen since `as_of_ms`. The smallest value counts, because raising
+    /// the setting does not extend the life of a tombstone that has already been through a compaction pass (KIP-534).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) delete_retention_ms: Option<i64>,
     /// The leader had no record from the end of the copy up to this offset.
@@ -69,7 +70,7 @@ pub(crate) struct Missed {
     pub(crate) cause: MissedCause,
 }
 
-/// In ascending order of risk.
+/// Why records were missed, in ascending order of risk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum MissedCause {
@@ -150,7 +151,7 @@ pub(crate) fn read_named(dir: &Path) -> Result<Manifests, Failure> {
     let path = dir.join(TOPICS_FILE);
     let Some(Topics { topics, .. }) = read_file(&path)? else { return Ok(Manifests::new()) };
     for (topic, manifest) in &topics {
-        // The name becomes part of a path.
+        // The name is validated because it becomes part of a path.
         if parse_topic(topic).is_err() || Coordinator::of_topic(topic).is_some() {
             return Err(unreadable(&path, format_args!("it cannot have the topic {}", cut(topic, 60))));
         }
@@ -183,7 +184,7 @@ fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
         return Ok(None);
     }
     let bytes = read_small(&FileSystem, path, FILE_BYTES_MAX).map_err(|error| unreadable(path, error))?;
-    // Another version may have other fields.
+    // The version is read first, because another version may have other fields.
     let Versioned { version } = serde_json::from_slice(&bytes).map_err(|error| unreadable(path, error))?;
     check_version(version, path)?;
     serde_json::from_slice(&bytes).map(Some).map_err(|error| unreadable(path, error))

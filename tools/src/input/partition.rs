@@ -1,4 +1,5 @@
-//! Opening the log of a single partition.
+//! Opens the log of a single partition for reading. If the inputs have several replicas of it, the authoritative one is
+//! chosen. The log comes with its coverage, which lists the offsets that the input cannot show.
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -106,7 +107,8 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    /// `loose_name` is the partition that the user wants, and the name that a loose segment gets.
+    /// Opens the directories. `loose_name` is the partition that the user wants. If `argument` is a segment file
+    /// outside a partition directory, that segment is read under this name.
     pub(crate) fn open(
         argument: &Path,
         loose_name: &TopicPartition,
@@ -157,7 +159,7 @@ impl PartitionArgs {
     /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
     pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
         let (partition, coverage) = self.open_checked(console)?;
-        // `tell_cuts` reports the truncations.
+        // Truncations are left out here, because the caller reports them with `tell_cuts`.
         coverage.report_if(|reason| matches!(reason, Reason::Lost | Reason::Remote), console);
         Ok(partition)
     }

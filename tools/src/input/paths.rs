@@ -93,8 +93,10 @@ pub(crate) fn resolve(
     Ok(resolved)
 }
 
-/// Compares a directory with its journal. A store's journal that cannot be read may have any record, so it counts as
-/// inconsistent. Other directories have none, and the parent of a copied partition need not be readable.
+/// Compares a directory's logs with its journal, in which a redrive store records its writes first.
+///
+/// If a store's journal cannot be read, it may hold any record, so it counts as inconsistent. For any other directory
+/// the error is ignored: it has no journal, and it may be the unreadable parent of a copied partition.
 pub(crate) fn journal_status(dir: &LogDir) -> JournalStatus {
     if dir.is_clean_shutdown() {
         return JournalStatus::Complete;
@@ -149,7 +151,7 @@ pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Res
     for path in &paths {
         let is_config = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
         if !path.is_dir() && !is_config {
-            // In a list, `dump` reports and skips the files that it does not know.
+            // An archive is refused only if it is the single argument. Among several, `dump` reports and skips it.
             unpack_advice(path).filter(|_| paths.len() == 1).map_or(Ok(()), Err)?;
             files.push(path.clone());
             continue;
@@ -197,7 +199,8 @@ pub(crate) fn only(mut paths: Vec<PathBuf>) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Whether a path is a file that cannot be a `LOG_DIR` argument. A broker's application log quotes `log.dirs` too.
+/// Whether a path is a file that cannot be a `LOG_DIR` argument. A broker's application log is recognized by its name,
+/// because it also contains a `log.dirs` line and would otherwise pass for a configuration file.
 pub(crate) fn is_other_file(path: &Path) -> bool {
     let name = file_name(path);
     let is_kafka_file = is_root_file(name) || is_partition_file(name) || name.ends_with(".properties");
@@ -300,6 +303,7 @@ pub(crate) fn unpack_advice(path: &Path) -> Option<Failure> {
     Some(Failure::Input(format!("{} is an archive; unpack it first: {command} {word}", path.display())))
 }
 
+/// Returns the log directories or partition directories that `path` stands for, or a segment file itself.
 fn locate(path: &Path, access: Access) -> Result<Vec<PathBuf>, Failure> {
     let metadata = path.metadata().map_err(|error| unreadable(path, &error))?;
     if metadata.is_dir() {
@@ -331,6 +335,7 @@ fn not_a_log_dir(path: &Path, advice: &str) -> Failure {
     Failure::Input(format!("{} is not a Kafka log directory: {advice}", path.display()))
 }
 
+/// Whether this is the name of a file that Kafka keeps at the top of a log directory.
 fn is_root_file(name: &str) -> bool {
     [META_PROPERTIES, CLEAN_SHUTDOWN].contains(&name) || name.ends_with("-offset-checkpoint")
 }
@@ -353,7 +358,8 @@ fn holds(entries: &[PathBuf], is_wanted: fn(&str) -> bool) -> bool {
     entries.iter().any(|entry| is_wanted(file_name(entry)))
 }
 
-/// Whether these are the entries of a log directory. Names cannot decide that: `broker-1` looks like a partition.
+/// Whether these are the entries of a log directory. The names of its subdirectories cannot decide that, because
+/// `broker-1` looks like a partition, so their contents are checked too.
 fn is_log_dir(entries: &[PathBuf]) -> bool {
     if holds(entries, |name| name == META_PROPERTIES) {
         return true;
@@ -391,7 +397,8 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
         }
 
         for entry in entries {
-            // Hidden directories include file system snapshots, which hold old copies of the same logs, as backups do.
+            // Hidden directories and backups are skipped, because they can hold old copies of the same logs, as file
+            // system snapshots do.
             let name = file_name(&entry);
             let is_skipped =
                 name == "lost+found" || name.starts_with('.') || name.contains(".redrive-backup.");

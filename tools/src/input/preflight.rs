@@ -9,8 +9,8 @@ use redrive::Error;
 use redrive::io::{FileCache, FileSystem, Overlay, PreservingFileSystem, Storage};
 use redrive::log_dir::LogDir;
 
-/// Checks that `partitions` can be changed without harming the broker, and returns the storage to write through. It
-/// preserves owner and mode, or for a dry run keeps all changes in memory.
+/// Checks that `partitions` can be changed without harming the broker, and returns the storage to write through. That
+/// storage preserves the owner and mode of files. For a dry run, it keeps all changes in memory.
 pub(crate) fn preflight(
     dir: &LogDir,
     partitions: &[&Path],
@@ -33,14 +33,15 @@ pub(crate) fn preflight(
     Ok(within_file_limit(PreservingFileSystem::default()))
 }
 
-/// Lets logs have more segments than the process may have open files.
+/// Wraps a storage in a cache of open files, so that logs can have more segments than the process may keep open.
 pub(crate) fn within_file_limit(storage: impl Storage + 'static) -> Arc<dyn Storage> {
     Arc::new(FileCache::new(Arc::new(storage), FileCache::default_limit()))
 }
 
+/// Fails unless this process can create files that belong to the partition's owner.
 fn check_owner(partition: &Path) -> io::Result<()> {
     let owner = fs::metadata(partition)?.uid();
-    // Setting the current owner changes nothing, but needs the same privilege as giving files to that owner.
+    // This `chown` to the current owner changes nothing. It tests for the privilege to give files to that owner.
     if owner == nix::unistd::geteuid().as_raw() || chown(partition, Some(owner), None).is_ok() {
         return Ok(());
     }

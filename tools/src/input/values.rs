@@ -14,9 +14,9 @@ use redrive::transaction_log::TransactionState;
 
 /// The maximum number of partitions that a list with ranges may expand to.
 const PARTITIONS_MAX: usize = 100_000;
-/// The numbers that are Unix time in seconds, from 2001 to 2286. As ms they would be early in 1970.
+/// A number in this range is read as Unix time in seconds, from 2001 to 2286. As ms it would be early in 1970.
 const UNIX_SECONDS: Range<i64> = 1_000_000_000..10_000_000_000;
-/// The numbers that are a date of this century without hyphens.
+/// A number in this range is read as a date without hyphens, such as 20261201.
 const COMPACT_DATES: Range<i64> = 20_000_000..21_000_000;
 
 /// The decompression limit of a command that reads records.
@@ -48,6 +48,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     }
     let mut size = text.trim().trim_start_matches('+').to_ascii_lowercase();
     let stem = size.trim_end_matches('b');
+    // ByteSize reads "512m" as decimal, so a binary unit is rewritten to "512mib".
     if stem.ends_with(['k', 'm', 'g', 't', 'p']) && !(size.contains(' ') && size.ends_with('b')) {
         size = format!("{stem}ib");
     }

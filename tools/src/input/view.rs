@@ -1,4 +1,5 @@
-//! The parts of a finished load that are the same for both coordinators' logs.
+//! `LoadView`, which presents a finished load of either coordinator's log in one form, so that commands can share the
+//! code that reports on it.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -104,7 +105,8 @@ impl<'a> From<&'a OffsetsPartition> for PartitionView<'a> {
 }
 
 impl LoadView<'_> {
-    /// The coverage of each partition. The first call reads a few small files of each log directory.
+    /// The coverage of each partition, which lists the offsets that the load did not see. The first call reads a few
+    /// small files of each log directory.
     pub(crate) fn coverage(&self) -> &[Coverage] {
         self.coverage.get_or_init(|| {
             let mut evidence = Evidence::default();
@@ -112,7 +114,8 @@ impl LoadView<'_> {
         })
     }
 
-    /// Notes that the coordinators hold nothing that retention has deleted from their log.
+    /// Marks the records that retention has deleted as harmless, once it is known that the coordinators need none of
+    /// them.
     pub(crate) fn confirm_state(&mut self) {
         self.coverage();
         self.coverage.get_mut().into_iter().flatten().for_each(Coverage::confirm_state);
@@ -128,7 +131,8 @@ impl LoadView<'_> {
         self.partitions.iter().filter_map(|partition| partition.result.ok())
     }
 
-    /// The threads for a second pass: those of the load, if each has the memory that `bytes` estimates for a partition.
+    /// The number of threads for a second pass. It is that of the load, or lower if the memory is too small for that
+    /// many. `bytes` estimates the memory that a thread needs for a partition.
     pub(crate) fn threads_holding(&self, bytes: impl Fn(&PartitionStats) -> u64) -> NonZero<usize> {
         let threads = NonZero::new(self.threads).unwrap_or(NonZero::<usize>::MIN);
         memory::threads_holding(self.stats().map(bytes).max().unwrap_or(0), threads)

@@ -14,7 +14,7 @@ use serde::{Serialize, Serializer};
 use crate::output::json::{base64, base64_unless_text};
 use crate::output::markers::{Marker, MarkerJson};
 
-/// The tag of `LastProducerEpoch`, which Kafka writes after version 4.4.
+/// The tag of `LastProducerEpoch`, a field that only Kafka versions newer than 4.4 write.
 pub(crate) const TAG_LAST_PRODUCER_EPOCH: u32 = 4;
 
 /// The latest state of a transactional id.
@@ -150,7 +150,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Merges duplicates, because a broker keeps the partitions in a set.
+/// A value's partitions by topic. Duplicates are merged, because a broker keeps the partitions in a set.
 fn topics<'a>(view: &TransactionView<'a>) -> Vec<Topic<'a>> {
     let mut by_topic: BTreeMap<&'a [u8], BTreeSet<i32>> = BTreeMap::new();
     for topic in view.partitions().into_iter().flatten() {

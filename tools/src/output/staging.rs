@@ -83,8 +83,10 @@ impl Target {
         let mut directory = if self.path.exists() { inside.clone() } else { beside.clone() };
         fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
 
-        // Move it next to an existing target, to test whether a rename can publish it. That fails for a mount point,
-        // and if the parent is not writable.
+        // If the target exists, the staging directory was created inside it. Moving it beside the target tests whether
+        // a rename can publish it later. The move fails for a mount point, or if the parent is not writable, and the
+        // directory then stays inside. It also stays if the target has `lost+found`, since a rename cannot replace
+        // that.
         if directory == inside
             && fs::symlink_metadata(self.path.join(LOST_AND_FOUND)).is_err()
             && fs::rename(&inside, &beside).is_ok()

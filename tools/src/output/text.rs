@@ -120,6 +120,7 @@ pub fn count(n: u64) -> String {
 /// Appends a number with thousands separators.
 pub(crate) fn push_grouped(text: &mut String, n: impl itoa::Integer) {
     let mut buffer = itoa::Buffer::new();
+    // The digits come from left to right, each with the number of digits that follow it.
     for (following, digit) in buffer.format(n).bytes().rev().enumerate().rev() {
         text.push(digit.into());
         if following > 0 && following.is_multiple_of(3) && digit != b'-' {

@@ -39,8 +39,8 @@ struct Bound {
 
 static BOUND: OnceLock<Bound> = OnceLock::new();
 
-/// Bounds this process by `option`, the value of `--memory`. Without that, and if `has_default`, the bound is the free
-/// memory of the container, if there is one.
+/// Bounds the memory of this process by `option`, the value of `--memory`. If that is not given and `has_default` is
+/// true, the bound is the container's free memory. Outside a container there is then no bound.
 ///
 /// `aftermath` is added to the advice that is printed when memory runs out.
 pub(crate) fn enforce(option: Option<u64>, has_default: bool, aftermath: &str) -> Result<(), Failure> {

@@ -18,7 +18,8 @@ const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// This limit fits a full frame of ListTransactions, or the Metadata of a million partitions with three replicas. The
 /// decoder also limits each array to the bytes received, so a small response cannot reserve this much.
 const RESPONSE_FIELDS_MAX: usize = 1 << 24;
-/// The limit for the first response. If the peer speaks another protocol, its first bytes read as a larger size.
+/// The size limit for the first response. If the peer speaks another protocol, its first four bytes are taken for a
+/// size, which then exceeds this limit and is refused.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 /// A failed request. Except after `Unsupported`, the connection must be dropped.

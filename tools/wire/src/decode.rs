@@ -11,8 +11,9 @@
 //! | the length of a string or of records | none: the next read takes the true length |
 //! | an `i32` value | the result is wrong, but all lengths have proved valid, so a second pass decodes without clamping `i32`s |
 //!
-//! In Kafka's schemas, a varint is a length or a tag, never a value. So both passes clamp varints, and they read the
-//! same lengths even if a boolean looks like part of a varint.
+//! In Kafka's schemas, a varint is a length or a tag, never a value, so the second pass can clamp varints too. That
+//! matters because a boolean is read through the same call as a varint, and can look like the start of one. With
+//! varints clamped in both passes, both read the same lengths even then.
 
 use std::ops::Range;
 
@@ -59,7 +60,8 @@ struct Reader {
     fields_left: usize,
     clamp_i32: bool,
     changed_i32: bool,
-    /// The amount by which the previous field was clamped.
+    /// The amount by which the previous field was clamped. If it was the length of a string, `try_get_bytes` adds it
+    /// back.
     excess: usize,
     /// The bits of the current varint that the decoder has not read yet.
     varint: usize,
@@ -98,8 +100,8 @@ impl Buf for Reader {
         self.excess = 0;
     }
 
-    /// The decoder calls this only for varints and booleans. It reads and clamps a whole varint, and returns it byte by
-    /// byte.
+    /// Reads and clamps a whole varint, and then returns it byte by byte. The decoder calls this only for varints and
+    /// booleans.
     fn try_get_u8(&mut self) -> Result<u8, TryGetError> {
         if self.varint == 0 {
             let number = self.read_varint()?;

@@ -235,12 +235,14 @@ impl Client {
 fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64, RequestError> {
     let mut bytes = data.records.unwrap_or_default();
     let mut aborted = data.aborted_transactions.unwrap_or_default();
+    // Descending order, so that `pop_if` takes the earliest aborted transaction first.
     aborted.sort_by_key(|transaction| -transaction.first_offset);
+    // The producers whose aborted transaction has begun, and has not reached its marker yet.
     let mut aborting = HashSet::new();
     let mut next = None;
 
-    // The last batch may be incomplete, so an error ends the loop. A corrupt batch comes first in the next fetch, which
-    // then fails.
+    // A decoding error only ends the loop, because the last batch of a fetch may be incomplete. If that batch is really
+    // corrupt, it comes first in the next fetch, which then has no readable record and fails.
     while let Ok(batch) = RecordBatchDecoder::decode(&mut bytes) {
         for record in batch.records {
             while let Some(transaction) = aborted.pop_if(|next| next.first_offset <= record.offset) {

@@ -1,4 +1,5 @@
-//! The coverage of one partition, and its text, JSON and exit status.
+//! The coverage of one partition: the offsets that a command saw, and the gaps, which are the offsets that it did not
+//! see. Each gap has a reason, from which its warning, its JSON and the command's exit status follow.
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -20,12 +21,13 @@ use crate::process::memory;
 pub(crate) enum Reason {
     /// They are below the log start offset.
     Deleted,
-    /// They are below the log start offset of a coordinator's log, and so may have been live state that the coordinator still holds.
+    /// They are below the log start offset of a coordinator's log. They may have been live state, which a running
+    /// coordinator still holds in memory.
     #[serde(rename = "deleted")]
     DeletedState,
     /// An append did not finish.
     TornTail,
-    /// Their records have a version that a coordinator skips too.
+    /// Their records have an unknown version. Kafka's coordinator skips those records too.
     UnknownVersion,
     /// They are at or above the last stable offset.
     OpenTransaction,
@@ -46,12 +48,13 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// Whether the log has, or should have, records there that count.
+    /// Whether a gap with this reason may hide records that would change the command's answer.
     fn hides_records(self) -> bool {
         !matches!(self, Self::Deleted | Self::TornTail | Self::UnknownVersion)
     }
 
-    /// Whether the user was told when the input was resolved, once for all partitions.
+    /// Whether the user has already been warned about this reason, once for all partitions, when the input was
+    /// resolved.
     fn is_announced(self) -> bool {
         matches!(self, Self::NotGiven | Self::Journal)
     }
@@ -96,7 +99,7 @@ impl Coverage {
         self.add_as(reason.status(), reason, offsets, message);
     }
 
-    /// Like [`Self::add`], where the status depends on more than the reason.
+    /// Like [`Self::add`], but with an exit status that differs from the usual one for `reason`.
     pub(super) fn add_as(
         &mut self,
         status: Status,
@@ -124,7 +127,7 @@ impl Coverage {
         }
     }
 
-    /// Records a failure that ended the read at an offset, or that refused the whole partition.
+    /// Records a failure that ended the read at the offset `at`. With `None`, the failure refused the whole partition.
     pub(crate) fn fail(&mut self, at: Option<Offset>, failure: &Failure) {
         let mut message = failure.to_string();
         if let Some(advice) = memory::advice().filter(|_| memory::is_cause_of(failure)) {
@@ -141,7 +144,8 @@ impl Coverage {
         self.add_as(status, Reason::Unreadable, at..None, message);
     }
 
-    /// Notes that this is a coordinator's log, whose start only retention moves.
+    /// Marks the deleted offsets as possibly lost state, because this is a coordinator's log. Compaction never moves a
+    /// log's start, so retention has deleted them, whether or not they were live.
     pub(super) fn count_deleted_as_state(&mut self) {
         for gap in self.gaps.iter_mut().filter(|gap| gap.reason == Reason::Deleted) {
             gap.reason = Reason::DeletedState;
@@ -149,7 +153,7 @@ impl Coverage {
         }
     }
 
-    /// Notes that the coordinator holds nothing that the deleted records had.
+    /// Marks the deleted offsets as harmless again, once it is known that the coordinator needs none of their records.
     pub(crate) fn confirm_state(&mut self) {
         for gap in self.gaps.iter_mut().filter(|gap| gap.reason == Reason::DeletedState) {
             gap.reason = Reason::Deleted;
@@ -160,7 +164,7 @@ impl Coverage {
         }
     }
 
-    /// Leaves out what a consumer with this isolation level cannot read yet.
+    /// For `read_committed`, adds a gap from the last stable offset to the high watermark.
     pub(crate) fn isolate(&mut self, isolation: Isolation, offsets: LogOffsets) {
         let LogOffsets { last_stable_offset: stable, high_watermark: end, .. } = offsets;
         if isolation == Isolation::ReadUncommitted || stable >= end {
@@ -182,14 +186,14 @@ impl Coverage {
         self.seen.iter_mut().for_each(|seen| seen.start = seen.start.max(offset).min(seen.end));
     }
 
-    /// Notes that the answer does not depend on the records before an offset. Damage is still reported.
+    /// Drops the gaps before `offset`, because the answer does not depend on those records. Gaps from damage are kept.
     pub(crate) fn ignore_before(&mut self, offset: Offset) {
         self.gaps.retain(|gap| {
             gap.status == Status::FoundWrong || gap.end_offset.is_none_or(|end| end > offset.0)
         });
     }
 
-    /// Notes that the read stopped before an offset. A loss is still reported.
+    /// Notes that the read stopped before `offset`, and drops the gaps from there on. Gaps from lost segments are kept.
     pub(crate) fn end_at(&mut self, offset: Offset) {
         self.gaps.retain(|gap| {
             gap.reason == Reason::Lost || gap.start_offset.is_none_or(|start| start < offset.0)
@@ -201,7 +205,7 @@ impl Coverage {
         self.gaps.iter().any(|gap| gap.reason == reason)
     }
 
-    /// The reasons why records that count were not seen.
+    /// The reasons of the gaps that may hide records which would change the command's answer.
     pub(crate) fn hidden(&self) -> impl Iterator<Item = Reason> {
         self.gaps.iter().map(|gap| gap.reason).filter(|reason| reason.hides_records())
     }
@@ -220,7 +224,8 @@ impl Coverage {
         self.report_if(|reason| reason != Reason::Deleted, console);
     }
 
-    /// Like [`Self::report_if`] for a whole topic. Some gaps tend to be in every partition, so only the worst is named.
+    /// Like [`Self::report_if`] for a whole topic. Two reasons tend to affect every partition. For each of those, only
+    /// the worst partition is named, followed by the number of affected partitions.
     pub(crate) fn report_all(all: &[Self], is_wanted: impl Fn(Reason) -> bool, console: &mut Console) {
         let common = [
             (Reason::MissedByMirror, "the mirror missed offsets in"),

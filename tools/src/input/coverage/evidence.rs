@@ -1,4 +1,5 @@
-//! Finds the gaps of a partition, from the result of opening or loading it and from the other files in its log directory.
+//! Builds the coverage of a partition, which lists its gaps: the offsets that a command cannot see, each with a reason.
+//! The evidence is the result of opening or loading the partition, and the other files in its log directory.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -22,7 +23,7 @@ use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
 use crate::input::paths::journal_status;
 
-/// The source of every [`Coverage`]. It reads the files that a log directory's partitions share only once.
+/// Builds every [`Coverage`]. It caches the files that the partitions of one log directory share.
 #[derive(Default)]
 pub(crate) struct Evidence {
     directories: HashMap<PathBuf, Directory>,
@@ -31,9 +32,10 @@ pub(crate) struct Evidence {
 /// What a log directory shows about its partitions.
 #[derive(Default)]
 struct Directory {
-    /// `None` if it cannot be opened.
+    /// `None` if the directory cannot be opened.
     dir: Option<LogDir>,
-    /// Whether redrive wrote it, which moves no segment to remote storage.
+    /// Whether redrive wrote the directory. Then no segment is in remote storage, because redrive has no tiered
+    /// storage.
     is_own: bool,
     /// The cluster metadata, which is read only if the checkpoints leave a doubt.
     metadata: OnceCell<Option<Assignments>>,
@@ -41,7 +43,7 @@ struct Directory {
     /// `None` if the checkpoint is missing or unreadable.
     log_starts: Option<HashMap<TopicPartition, Offset>>,
     journal: Option<JournalStatus>,
-    /// Empty unless it is a mirror.
+    /// Empty unless the directory is a mirror.
     manifests: Manifests,
 }
 
@@ -59,7 +61,7 @@ impl Evidence {
         );
         let truncated = copy.recovery.segments.iter().filter(|segment| segment.cut.is_some());
         for (segment, (message, is_torn)) in truncated.zip(truncations(copy)) {
-            // Under a running broker, that is an append in flight.
+            // Under a running broker, a torn tail is only an append in flight.
             if is_torn && dir.is_held() {
                 continue;
             }
@@ -107,7 +109,7 @@ impl Evidence {
         let skipped = &stats.skipped;
         if skipped.any() {
             let message = match (skipped.batches + skipped.records + skipped.bytes, skipped.places.first()) {
-                // Missing records leave nothing to skip.
+                // Nothing was skipped, so the problem is missing records. Its own reason describes that better.
                 (0, Some(place)) => place.reason.clone(),
                 _ => format!(
                     "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
@@ -151,7 +153,7 @@ impl Evidence {
         path: &Path,
         local_start: Offset,
     ) -> Option<Offset> {
-        // The directory of loose segments is virtual.
+        // If the user gave single segment files, `path` is a made-up directory without checkpoints.
         if local_start.0 > 0 && !path.is_dir() {
             return None;
         }
@@ -163,7 +165,8 @@ impl Evidence {
         self.around(name, path, seen, None)
     }
 
-    /// Accounts for the offsets that the segments do not have. `loss` is the result of the search for lost ones.
+    /// Creates the coverage of the offsets `seen`, with a gap for each range that the local segments lack. `loss` is
+    /// the error from the check for lost segments, if that found any.
     fn around(
         &mut self,
         name: &TopicPartition,
@@ -179,7 +182,7 @@ impl Evidence {
                 local_start = local_start.min(lost.offsets.start);
             }
         }
-        // The directory of loose segments is virtual.
+        // If the user gave single segment files, `path` is a made-up directory without checkpoints.
         if !path.is_dir() {
             coverage.add(Reason::NotGiven, None..None, "only the given segments were read");
             return coverage;
@@ -242,7 +245,8 @@ impl Evidence {
 
 impl Directory {
     fn read(root: &Path, partition: &Path) -> Self {
-        // The parent of a copied partition need not be a log directory, and an empty partition cannot be opened alone.
+        // The partition is tried first, because the parent of a copied partition need not be a log directory. An empty
+        // partition cannot be opened alone, so the parent is the fallback.
         let open = |path| LogDir::open(Arc::new(FileSystem), path);
         let Ok(dir) = open(partition).or_else(|_| open(root)) else { return Self::default() };
         let is_clean_shutdown = dir.is_clean_shutdown();
@@ -252,7 +256,7 @@ impl Directory {
             metadata: OnceCell::new(),
             is_clean_shutdown,
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
-            // An unreadable manifest has refused the input already.
+            // An unreadable manifest would already have made the command refuse its input.
             manifests: read_manifests(root).unwrap_or_default(),
             journal: Some(journal_status(&dir)),
             dir: Some(dir),
@@ -264,8 +268,10 @@ impl Directory {
         if local_start.0 <= 0 || self.is_own {
             return Some(local_start);
         }
-        // Kafka checkpoints the start of every tiered partition, and keeps the leader epochs of its remote segments.
+        // A tiered log starts before its first local segment. Two files show where: the checkpoint of log start offsets
+        // lists every tiered partition, and the leader epochs also cover the remote segments.
         let start = match self.log_starts.as_ref().map(|starts| starts.get(name).copied()) {
+            // The checkpoint file is missing or unreadable.
             None => Some(first_epoch_start(path)?),
             Some(checkpoint) if self.is_clean_shutdown => checkpoint,
             // The checkpoint is written once a minute, so it may lack a new topic or the last deletion.
@@ -276,6 +282,7 @@ impl Directory {
         Some(start.filter(|start| (Offset(0)..local_start).contains(start)).unwrap_or(local_start))
     }
 
+    /// Whether the topic may use tiered storage. Without cluster metadata, any topic but a coordinator's may.
     fn may_be_tiered(&self, topic: &str) -> bool {
         match self.metadata.get_or_init(|| Assignments::read(self.dir.as_ref()?).ok()?) {
             Some(metadata) => metadata
@@ -291,7 +298,7 @@ fn first_epoch_start(partition: &Path) -> Option<Offset> {
     Some(epochs.entries.first()?.start_offset)
 }
 
-/// Reporting damage in a checkpoint is left to `verify`.
+/// Returns `None` for a missing or damaged checkpoint. Reporting the damage is left to `verify`.
 fn read_checkpoint<T, E>(path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
     parse(&read_small(&FileSystem, path, CHECKPOINT_BYTES_MAX).ok()?).ok()
 }

@@ -13,14 +13,15 @@ use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
 use crate::output::text::counted;
 
-/// Bounds the list of missing partitions. A directory's name can have any number.
+/// The maximum length of the list of missing partitions. Without it, one directory named with a huge partition number
+/// would make that list huge.
 const MISSING_MAX: usize = 10_000;
 
 pub(crate) struct TopicPartitions {
     pub(crate) present: BTreeSet<i32>,
-    /// The lowest [`MISSING_MAX`] of those that are known to exist.
+    /// The partitions that are known to exist but are not in the inputs. Only the lowest [`MISSING_MAX`] are listed.
     pub(crate) missing: BTreeSet<i32>,
-    /// Known from a mirror's manifest, a store's directory or the cluster's metadata log.
+    /// The topic's partition count, if a mirror's manifest, a store's directory or the cluster's metadata log shows it.
     pub(crate) count: Option<u32>,
 }
 
@@ -54,7 +55,7 @@ impl TopicPartitions {
         };
 
         let counts = dirs.iter().filter_map(|dir| stated_count(dir, topic, topic_id.map(|(id, _)| id)));
-        // A topic only gains partitions, so a lower count is out of date.
+        // A topic only gains partitions, so a count that does not cover the partitions present is out of date.
         let count = counts.max().filter(|count| *count > last_present.unsigned_abs());
 
         // Every partition up to the highest that any file mentions must exist.
@@ -66,7 +67,8 @@ impl TopicPartitions {
         Ok(Self { present, missing, count })
     }
 
-    /// Like [`Self::find`] for a coordinator's topic, unless the user has chosen its partitions by number or by path.
+    /// Like [`Self::find`] for a coordinator's topic. Returns `None` if that fails, or if the user has chosen single
+    /// partitions by number or by path.
     pub(crate) fn of_load(dirs: &[LogDir], topic: &str, chosen: &[i32]) -> Option<Self> {
         let is_whole = chosen.is_empty() && !dirs.iter().any(LogDir::is_single_partition);
         is_whole.then(|| Self::find(dirs, topic).ok()).flatten()
@@ -84,7 +86,7 @@ impl TopicPartitions {
         warn_about_absent_partitions(dirs, topic, &self.present, console);
     }
 
-    /// Says which partitions are missing, or that this is unknown.
+    /// Says which partitions are missing, or that the partition count is unknown. Returns the resulting exit status.
     pub(crate) fn report(&self, topic: &str, console: &mut Console) -> Status {
         if !self.missing.is_empty() {
             let missing = counted(self.missing.len() as u64, "partition");
@@ -107,11 +109,13 @@ impl TopicPartitions {
     }
 }
 
+/// The topic's partition count, as far as one directory shows it.
 fn stated_count(dir: &LogDir, topic: &str, topic_id: Option<Uuid>) -> Option<u32> {
     if let Some(manifest) = read_manifests(dir.root()).ok()?.get(topic) {
         return u32::try_from(manifest.partitions.len()).ok();
     }
-    // Each node of a server has every partition, and so does a store unless it has adopted one broker's share.
+    // Each node of a redrive-server has every partition, and so does a store. The exception is a store that has adopted
+    // a broker's directory, which has `meta.properties` and only that broker's partitions.
     if !dir.is_single_partition()
         && matches!(Origin::try_of(dir), Ok(Origin::Server | Origin::Store))
         && dir.meta_properties().is_none()

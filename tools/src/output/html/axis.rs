@@ -39,7 +39,7 @@ impl Unit {
             Self::Ratio => &[(1.0, "×")],
         };
 
-        // Take the largest unit in which the value rounds to at least 1.
+        // Take the largest unit in which the value rounds to at least 1. With three digits, that starts at 0.9995.
         let (step, suffix) = steps.iter().rfind(|(step, _)| value >= step * 0.9995).unwrap_or(&steps[0]);
         let scaled = value / step;
         let decimals = (2.0 - scaled.abs().log10().floor()).clamp(0.0, 6.0) as usize;

@@ -99,7 +99,7 @@ impl Legend {
     }
 }
 
-/// The font of all charts, which comes out at 12 pixels.
+/// The font of all charts. Plotters divides a font's size by 1.24, so this one is drawn at 12 pixels.
 pub(super) fn font() -> TextStyle<'static> {
     ("Helvetica, Arial, sans-serif", 12.0 * 1.24).into_font().color(&INK)
 }
