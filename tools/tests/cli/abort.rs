@@ -94,7 +94,7 @@ fn a_hanging_transaction_is_aborted() {
     // This error is in another partition, and existed before.
     assert!(matches!(&errors[..], [stray] if stray["producerId"] == 987_654), "{errors:?}");
     let recovery = redrive(["recover", root.to_str().expect("text"), "--dry-run"]).expect(0);
-    assert!(recovery.text().ends_with("  would be recovered, no record lost\n"), "{}", recovery.text());
+    assert!(recovery.text().ends_with("  no repair was needed\n"), "{}", recovery.text());
     refused(
         &root,
         &["hang-0", "--producer-id", "8"],
