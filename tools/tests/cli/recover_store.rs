@@ -402,7 +402,8 @@ fn a_torn_write_and_a_refused_partition_exit_with_1() -> Outcome {
             let tail = if is_torn { bytes[..30].to_vec() } else { vec![0; 100] };
             bytes.extend(tail);
         })?;
-        recover(dir.path(), &["--dry-run"]).expect(1);
+        let run = recover(dir.path(), &["--dry-run"]).expect(1);
+        assert!(run.text().contains("orders-0"), "{}", run.text());
     }
     Ok(())
 }

@@ -122,11 +122,6 @@ pub(crate) fn run_with(
             let sentence = format!("a running broker holds {}: stop the broker first", path.display());
             return Err(Failure::Input(sentence));
         }
-        // These errors refuse one partition, which has the same status in a store as in a broker's directory.
-        Err(Failure::Engine(error @ (Error::Corrupt { .. } | Error::EndsBelowLogStart { .. }))) => {
-            console.say(Style::Bad, error);
-            return Ok(Status::FoundWrong);
-        }
         Err(failure) => return Err(failure),
     };
 

@@ -30,7 +30,11 @@ pub(super) fn recover(
         threads: Some(settings.threads),
         progress: Some(progress),
     };
-    let (store, salvage) = recover_store(storage, found.root(), &options).map_err(failure)?;
+    let (store, salvage) = match recover_store(storage, found.root(), &options).map_err(failure) {
+        Ok(recovered) => recovered,
+        Err(Failure::Engine(error)) => return refusal(found, settings, error),
+        Err(failure) => return Err(failure),
+    };
 
     let mut partitions = Vec::new();
     for (topic_partition, RecoveredLog { offsets, mut recovery, is_complete }) in store.logs {
@@ -57,6 +61,33 @@ pub(super) fn recover(
         notices: store.notices,
         salvage,
         repairs: store.repairs,
+        files: BTreeMap::new(),
+        missing_partition: None,
+    })
+}
+
+/// Reports an error about one partition in the same form as for a broker's directory. Any other error fails the command.
+fn refusal(found: &LogDir, settings: &Settings, error: Error) -> Result<Report, Failure> {
+    let refused = match &error {
+        Error::EndsBelowLogStart { partition, .. } => Some(partition.clone()),
+        Error::Corrupt(corruption) => {
+            let owner = found.partitions().iter().find(|one| corruption.path.starts_with(&one.path));
+            owner.map(|one| one.topic_partition.clone())
+        }
+        _ => None,
+    };
+    let Some(topic_partition) = refused else { return Err(Failure::Engine(error)) };
+
+    let hint = "; the store's recovery ended there";
+    let outcome = Outcome::Refused { sentence: error.to_string(), hint, error: Box::new((&error).into()) };
+    Ok(Report {
+        root: found.root().to_path_buf(),
+        is_dry_run: settings.is_dry_run,
+        was_clean: found.is_clean_shutdown(),
+        partitions: vec![PartitionReport { topic_partition, outcome }],
+        notices: Vec::new(),
+        salvage: Default::default(),
+        repairs: BTreeMap::new(),
         files: BTreeMap::new(),
         missing_partition: None,
     })
