@@ -6,6 +6,7 @@
 //! transactional id.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -39,6 +40,15 @@ struct Stray {
     coordinator_epoch: i32,
 }
 
+/// The data that [`repair`] has given up.
+#[derive(Debug, Default)]
+pub(crate) struct StrayLosses {
+    /// Each aborted transaction, with the offsets from its first record to the end that its log had.
+    pub(crate) aborted: Vec<(TopicPartition, Range<i64>)>,
+    /// The partitions of `__transaction_state` that lack the latest records of an id, with the end that each had.
+    pub(crate) outdated: BTreeMap<TopicPartition, i64>,
+}
+
 /// Fails if a data log has a stray producer. If none has, returns a producer id above those of all transactional ids.
 /// Logs that cannot be read are left for recovery to report.
 pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<ProducerId, Error> {
@@ -58,8 +68,13 @@ pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<Produce
 }
 
 /// Aborts the open transactions of stray producers, and deletes their transactional ids, which then get new producer
-/// ids. Returns a producer id above all that are in use.
-pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64) -> Result<ProducerId> {
+/// ids. Adds both to `losses`, and returns a producer id above all that are in use.
+pub(crate) fn repair(
+    storage: &Arc<dyn Storage>,
+    root: &LogManager,
+    now_ms: i64,
+    losses: &mut StrayLosses,
+) -> Result<ProducerId> {
     let known = known_producers(storage, root.path())?;
     let logs = root.logs();
     let mut found = Vec::new();
@@ -85,6 +100,7 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
             let producer_epoch = epoch.max(open.producer_epoch).saturating_add(1);
             let marker = TransactionMarker { producer_id: open.producer_id, producer_epoch, end };
             tracing::warn!(partition = %log.topic_partition(), offset = %open.first_offset, "aborting a transaction that the coordinator has lost");
+            losses.aborted.push((log.topic_partition().clone(), open.first_offset.0..log.log_end_offset().0));
             Some(MarkerRequest { marker, transaction_version: 2 })
         });
         log.append_markers(&markers.collect::<Vec<_>>(), leader_epoch(log), now_ms)?;
@@ -97,6 +113,7 @@ pub(crate) fn repair(storage: &Arc<dyn Storage>, root: &LogManager, now_ms: i64)
         if let Some(log) = root.log(partition)
             && encode_key(transactional_id, &mut key).is_ok()
         {
+            losses.outdated.entry(partition.clone()).or_insert(log.log_end_offset().0);
             let tombstone = CoordinatorRecord { timestamp_ms: now_ms, key: &key, value: None };
             log.append_as_coordinator([tombstone], leader_epoch(&log), now_ms)?;
         }

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::consistency::StrayLosses;
 use super::phases::Phases;
 use super::recovery::{Purpose, RecoverOptions, Recovered, open_root};
 use super::{new_journal, reserve};
@@ -30,6 +31,8 @@ pub struct StoreRecovery {
     pub repairs: BTreeMap<PathBuf, String>,
     /// Files and directories that were not opened as partitions.
     pub notices: Vec<Notice>,
+    /// The transactions and ids that were given up after an accepted loss, for the report of a salvage.
+    pub(crate) stray_losses: StrayLosses,
 }
 
 /// A log after a store's recovery.
@@ -87,5 +90,5 @@ fn close(Recovered { file, root, topics, journal, mut work, .. }: Recovered) -> 
     new_journal::write_closed(journal, &root, &file, &|topic| topics.logs.get(topic)?.0.id)?;
     let notices = root.notices().to_vec();
     root.close(NO_BROKER_EPOCH)?;
-    Ok(StoreRecovery { logs, repairs: work.repairs, notices })
+    Ok(StoreRecovery { logs, repairs: work.repairs, notices, stray_losses: work.stray_losses })
 }

@@ -40,6 +40,7 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::consistency::StrayLosses;
 use super::interrupted::Interrupted;
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
@@ -141,6 +142,7 @@ pub(super) struct RecoveryWork {
     pub(super) logs: BTreeMap<TopicPartition, LogRecovery>,
     /// The ends that the old journal required, and that the logs have reached.
     pub(super) acknowledged: AcknowledgedEnds,
+    pub(super) stray_losses: StrayLosses,
 }
 
 /// The result of one attempt to recover a directory.
@@ -244,8 +246,10 @@ fn attempt(
     phases.finish("sync");
 
     let mut next_producer_id = ProducerId(0);
+    let mut stray_losses = StrayLosses::default();
     if let Some(plan) = &plan {
-        next_producer_id = reconcile(&root, plan, options)?.max(unused_from.unwrap_or(ProducerId(0)));
+        next_producer_id =
+            reconcile(&root, plan, options, &mut stray_losses)?.max(unused_from.unwrap_or(ProducerId(0)));
     }
     let journal = plan.filter(|_| !options.is_read_only).map(|plan| {
         Journal::new(
@@ -266,7 +270,7 @@ fn attempt(
         next_producer_id,
         deletions: interrupted.deletions,
         leftovers,
-        work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged },
+        work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged, stray_losses },
     })))
 }
 
@@ -310,7 +314,12 @@ fn open_options<'a>(
 
 /// Checks the recovered logs against the old journal, or after an accepted loss makes them agree with the coordinator. Returns
 /// a producer id above all that are in use.
-fn reconcile(root: &LogManager, plan: &JournalRecovery, options: &StoreOptions) -> Result<ProducerId> {
+fn reconcile(
+    root: &LogManager,
+    plan: &JournalRecovery,
+    options: &StoreOptions,
+    losses: &mut StrayLosses,
+) -> Result<ProducerId> {
     if !options.accepts_data_loss {
         plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
         return Ok(plan.next_producer_id());
@@ -319,7 +328,7 @@ fn reconcile(root: &LogManager, plan: &JournalRecovery, options: &StoreOptions) 
     if !has_coordinator || !coordinates_alone(options) {
         return Ok(plan.next_producer_id());
     }
-    let unused_from = consistency::repair(&options.storage, root, options.clock.now_ms())?;
+    let unused_from = consistency::repair(&options.storage, root, options.clock.now_ms(), losses)?;
     Ok(plan.next_producer_id().max(unused_from))
 }
 

@@ -135,11 +135,23 @@ pub fn recover_store(
         return Ok((recover_and_close(storage, root, options)?, SalvageReport::default()));
     }
 
-    let (report, repairs) = replace_damaged(storage, root)?;
+    let (mut report, repairs) = replace_damaged(storage, root)?;
     let mut recovery = recover_and_close(storage, root, options)?;
     let marker = marker_path(root);
     storage.remove_file(&marker).map_err(Error::io("remove", &marker))?;
     sync_directory(&**storage, root)?;
+
+    // Intact batches can still be from different moments. What the recovery has given up for that is a loss too.
+    let losses = std::mem::take(&mut recovery.stray_losses);
+    for (partition, offsets) in losses.aborted {
+        report.logs.entry(partition).or_default().aborted_offsets.push(offsets);
+    }
+    for (partition, end) in losses.outdated {
+        let log = report.logs.entry(partition).or_default();
+        if !log.has_loss() {
+            log.lost_offsets.push(end..end);
+        }
+    }
 
     recovery.repairs.extend(repairs);
     // The salvage has removed every index itself, so do not report their rebuilding as if a log had been damaged.
