@@ -54,7 +54,20 @@ const SIMULATED: [(&str, &str); 16] = [
 ];
 
 /// The other methods, with the reason.
-const EXCEPTIONS: [(&str, &str); 7] = [
+const EXCEPTIONS: [(&str, &str); 10] = [
+    (
+        "Broker::produce Broker::add_partitions_to_txn",
+        "they check a request in memory, and write only through `append` and the calls that add partitions",
+    ),
+    (
+        "Broker::fetch Broker::list_offsets",
+        "they only read, through `Partition::fetch` and the log's lookups; the server's tests compare them with Kafka",
+    ),
+    (
+        "Broker::is_internal Broker::leader_partition Broker::check_offset_commit Broker::hide_stale_offsets \
+         Partition::check_delete_records Partition::epoch_end",
+        "they use no file and change nothing",
+    ),
     ("SalvageReport::has_loss SalvagedLog::has_loss", "they only read a report"),
     ("Store::open Store::position_async", "`StoreOptions::open` and `Store::position` run the same code"),
     ("StoreOptions::accept_data_loss", "it gives up the invariants; the journal's tests cover it"),
