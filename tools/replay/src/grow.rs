@@ -136,7 +136,8 @@ fn encode_batch(offset: Offset, id: &str, sample: &TransactionEntry) -> Result<V
     let mut key = Vec::new();
     encode_key(id.as_bytes(), &mut key)?;
     let record = NewRecord { key: Some(&key), value: Some(sample.value()), ..NewRecord::default() };
-    Ok(BatchBuilder::new(offset).push(&record)?.build()?)
+    // A broker always sets the leader epoch. Without one, the batch would take the slow path of the replay.
+    Ok(BatchBuilder::new(offset).leader_epoch(0).push(&record)?.build()?)
 }
 
 /// Appends to one partition of the copy. It keeps no file open, because a topic can have more partitions than a process has descriptors.
