@@ -172,7 +172,8 @@ impl Report {
     /// Whether the directory needed no more than what every startup and clean shutdown writes.
     pub(super) fn had_nothing_to_do(&self) -> bool {
         self.was_clean
-            && self.changed() == 0
+            && self.refused() == 0
+            && !self.recovered().any(Recovered::has_findings)
             && self.repairs.is_empty()
             && self.files.iter().all(|(path, change)| is_routine(path, *change))
     }
