@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::inspect::Origin;
-use redrive::io::FileSystem;
+use redrive::io::{Cache, FileSystem};
 use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::replay::{Cancel, Loaded, Replay};
 use redrive::transaction_log::TransactionState;
@@ -213,10 +213,16 @@ fn summary(loaded: &Loaded) -> String {
 fn summary_of_copy(copy: &GrownLog) -> String {
     let GrownLog { loaded, plain_read, found } = copy;
     let totals = Totals::of(loaded);
+    // The kernel may evict the copy while it is being written.
+    let source = match loaded.cache {
+        Cache::Warm => "both from the page cache",
+        _ => "the replay did not find all of them in the page cache",
+    };
+
     let lines = [
         format!("a temporary copy repeats its live records under new ids: {}", totals.sizes()),
         format!("  replay      {:>9}  {}", units::time(loaded.elapsed), totals.rates(loaded.elapsed)),
-        format!("  plain read  {:>9}  of the same files; both from the page cache", units::time(*plain_read)),
+        format!("  plain read  {:>9}  of the same files; {source}", units::time(*plain_read)),
         format!("  {}", machine(loaded)),
         format!("  the states match what was written, and {} is {}", printable(&found.id()), found.state()),
     ];
