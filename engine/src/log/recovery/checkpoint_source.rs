@@ -1,7 +1,8 @@
 //! Reads idle producers from the recovery checkpoint on demand, and rebuilds the producers of a damaged block.
 //!
-//! An idle producer has no open transaction. The checkpoint stores these producers in blocks, and opening a log may
-//! leave the blocks unread until they are needed.
+//! The recovery checkpoint is a file with the producer state at a flushed offset of a log. It stores the *idle*
+//! producers, which have no open transaction, in blocks. Opening a log may leave the blocks unread until they are
+//! needed.
 //!
 //! A rebuild starts from the newest snapshot up to the checkpoint's offset, and replays the batches from there to that
 //! offset. It either finds all producers of the block, or fails. The following steps could remove that snapshot, those
@@ -11,7 +12,8 @@
 //! - retention, compaction and a truncation
 //! - a later snapshot, and the next checkpoint
 //!
-//! A full truncation or a deletion of the log needs no producer, and [abandons](RecoveryCheckpointHealth::abandon) the blocks instead.
+//! A full truncation or a deletion of the log needs no producer, and [abandons](RecoveryCheckpointHealth::abandon) the
+//! blocks instead.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
@@ -36,7 +38,8 @@ use crate::types::{Offset, ProducerId};
 
 const ACCESS: Access = Access::Positioned { buffer_bytes: 256 << 10 };
 
-/// Whether opening a log may leave blocks unread. There are two conditions:
+/// Whether opening a log may leave the blocks of the checkpoint at `point` unread. The checkpoint must be in the active
+/// segment, and there are two more conditions:
 ///
 /// - The snapshot and the batches that a rebuild would need must be kept.
 /// - No snapshot may be newer than the checkpoint. The log would load that snapshot instead, and so never read the
@@ -47,18 +50,20 @@ pub(super) fn can_leave_unread(
     newest_snapshot: Option<Offset>,
     log_start: Offset,
 ) -> bool {
-    let keeps_input = match newest_snapshot {
+    let can_rebuild_later = match newest_snapshot {
         // Opening a log deletes the snapshots up to the log start offset.
         Some(snapshot) => snapshot > log_start && (active_base..=point.next_offset).contains(&snapshot),
+        // Without a snapshot, a rebuild replays the log from offset 0.
         None => log_start == Offset(0),
     };
-    point.base_offset == active_base && keeps_input
+    point.base_offset == active_base && can_rebuild_later
 }
 
 /// Flags that a log shares with the [`CheckpointSource`] of its unread blocks. They are atomic, because copies of the
 /// producer state read blocks without the log's writer lock.
 #[derive(Debug)]
 pub(crate) struct RecoveryCheckpointHealth {
+    /// Records that a block was damaged and has been rebuilt.
     damage: Damage,
     is_discarded: AtomicBool,
     is_abandoned: AtomicBool,
@@ -83,29 +88,40 @@ impl RecoveryCheckpointHealth {
         self.is_discarded.load(Ordering::SeqCst)
     }
 
-    /// Fails all later reads of blocks. Call it before the directory can hold other records at the checkpoint's offsets.
+    /// Fails all later reads of blocks. Call it before the directory can hold other records at the checkpoint's
+    /// offsets.
     pub(crate) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::SeqCst);
     }
 }
 
-/// A checkpoint file as it was when its log was opened. It holds no descriptor.
+/// The checkpoint file that a log has found when it was opened. This holds no file descriptor, so each use reopens it.
 #[derive(Debug)]
 pub(super) struct CheckpointSource {
     pub(super) storage: AssertUnwindSafe<Arc<dyn Storage>>,
     pub(super) status: AssertUnwindSafe<Arc<RecoveryCheckpointHealth>>,
     pub(super) directory: PathBuf,
     pub(super) path: PathBuf,
-    /// The position after the header.
+    /// The file position after the first header. The positions of blocks are relative to it.
     pub(super) blocks_at: u64,
     /// The offset after the last batch that the checkpoint covers.
     pub(super) end: Offset,
     /// The producers that had an open transaction. They are stored in the header, and in no block.
     pub(super) with_open_transaction: HashSet<ProducerId>,
+    /// The log's `producer.id.expiration.ms`.
     pub(super) expiration_ms: i64,
+    /// When the log was opened, as Unix time in ms.
     pub(super) opened_ms: i64,
-    /// One rebuild serves all damaged blocks.
+    /// All producers at `end`, once a rebuild has run. One rebuild serves all damaged blocks.
     pub(super) rebuilt: OnceLock<IdleProducers>,
+}
+
+/// A live `.log` file of the partition.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListedSegment {
+    base_offset: Offset,
+    path: PathBuf,
+    len: u64,
 }
 
 impl PageSource for CheckpointSource {
@@ -124,11 +140,12 @@ impl PageSource for CheckpointSource {
         let ids = block.first_id..=block.last_id;
         let pages = self.rebuilt(&cause)?.select(ids, |id| !self.with_open_transaction.contains(&id));
 
-        // A snapshot at the checkpoint's offset may be younger than the checkpoint, and then lacks the producers that
-        // expired in between.
-        let has_expired = self.opened_ms.saturating_sub(block.min_timestamp) >= self.expiration_ms;
+        // A rebuild that finds fewer producers than the block had is incomplete, unless some of them may have expired.
+        // The snapshot that it has loaded can be at the checkpoint's offset and yet have been written later. Such a
+        // snapshot rightly lacks the producers that expired in between.
+        let may_have_expired = self.opened_ms.saturating_sub(block.min_timestamp) >= self.expiration_ms;
         let found = pages.producer_count();
-        if found < block.len && !has_expired {
+        if found < block.len && !may_have_expired {
             let reason = format!("the snapshot and the log have only {found} of its {} producers", block.len);
             return Err(self.incomplete(&reason));
         }
@@ -157,7 +174,8 @@ impl CheckpointSource {
         Ok(())
     }
 
-    /// The error for a rebuild that would forget producers. It is not transient, so it poisons the log.
+    /// The error for a rebuild that would forget producers. It is not transient, so the log then accepts no more
+    /// writes.
     fn incomplete(&self, reason: &str) -> Error {
         let message = format!(
             "a block is unreadable, and {reason}; reopen the log to continue without the checkpoint, which may \
@@ -176,7 +194,8 @@ impl CheckpointSource {
         }
         self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
         let replayed = self.replay();
-        // Check again: if the log was emptied or deleted during the replay, the files may have been those of another log.
+        // Check again: if the log was emptied or deleted during the replay, the files may have been those of another
+        // log.
         self.check_not_abandoned().map_err(Error::io("read", &self.path))?;
         let replayed = replayed?;
         self.status.damage.record(Checkpoint::Recovery, &self.directory.display(), cause);
@@ -189,11 +208,11 @@ impl CheckpointSource {
         let mut producers = self.load_snapshot()?;
         let from = producers.map_end_offset();
         let segments = self.segments()?;
-        let Some(first) = segments.iter().rposition(|(base_offset, ..)| *base_offset <= from) else {
+        let Some(first) = segments.iter().rposition(|segment| segment.base_offset <= from) else {
             return Err(self.incomplete("no intact producer snapshot covers the deleted segments"));
         };
 
-        for (base_offset, path, len) in &segments[first..] {
+        for ListedSegment { base_offset, path, len } in &segments[first..] {
             if producers.map_end_offset().max(*base_offset) >= self.end {
                 break;
             }
@@ -201,8 +220,8 @@ impl CheckpointSource {
             self.replay_segment(&mut reader, *base_offset, &mut producers)?;
         }
 
-        // The transactions that were really open are in the header. Any other open transaction has lost its marker to
-        // compaction.
+        // The producers whose transactions were really open are in the checkpoint's header, and in no block. Any other
+        // transaction only looks open, because compaction has removed its marker. So none needs to stay open here.
         for open in Vec::from_iter(producers.ongoing_transactions()) {
             producers.forget_transaction(open.producer_id);
         }
@@ -222,17 +241,18 @@ impl CheckpointSource {
                     continue;
                 }
             };
-            // Compaction may have removed a transaction's marker. Left open, the transaction would make the producer's next
-            // non-transactional batch an error.
+            // Compaction may have removed a transaction's marker. Left open, the transaction would make the producer's
+            // next non-transactional batch an error.
             snapshot.entries.iter_mut().for_each(|entry| entry.current_txn_first_offset = None);
-            producers.load_snapshot(&snapshot, offset, i64::MIN);
+            let before_any_expiry_ms = i64::MIN;
+            producers.load_snapshot(&snapshot, offset, before_any_expiry_ms);
             break;
         }
         Ok(producers)
     }
 
-    /// The base offset, path and size of each segment, in order.
-    fn segments(&self) -> Result<Vec<(Offset, PathBuf, u64)>, Error> {
+    /// Lists the segments, in order of base offset.
+    fn segments(&self) -> Result<Vec<ListedSegment>, Error> {
         let mut segments = Vec::new();
         for entry in self.storage.list(&self.directory).map_err(Error::io("list", &self.directory))? {
             if let Some(name) = entry.name.to_str().and_then(SegmentFileName::parse)
@@ -240,7 +260,8 @@ impl CheckpointSource {
                 && name.state == SegmentFileState::Live
                 && let EntryKind::File { len } = entry.kind
             {
-                segments.push((name.offset, self.directory.join(&entry.name), len));
+                let path = self.directory.join(&entry.name);
+                segments.push(ListedSegment { base_offset: name.offset, path, len });
             }
         }
         segments.cold_sort();

@@ -16,12 +16,12 @@ use crate::segment::Frame;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, ProducerId};
 
-/// Drops the open transactions that have no records left because the cleaner has removed them. The cleaner never passes
-/// an open transaction, so these transactions have ended.
+/// Drops the open transactions that have no records left because the cleaner has removed them. The cleaner compacts
+/// nothing at or after the start of an open transaction, so these transactions must have ended.
 ///
-/// The records may also be missing because retention has deleted them, and then the transaction may really be open. It
-/// is dropped only if the log shows compaction before the producer's next batch, where its marker may have been.
-/// Without such a sign it stays open, as in Kafka.
+/// A transaction that began before the first segment is a special case. Retention may have deleted its records while it
+/// was still open, so their absence proves nothing. It is dropped only if its marker may have been compacted away, that
+/// is, if the log has a sign of compaction before the producer's next batch. Otherwise it stays open, as in Kafka.
 ///
 /// The batches after the end offset of `producers` need not have been recovered yet.
 pub(crate) fn forget_cleaned(
@@ -29,14 +29,14 @@ pub(crate) fn forget_cleaned(
     segments: &[Arc<Segment>],
 ) -> Result<(), Error> {
     let open: Vec<_> = producers.ongoing_transactions().map(OpenInState::from).collect();
-    for open in find_cleaned(&open, segments, producers.map_end_offset())? {
-        producers.forget_transaction(open.producer_id);
+    for cleaned in find_cleaned(&open, segments, producers.map_end_offset())? {
+        producers.forget_transaction(cleaned.producer_id);
     }
     Ok(())
 }
 
-/// Like [`forget_cleaned`], but durably, in the snapshots up to `offset`. Call it before a truncation to `offset`, which can
-/// remove the offset gap that shows that a transaction has ended.
+/// Like [`forget_cleaned`], but durably, in the snapshots up to `offset`. Call it before a truncation to `offset`,
+/// which can remove the offset gap that shows that a transaction has ended.
 ///
 /// Cost: reads those snapshots, and for each transaction that is open in them the batch headers up to its next batch.
 pub(crate) fn forget_cleaned_in_snapshots(
@@ -45,15 +45,16 @@ pub(crate) fn forget_cleaned_in_snapshots(
     segments: &[Arc<Segment>],
     offset: Offset,
 ) -> Result<(), Error> {
-    // A transaction that stays open in one snapshot also stays open in later snapshots, so it is searched for only once.
-    let mut staying = BTreeSet::new();
+    // A transaction that stays open in one snapshot also stays open in later snapshots, so it is searched for only
+    // once.
+    let mut really_open = BTreeSet::new();
     for end in list_snapshots(storage, directory)?.into_iter().take_while(|end| *end <= offset) {
         // The rebuild of the producer state deals with an unusable snapshot.
         let Ok(mut snapshot) = read_snapshot(storage, directory, end)? else { continue };
-        let open = snapshot.entries.iter().filter_map(OpenInState::of_entry);
-        let open: Vec<_> = open.filter(|open| !staying.contains(open)).collect();
-        let cleaned = find_cleaned(&open, segments, end)?;
-        staying.extend(open.into_iter().filter(|open| !cleaned.contains(open)));
+        let listed = snapshot.entries.iter().filter_map(OpenInState::of_entry);
+        let unchecked: Vec<_> = listed.filter(|open| !really_open.contains(open)).collect();
+        let cleaned = find_cleaned(&unchecked, segments, end)?;
+        really_open.extend(unchecked.into_iter().filter(|open| !cleaned.contains(open)));
         if cleaned.is_empty() {
             continue;
         }
@@ -87,9 +88,9 @@ impl From<OngoingTransaction> for OpenInState {
     }
 }
 
-/// Of the transactions that were `open` at offset `end`, returns those that have been compacted away since.
+/// Of the `transactions` that were open at offset `end`, returns those that have been compacted away since.
 fn find_cleaned(
-    open: &[OpenInState],
+    transactions: &[OpenInState],
     segments: &[Arc<Segment>],
     end: Offset,
 ) -> Result<BTreeSet<OpenInState>, Error> {
@@ -97,9 +98,10 @@ fn find_cleaned(
     let Some(start) = segments.first().map(|segment| segment.base_offset()) else { return Ok(cleaned) };
     // A transaction that began before the first segment may have lost its records to retention, so their absence
     // alone does not show that it has ended.
-    let deleted = open.iter().filter(|open| open.first_offset < start).map(|open| open.producer_id);
-    let may_lack_marker = compacted_before_next_batch(deleted.collect(), segments, end)?;
-    for open in open {
+    let before_start = transactions.iter().filter(|open| open.first_offset < start);
+    let their_producers = before_start.map(|open| open.producer_id).collect();
+    let may_lack_marker = compacted_before_next_batch(their_producers, segments, end)?;
+    for open in transactions {
         let may_be_cleaned = open.first_offset >= start || may_lack_marker.contains(&open.producer_id);
         if may_be_cleaned && !has_records(open, segments, end)? {
             cleaned.insert(*open);
@@ -113,8 +115,8 @@ pub(super) fn segments_from(segments: &[Arc<Segment>], offset: Offset) -> &[Arc<
     &segments[segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)..]
 }
 
-/// Whether a transaction has a batch below `end`, or a corrupt batch could hide one. The first batch searched usually
-/// decides.
+/// Whether the transaction still has a data batch below `end`. Also true if the search meets a corrupt batch, which
+/// could hide one. The search starts at the transaction's first offset, so it usually ends at the first batch.
 fn has_records(open: &OpenInState, segments: &[Arc<Segment>], end: Offset) -> Result<bool, Error> {
     let mut is_found = false;
     for segment in segments_from(segments, open.first_offset) {
@@ -129,14 +131,17 @@ fn has_records(open: &OpenInState, segments: &[Arc<Segment>], end: Offset) -> Re
             let is_done = is_found || found.frame.last_offset().next() >= end;
             Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
-        is_found |= is_unreadable(visited)?;
+        if is_unreadable(visited)? {
+            return Ok(true);
+        }
     }
     Ok(is_found)
 }
 
-/// Searches from `from` for the first sign of compaction: an offset gap, or a batch that lacks records. Returns the
-/// `producers` that have no batch before that sign, so that their marker may have been removed there. Without such a
-/// sign, returns none.
+/// Returns those of the `producers` whose next marker compaction may have removed.
+///
+/// It searches from `from` for the first sign of compaction: an offset gap, or a batch that lacks records. A producer
+/// with a batch before that sign is ruled out. If there is no such sign, the result is empty.
 fn compacted_before_next_batch(
     mut producers: HashSet<ProducerId>,
     segments: &[Arc<Segment>],
@@ -145,12 +150,16 @@ fn compacted_before_next_batch(
     let mut next = from;
     let mut is_compacted = false;
     for segment in segments_from(segments, from) {
-        // A segment that starts above `next` follows an offset gap, which is a sign of compaction too.
-        if producers.is_empty() || is_compacted || segment.base_offset() > next {
+        if producers.is_empty() || is_compacted {
+            return Ok(producers);
+        }
+        // An offset gap between two segments is a sign of compaction too.
+        if segment.base_offset() > next {
             return Ok(producers);
         }
 
-        // A segment is torn if bytes remain after the last batch that the scan could read.
+        // A segment is torn if bytes remain after the last batch that the scan could read. Each batch updates this
+        // flag, so the initial value is for a scan that reads no batch at all.
         let mut is_torn = segment.base_offset() >= from && segment.size() > 0;
         let visited = segment.visit_before_torn_tail(from, |found| {
             is_torn = found.position + found.size < segment.size();
@@ -176,10 +185,11 @@ fn compacted_before_next_batch(
     Ok(if is_compacted { producers } else { HashSet::new() })
 }
 
-/// Whether a scan stopped at an unreadable batch. Only I/O errors are returned.
+/// Whether a scan has stopped at an unreadable batch, given its result. An I/O error is passed on instead.
 fn is_unreadable(visited: Result<(), Error>) -> Result<bool, Error> {
     match visited {
         Err(error @ Error::Io { .. }) => Err(error),
-        visited => Ok(visited.is_err()),
+        Err(_) => Ok(true),
+        Ok(()) => Ok(false),
     }
 }

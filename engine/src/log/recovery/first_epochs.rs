@@ -13,8 +13,8 @@ use crate::segment::Frame;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
-/// Extends `epochs` back to `log_start`, with the epochs of the batches before its first entry. Returns `None` if there is
-/// nothing to add.
+/// Extends `epochs` back to `log_start`, with the epochs of the batches before its first entry. Returns `None` if there
+/// is nothing to add.
 ///
 /// Cost: reads the headers of those batches.
 pub(super) fn with_first_epochs(
@@ -35,7 +35,9 @@ pub(super) fn with_first_epochs(
             if frame.base_offset() >= first.start_offset || !(0..=first.epoch).contains(&epoch) {
                 return Ok(ControlFlow::Break(()));
             }
-            if restored.latest_epoch() < Some(epoch) {
+            let is_new_epoch = restored.latest_epoch().is_none_or(|latest| epoch > latest);
+            if is_new_epoch {
+                // `assign` fails only for a negative epoch or offset.
                 let _ = restored.assign(epoch, frame.base_offset().max(log_start));
             }
             Ok(ControlFlow::Continue(()))

@@ -12,8 +12,9 @@
 //! This file has steps 1 and 4, and selects the segments for steps 2 and 3. `loader/scan.rs` recovers one segment, and
 //! `loader/finish.rs` has step 5.
 //!
-//! Lengths and base offsets have no checksum, so a flipped bit can look like a torn write, an overlap or an overflow. A store
-//! therefore refuses any repair of the bytes that its journal has acknowledged.
+//! A *store* is a set of logs with a shared journal, which records how far each log was acknowledged. A store refuses
+//! any repair that would change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit
+//! can look like a torn write, an overlap or an offset overflow, and the repair would lose valid records.
 
 mod finish;
 mod scan;
@@ -29,7 +30,7 @@ use super::overlap::{self, OverlapRepair};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
 use super::report::{LogRecovery, RecoveryReason};
 use super::split::split;
-use super::temporary_files::tidy_up;
+use super::temporary_files::{Tidied, tidy_up};
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::storage::list_names;
@@ -64,20 +65,23 @@ pub(super) struct LogLoader {
     storage: Arc<dyn Storage>,
     /// The same storage, with the state of the directory's syncs.
     directory_storage: Arc<DirectoryStorage>,
-    /// Whether the log directory's marker says that the previous process has synced every file and name.
+    /// Whether the log directory's clean shutdown marker shows that the previous process has synced every file and
+    /// name.
     is_found_synced: bool,
     directory: PathBuf,
     config: LogConfig,
     segment_config: SegmentConfig,
     state: LogState,
     report: LogRecovery,
+    /// The segments in order of base offset. A segment's *number* is its index here.
     pub(super) segments: Vec<Arc<Segment>>,
     /// Offsets of the producer snapshots in the directory. Listing them for each segment would take quadratic time.
     snapshots: BTreeSet<Offset>,
-    /// Segments that cannot be used as they are.
-    needs: BTreeMap<Offset, RecoveryReason>,
+    /// The segments that must be recovered even after a clean shutdown, by base offset, each with the reason.
+    needs_recovery: BTreeMap<Offset, RecoveryReason>,
     /// End offsets of the segments that were checked or recovered, by base offset.
     ends: BTreeMap<Offset, Offset>,
+    /// The recorded number of entries in each segment's transaction index, which reveals lost entries.
     abort_counts: AbortCounts,
     /// The recovery checkpoint's position, where the scan of its segment starts. The writer's newest savepoint (a copy
     /// of the producer state in memory) has the producers at that position.
@@ -86,18 +90,23 @@ pub(super) struct LogLoader {
     is_resumed: bool,
     /// Whether the producer state at the log end was derived from the checkpoint, and so needs no snapshot.
     is_state_from_checkpoint: bool,
-    /// Whether the crash came after a roll, but before the roll's producer snapshot was written in the background.
-    /// Recovery then continues from the checkpoint in the previous segment, and defers that snapshot again.
+    /// Whether the crash has interrupted a roll. With many producers, a roll leaves its producer snapshot to be written
+    /// in the background, and the crash came before that write. Recovery then continues from the checkpoint in the
+    /// previous segment, and leaves the snapshot to the background again.
     is_roll_unfinished: bool,
+    /// The producer state for that snapshot.
     deferred_snapshot: DeferredSnapshot,
-    /// The open transactions at the start of the last flushed segment whose indexes were rebuilt. The next such rebuild
-    /// continues from this state. Without it, and with the snapshots lost too, each rebuild would replay all earlier
-    /// segments, which takes quadratic time.
+    /// The open transactions at the start of the last segment that was scanned although it is not unclean, usually to
+    /// rebuild its indexes. The next such scan replays the log from this state. If the snapshots are lost too, each
+    /// scan would otherwise have to replay all earlier segments, which takes quadratic time.
     open_before_rebuilt: Option<ProducerStateManager>,
+    /// The state that the open log's writer starts with.
     writer: Writer,
 }
 
 impl LogLoader {
+    /// Runs step 1, and reads the leader epochs. `witnesses` are files that step 1 must keep despite their `.deleted`
+    /// names. With `may_be_tiered`, it also keeps the leader epochs of deleted segments.
     pub(super) fn new(
         storage: Arc<dyn Storage>,
         directory: &Path,
@@ -114,11 +123,12 @@ impl LogLoader {
 
         let directory_storage = Arc::new(DirectoryStorage::new(storage));
         let storage: Arc<dyn Storage> = directory_storage.clone();
-        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered, witnesses)?;
-        let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
+        let Tidied { names, epochs_changed } = tidy_up(&storage, directory, may_be_tiered, witnesses)?;
+        let report = LogRecovery { tidied: names, epochs_changed, sync_had_failed, ..LogRecovery::default() };
 
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;
+        let no_leader_epoch = -1;
         let writer = Writer {
             directory: directory.to_path_buf(),
             config: config.clone(),
@@ -133,7 +143,7 @@ impl LogLoader {
             defers_epochs: false,
             deferred_epochs: Arc::default(),
             validator: LogValidator::default(),
-            batches: CoordinatorBatches::new(Offset(0), -1),
+            batches: CoordinatorBatches::new(Offset(0), no_leader_epoch),
             markers: MarkerGroup::default(),
             stored: Vec::new(),
             facts: Vec::new(),
@@ -158,7 +168,7 @@ impl LogLoader {
             report,
             segments: Vec::new(),
             snapshots: BTreeSet::new(),
-            needs: BTreeMap::new(),
+            needs_recovery: BTreeMap::new(),
             ends: BTreeMap::new(),
             abort_counts,
             resume: None,
@@ -175,7 +185,7 @@ impl LogLoader {
     pub(super) fn load_segments(&mut self) -> Result<(), Error> {
         let entries =
             list_names(&*self.storage, &self.directory).map_err(Error::io("list", &self.directory))?;
-        let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
+        let mut kinds_by_offset: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
         for entry in &entries {
             if entry.name.as_encoded_bytes().ends_with(b".snapshot.tmp") {
                 // A crash has interrupted the write of this snapshot. The file only takes up space.
@@ -188,55 +198,66 @@ impl LogLoader {
                 let reason = "it is named like a segment file but is not a regular file".to_owned();
                 return Err(Error::NotRead { path: self.directory.join(&entry.name), reason });
             }
-            kinds.entry(name.offset).or_default().push(name.kind);
+            kinds_by_offset.entry(name.offset).or_default().push(name.kind);
         }
 
         self.segments.clear();
         self.snapshots.clear();
         self.open_before_rebuilt = None;
-        // After a split or an overlap repair, the checkpoint no longer applies.
+        // This function runs again after a split or an overlap repair, and the checkpoint then no longer applies.
         self.forget_recovery_checkpoint();
         if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {
             self.writer.recovery_checkpoint = CheckpointFile::Unchecked;
         }
 
-        for (base_offset, kinds) in kinds {
+        for (base_offset, kinds) in kinds_by_offset {
             if kinds.contains(&SegmentFileKind::Snapshot) {
                 self.snapshots.insert(base_offset);
             }
-            if !kinds.contains(&SegmentFileKind::Log) {
-                // A snapshot needs no segment, but an index without its `.log` file is useless.
-                for kind in kinds.into_iter().filter(|kind| *kind != SegmentFileKind::Snapshot) {
-                    let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
-                    let path = self.directory.join(name.to_string());
-                    self.storage.remove_file(&path).map_err(Error::io("remove", path))?;
-                    self.report.tidied.push(name.to_string());
-                }
-                continue;
+            if kinds.contains(&SegmentFileKind::Log) {
+                self.open_segment(base_offset, &kinds)?;
+            } else {
+                self.remove_orphaned_indexes(base_offset, &kinds)?;
             }
-
-            let segment = Segment::open(
-                Arc::clone(&self.storage),
-                &self.directory,
-                base_offset,
-                SegmentFileState::Live,
-            )?;
-            let expected = self.abort_counts.get(base_offset);
-            let need = match segment.check(expected) {
-                // A broker does not start with an entry of an unknown version, but a store can rebuild the index.
-                Err(error @ Error::Index { .. }) if matches!(self.opener, Opener::Store { .. }) => {
-                    tracing::warn!(%error, "rebuilding a damaged transaction index");
-                    Some(NeedsRecovery::AbortsMissing { found: 0, expected })
-                }
-                checked => checked?,
-            };
-            if let Some(need) = need {
-                self.needs.entry(base_offset).or_insert(need.into());
-            } else if !kinds.contains(&SegmentFileKind::TimeIndex) {
-                self.needs.entry(base_offset).or_insert(RecoveryReason::NoTimeIndex);
-            }
-            self.segments.push(Arc::new(segment));
         }
+        Ok(())
+    }
+
+    /// Removes the index files of a base offset that has no `.log` file. A snapshot stays, because it needs no segment.
+    fn remove_orphaned_indexes(
+        &mut self,
+        base_offset: Offset,
+        kinds: &[SegmentFileKind],
+    ) -> Result<(), Error> {
+        for kind in kinds.iter().copied().filter(|kind| *kind != SegmentFileKind::Snapshot) {
+            let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
+            let path = self.directory.join(name.to_string());
+            self.storage.remove_file(&path).map_err(Error::io("remove", path))?;
+            self.report.tidied.push(name.to_string());
+        }
+        Ok(())
+    }
+
+    /// Adds a segment, and notes whether its index files call for a recovery. `kinds` are the files that it has.
+    fn open_segment(&mut self, base_offset: Offset, kinds: &[SegmentFileKind]) -> Result<(), Error> {
+        let segment =
+            Segment::open(Arc::clone(&self.storage), &self.directory, base_offset, SegmentFileState::Live)?;
+        let expected_aborts = self.abort_counts.get(base_offset);
+        let need = match segment.check(expected_aborts) {
+            // The transaction index has an entry of an unknown version. A broker refuses to start then, but a store
+            // rebuilds the index.
+            Err(error @ Error::Index { .. }) if matches!(self.opener, Opener::Store { .. }) => {
+                tracing::warn!(%error, "rebuilding a damaged transaction index");
+                Some(NeedsRecovery::AbortsMissing { found: 0, expected: expected_aborts })
+            }
+            checked => checked?,
+        };
+        if let Some(need) = need {
+            self.needs_recovery.entry(base_offset).or_insert(need.into());
+        } else if !kinds.contains(&SegmentFileKind::TimeIndex) {
+            self.needs_recovery.entry(base_offset).or_insert(RecoveryReason::NoTimeIndex);
+        }
+        self.segments.push(Arc::new(segment));
         Ok(())
     }
 
@@ -250,24 +271,17 @@ impl LogLoader {
         }
 
         let expiration_ms = self.config.producer_id_expiration_ms;
-        if let Some((RecoveryCheckpoint { point, producers }, file)) =
-            RecoveryCheckpoint::read(&self.storage, status, &self.directory, expiration_ms, self.state.now_ms)
-            && let Some(segment) =
-                self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
-            && self.matches(segment, &point)?
+        let checkpoint = RecoveryCheckpoint::read(
+            &self.storage,
+            status,
+            &self.directory,
+            expiration_ms,
+            self.state.now_ms,
+        );
+        if let Some((RecoveryCheckpoint { point, producers }, file)) = checkpoint
+            && self.has_batches_before(&point)?
         {
-            // A large checkpoint in the previous segment, without a snapshot after it, means that the crash has
-            // interrupted a roll.
-            if let [.., sealed, active] = &self.segments[..] {
-                self.is_roll_unfinished = !self.state.clean_shutdown
-                    // A new segment may have no index files yet.
-                    && self.needs.keys().all(|base| *base == active.base_offset())
-                    && producers.is_large()
-                    && point.base_offset == sealed.base_offset()
-                    && !self.snapshots.contains(&active.base_offset())
-                    && can_rebuild_snapshot(sealed.base_offset(), self.log_start());
-            }
-
+            self.is_roll_unfinished = self.has_crashed_during_roll(&point, &producers);
             self.writer.savepoints.push(producers);
             self.writer.recovery_checkpoint = file;
             self.writer.checkpoint_status = Arc::clone(status);
@@ -279,23 +293,41 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Whether the log still has the batches before `point`. At position 0 the segment has no batch to compare, so the
-    /// CRC of the producer snapshot at its base offset is compared instead.
-    fn matches(&self, segment: &Segment, point: &ResumePoint) -> Result<bool, Error> {
+    /// Whether the log still has the batches that were before `point` when the checkpoint was written.
+    fn has_batches_before(&self, point: &ResumePoint) -> Result<bool, Error> {
+        let Some(segment) = self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
+        else {
+            return Ok(false);
+        };
         match point.position {
+            // The segment has no batch to compare, so the checkpoint has the CRC of the snapshot at its base offset.
             0 => Ok(snapshot_crc(&*self.storage, &self.directory, point.base_offset) == Some(point.tail_crc)),
             _ => segment.matches(point),
         }
+    }
+
+    /// Whether the files look as they do between a roll and the write of its deferred snapshot: the checkpoint is in
+    /// the segment before the active one and has many producers, and the active segment has no snapshot.
+    fn has_crashed_during_roll(&self, point: &ResumePoint, producers: &ProducerStateManager) -> bool {
+        let [.., sealed, active] = &self.segments[..] else { return false };
+        !self.state.clean_shutdown
+            // Only the new segment may need recovery, because it may have no index files yet.
+            && self.needs_recovery.keys().all(|base| *base == active.base_offset())
+            && producers.is_large()
+            && point.base_offset == sealed.base_offset()
+            && !self.snapshots.contains(&active.base_offset())
+            && can_rebuild_snapshot(sealed.base_offset(), self.log_start())
     }
 
     /// Whether segment `number` is the active segment, and the producer state at its start can be derived from the
     /// checkpoint.
     fn follows_checkpoint(&self, number: usize) -> bool {
         let base_offset = self.segments[number].base_offset();
-        let is_at_start =
+        let is_active = number + 1 == self.segments.len();
+        let is_checkpoint_at_start =
             self.resume.is_some_and(|point| point.base_offset == base_offset && point.position == 0);
-        number + 1 == self.segments.len()
-            && (self.is_roll_unfinished || is_at_start && base_offset > self.log_start())
+        let starts_with_checkpoint = is_checkpoint_at_start && base_offset > self.log_start();
+        is_active && (self.is_roll_unfinished || starts_with_checkpoint)
     }
 
     fn forget_recovery_checkpoint(&mut self) {
@@ -312,21 +344,24 @@ impl LogLoader {
             let first_unclean = if self.state.clean_shutdown {
                 self.segments.len()
             } else {
-                let holds = self.segments.partition_point(|segment| segment.base_offset() <= unclean_from);
-                holds.saturating_sub(1)
+                let first_above =
+                    self.segments.partition_point(|segment| segment.base_offset() <= unclean_from);
+                first_above.saturating_sub(1)
             };
-            // `Some` is the number of a segment that must be split. `None` means that all segments are recovered.
-            match self.recover_from(first_unclean)? {
-                None if self.repair_overlaps()? => self.load_segments()?,
-                None => return Ok(()),
-                Some(split_at) => {
-                    let parts = split(&self.storage, &self.directory, &self.segments[split_at])?;
-                    self.needs.extend(parts.iter().map(|base| (*base, RecoveryReason::Split)));
-                    // Earlier segments are already recovered.
-                    unclean_from = unclean_from.max(self.segments[split_at].base_offset());
-                    self.load_segments()?;
+
+            let needs_split = self.recover_segments(first_unclean)?;
+            if let Some(number) = needs_split {
+                let parts = split(&self.storage, &self.directory, &self.segments[number])?;
+                self.needs_recovery.extend(parts.iter().map(|base| (*base, RecoveryReason::Split)));
+                // Earlier segments are already recovered.
+                unclean_from = unclean_from.max(self.segments[number].base_offset());
+            } else {
+                let needs_reload = self.repair_overlaps()?;
+                if !needs_reload {
+                    return Ok(());
                 }
             }
+            self.load_segments()?;
         }
     }
 
@@ -340,26 +375,30 @@ impl LogLoader {
             else {
                 continue;
             };
-            self.check_may_change(earlier, 0, &format!("it ends at offset {end}, inside the next segment"))?;
+            let first_byte = 0;
+            let fault = format!("it ends at offset {end}, inside the next segment");
+            self.check_may_change(earlier, first_byte, &fault)?;
             match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
                 OverlapRepair::Done => {
                     self.report.tidied.push(format!("{:020}.log", later.base_offset().0));
                     return Ok(true);
                 }
                 OverlapRepair::Truncate => {
-                    _ = self.recover_segment(number - 1, RecoveryReason::Overlap, false)?
+                    let is_unclean = false;
+                    self.recover_segment(number - 1, RecoveryReason::Overlap, is_unclean)?;
                 }
             }
         }
         Ok(false)
     }
 
-    /// Recovers the segments in order. Stops at a segment that must be split first, and returns its number.
-    fn recover_from(&mut self, first_unclean: usize) -> Result<Option<usize>, Error> {
+    /// Recovers the segments that need it, in order. Those from number `first_unclean` on always do. Stops at a segment
+    /// that must be split first, and returns its number.
+    fn recover_segments(&mut self, first_unclean: usize) -> Result<Option<usize>, Error> {
         for number in 0..self.segments.len() {
             let base_offset = self.segments[number].base_offset();
             let is_unclean = number >= first_unclean;
-            let why = match self.needs.get(&base_offset) {
+            let why = match self.needs_recovery.get(&base_offset) {
                 Some(why) => why.clone(),
                 None if is_unclean => RecoveryReason::Unclean,
                 None => match self.check_flushed(number)? {
@@ -373,8 +412,9 @@ impl LogLoader {
                 return Ok(Some(number));
             }
             let is_truncated = outcome == SegmentOutcome::Truncated;
-            self.needs.remove(&base_offset);
+            self.needs_recovery.remove(&base_offset);
             if is_truncated && is_unclean {
+                // The later segments have been deleted.
                 break;
             }
             if is_truncated {
@@ -383,24 +423,13 @@ impl LogLoader {
             }
         }
 
-        // If the last segment was not scanned, check that it can take appends.
+        // An unclean last segment has been scanned above. Any other must still be checked before it takes appends.
         let Some(last) = self.segments.len().checked_sub(1).filter(|last| *last < first_unclean) else {
             return Ok(None);
         };
-        let segment = &self.segments[last];
-        let (end, position) = segment.end()?;
-        let index = segment.offset_index_end()?;
-
-        // Nothing may be appended after an incomplete batch.
-        let why = if position < segment.size() {
-            RecoveryReason::TornTail
-        } else if segment.is_index_wrong() || !index.is_empty() && index.last_offset() >= end {
-            // No entry may be appended to an index that does not match the batches.
-            RecoveryReason::WrongIndex
-        } else {
-            return Ok(None);
-        };
-        let outcome = self.recover_segment(last, why, true)?;
+        let Some(why) = obstacle_to_appends(&self.segments[last])? else { return Ok(None) };
+        let is_unclean = true;
+        let outcome = self.recover_segment(last, why, is_unclean)?;
         Ok((outcome == SegmentOutcome::NeedsSplit).then_some(last))
     }
 
@@ -417,13 +446,13 @@ impl LogLoader {
         }
 
         let LogState { recovery_point, may_reset, .. } = self.state;
-        // After a clean shutdown the log ends at the recovery point, so another end may mean a damaged last batch. A
-        // store needs no such check, because it compares the log end with its journal.
-        let needs_check = is_active && !may_reset && !matches!(self.opener, Opener::Store { .. });
-        if needs_check
-            && recovery_point > segment.base_offset()
-            && checked != (IndexCheck::Consistent { end: recovery_point })
-        {
+        // After a clean shutdown the log ends at the recovery point, so any other end may mean a damaged last batch. A
+        // store skips this check, because it compares the log end with its journal. So does a caller that accepts lost
+        // records as a broker does (`may_reset`).
+        let is_store = matches!(self.opener, Opener::Store { .. });
+        let needs_check = is_active && !may_reset && !is_store;
+        let ends_at_recovery_point = checked == IndexCheck::Consistent { end: recovery_point };
+        if needs_check && recovery_point > segment.base_offset() && !ends_at_recovery_point {
             segment.check_last_batch(recovery_point)?;
         }
         Ok(match checked {
@@ -473,4 +502,21 @@ impl LogLoader {
         }
         Ok(())
     }
+}
+
+/// The reason why the last segment must be recovered before it takes appends, if there is one.
+fn obstacle_to_appends(segment: &Segment) -> Result<Option<RecoveryReason>, Error> {
+    let (end_offset, end_position) = segment.end()?;
+    let index = segment.offset_index_end()?;
+
+    // Nothing may be appended after an incomplete batch.
+    if end_position < segment.size() {
+        return Ok(Some(RecoveryReason::TornTail));
+    }
+    // No entry may be appended to an index that does not match the batches.
+    let is_index_past_end = || !index.is_empty() && index.last_offset() >= end_offset;
+    if segment.is_index_wrong() || is_index_past_end() {
+        return Ok(Some(RecoveryReason::WrongIndex));
+    }
+    Ok(None)
 }

@@ -20,13 +20,14 @@ pub struct LogState {
     pub now_ms: i64,
 }
 
-/// The caller that opens a log.
+/// The caller that opens a log. A *store* is a set of logs with a shared journal, through which their writes go.
 ///
-/// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
+/// With `resumes`, recovery starts its scan at the log's recovery checkpoint instead of at the start of a segment. The
+/// caller must then have synced the log directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Opener {
-    /// A caller of `Log::open`. It ignores a store's journal, so it deletes the witness file, which tells the store
-    /// that no other program has written to the log.
+    /// A caller of `Log::open`. Its writes bypass any store's journal. It therefore deletes the store's witness file,
+    /// whose presence would tell the store that no other program has written to the log.
     Standalone,
     /// A `LogManager`, which has applied and removed any journal.
     Manager { resumes: bool },

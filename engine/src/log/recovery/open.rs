@@ -22,13 +22,13 @@ impl Log {
     /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
     /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
     ///
-    /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the end of
-    /// their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it first copies the
-    /// segment to `redrive-overlap-*`, which you must delete yourself.
+    /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the
+    /// end of their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it
+    /// first copies the segment to `redrive-overlap-*`, which you must delete yourself.
     ///
-    /// Cost: after a clean shutdown, the end of each segment and of its indexes, and the batches after the latest producer
-    /// snapshot. After a crash, also one scan of the segments at or after the recovery point. Rebuilding lost indexes
-    /// takes linear time, even if the producer snapshots are lost too.
+    /// Cost: after a clean shutdown, the end of each segment and of its indexes, and the batches after the latest
+    /// producer snapshot. After a crash, also one scan of the segments at or after the recovery point. Rebuilding lost
+    /// indexes takes linear time, even if the producer snapshots are lost too.
     ///
     /// # Errors
     /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
@@ -64,10 +64,10 @@ impl Log {
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        // A witness file is named like a deleted segment, so any other program that opens the log removes it. While it
-        // exists, a store knows that its journal has seen every write. The store keeps these files in its transaction
-        // log, and has already removed those that are out of date. A witness file in any other partition is left from
-        // a topic's deletion, and is removed.
+        // A store keeps a *witness file* in its transaction log. The file is named like a deleted segment, so any other
+        // program that opens the log removes it. As long as it exists, the store knows that no write has bypassed its
+        // journal. So the store's own open must keep its witness files; it has already removed the outdated ones. In
+        // any other partition, a witness file is left from a topic's deletion, and is removed.
         let witnesses: &[&str] = match opener {
             Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
                 &[OPENING_WITNESS, WITNESS]
@@ -75,10 +75,12 @@ impl Log {
             _ => &[],
         };
 
-        let note = |error| note_if_failed_sync(&*storage, directory, error);
+        // A failed sync leaves a marker file, which makes the next open rewrite the unflushed data.
+        let note_failed_sync = |error| note_if_failed_sync(&*storage, directory, error);
+        // Opens the log. `checkpoint` is `None` if the recovery checkpoint is to be ignored.
         let attempt = |checkpoint: Option<&Arc<RecoveryCheckpointHealth>>| {
             let config = config.clone();
-            let mut opening = LogLoader::new(
+            let mut loader = LogLoader::new(
                 Arc::clone(&storage),
                 directory,
                 config,
@@ -87,20 +89,24 @@ impl Log {
                 witnesses,
                 opener,
             )
-            .map_err(note)?;
-            opening.load_segments()?;
+            .map_err(note_failed_sync)?;
+            loader.load_segments()?;
+
             // The partition directory's name must be durable before its first segment is created. The name may be
             // unsynced in two cases. A directory without a segment is new, or an earlier open has failed at this sync.
-            // And after a crash, the directory may come from another program that did not sync it.
-            let may_be_unsynced = opening.segments.is_empty() || !(state.clean_shutdown || resumes);
-            if may_be_unsynced && let Some(root) = directory.parent() {
-                storage.sync_directory(root).map_err(Error::sync(root))?;
+            // And after a crash, the directory may come from another program that did not sync it. A caller that
+            // resumes has already synced the log directory, which covers the second case.
+            let is_parent_synced = state.clean_shutdown || resumes;
+            let may_be_unsynced = loader.segments.is_empty() || !is_parent_synced;
+            if may_be_unsynced && let Some(parent) = directory.parent() {
+                storage.sync_directory(parent).map_err(Error::sync(parent))?;
             }
+
             if let Some(status) = checkpoint {
-                opening.load_recovery_checkpoint(status)?;
+                loader.load_recovery_checkpoint(status)?;
             }
-            opening.recover().map_err(note)?;
-            opening.finish(topic_partition.clone()).map_err(note)
+            loader.recover().map_err(note_failed_sync)?;
+            loader.finish(topic_partition.clone()).map_err(note_failed_sync)
         };
 
         // If the recovery checkpoint turns out to be damaged beyond repair, try again without it.
@@ -108,7 +114,10 @@ impl Log {
         match attempt(resumes.then_some(&status)) {
             Err(error) if status.is_discarded() && !error.is_failed_sync() => {
                 // The second attempt does not know which file names the first attempt has changed, so sync them now.
-                storage.sync_directory(directory).map_err(Error::sync(directory)).map_err(note)?;
+                storage
+                    .sync_directory(directory)
+                    .map_err(Error::sync(directory))
+                    .map_err(note_failed_sync)?;
                 attempt(None)
             }
             opened => opened,

@@ -9,7 +9,7 @@
 //! In the last case the later segment wins, because a broker would read those offsets from it. In the name of the copy,
 //! B is the base offset of the earlier segment and N its length. Brokers ignore the copy.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::Error;
@@ -37,15 +37,7 @@ pub(crate) fn repair(
     let earlier_bytes = earlier.bytes()?;
     let later_bytes = later.bytes()?;
     let path = later.path(SegmentFileKind::Log);
-    let first = batches(&later_bytes).next().map(|first| first.frame.base_offset());
-
-    // The name that matches the later segment's first batch, if that batch does not overlap and the name is free.
-    let name = |offset| SegmentFileName { offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
-    let right_path = first
-        .filter(|first| *first >= end)
-        .map(|first| directory.join(name(first).to_string()))
-        // A rename would replace an existing file, so an error must not count as absence.
-        .filter(|path| exists(storage, path).is_ok_and(|is_there| !is_there));
+    let right_path = path_after_overlap(storage, directory, &later_bytes, end);
 
     let mut repair = OverlapRepair::Done;
     if contains_batches(&earlier_bytes, &later_bytes) {
@@ -67,6 +59,25 @@ pub(crate) fn repair(
     Ok(repair)
 }
 
+/// The path that names the later segment after its first batch. Returns `None` if that batch starts below
+/// `earlier_end`, so that a rename would not remove the overlap, or if the name is taken.
+fn path_after_overlap(
+    storage: &dyn Storage,
+    directory: &Path,
+    later_bytes: &[u8],
+    earlier_end: Offset,
+) -> Option<PathBuf> {
+    let offset = batches(later_bytes).next()?.frame.base_offset();
+    if offset < earlier_end {
+        return None;
+    }
+    let name = SegmentFileName { offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
+    let path = directory.join(name.to_string());
+    // A rename would replace an existing file, so an error must not count as absence.
+    let is_taken = exists(storage, &path).unwrap_or(true);
+    if is_taken { None } else { Some(path) }
+}
+
 /// Whether `part` consists of batches that are also in `whole`, in the same order.
 fn contains_batches(whole: &[u8], part: &[u8]) -> bool {
     let mut rest = part;
@@ -77,6 +88,7 @@ fn contains_batches(whole: &[u8], part: &[u8]) -> bool {
     rest.is_empty()
 }
 
+/// The batches in `bytes`, up to the first unreadable one.
 fn batches(bytes: &[u8]) -> impl Iterator<Item = FrameAt<'_>> {
     let mut cursor = BatchCursor::new(bytes, 0);
     std::iter::from_fn(move || cursor.next().ok()?)

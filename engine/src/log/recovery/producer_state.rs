@@ -38,8 +38,9 @@ pub(crate) struct Extent {
     pub(crate) log_start: Offset,
     /// The end offset, at a batch boundary.
     pub(crate) end: Offset,
-    /// The highest offset of a snapshot that may be loaded. A later snapshot omits transactions whose markers may be
-    /// unreplicated.
+    /// The highest offset of a snapshot that may be loaded, usually the high watermark. A snapshot omits the
+    /// transactions that have ended. A later one would thus hide those whose markers are not replicated yet, although
+    /// they must still hold back the last stable offset.
     pub(crate) snapshot_max: Offset,
 }
 
@@ -58,18 +59,19 @@ pub(crate) fn rebuild_producers(
     }
 
     // Start from a snapshot or from a savepoint (a copy of the state in memory), whichever is newer.
-    let savepoint = savepoints.newest();
-    let savepoint =
-        savepoint.filter(|state| (extent.log_start.next()..=extent.end).contains(&state.map_end_offset()));
-    // A large savepoint supersedes the snapshots up to its offset, so they are not read. With a small savepoint, the
-    // snapshot is read anyway, so that a damaged snapshot is noticed and replaced.
-    let superseded = savepoint.filter(|state| state.is_large()).map(ProducerStateManager::map_end_offset);
+    let is_in_extent = |offset: Offset| (extent.log_start.next()..=extent.end).contains(&offset);
+    let savepoint = savepoints.newest().filter(|state| is_in_extent(state.map_end_offset()));
+    // If the savepoint has many producers, the snapshots up to its offset are too costly to read in vain. If it has
+    // few, a snapshot is read anyway, so that a damaged one is noticed and replaced.
+    let skipped_up_to = savepoint.filter(|state| state.is_large()).map(ProducerStateManager::map_end_offset);
+    let is_skipped = |offset: Offset| skipped_up_to.is_some_and(|up_to| offset <= up_to);
     let candidates = reload.candidates.iter().copied();
-    let candidates = candidates.filter(|offset| *offset <= extent.snapshot_max && Some(*offset) > superseded);
+    let candidates = candidates.filter(|offset| *offset <= extent.snapshot_max && !is_skipped(*offset));
     let mut report = load(storage, directory, producers, candidates, now_ms)?;
     if let Some(savepoint) = savepoint.filter(|state| state.map_end_offset() > producers.map_end_offset()) {
         producers.restore(savepoint);
     }
+    // That state may list open transactions whose records and marker the cleaner has removed since.
     forget_cleaned(producers, segments)?;
 
     for (offset, _) in &report.unusable {
@@ -80,12 +82,14 @@ pub(crate) fn rebuild_producers(
     *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
 
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
+    // The comparison is reversed because the candidates are in descending order.
+    let has_snapshot_at =
+        |base: Offset| reload.candidates.binary_search_by(|offset| base.cmp(offset)).is_ok();
     report.replayed_batches = replay(producers, segments, extent, |producers, base_offset, has_gaps| {
         // Replay cannot see what compaction has removed, such as a marker's coordinator epoch. A snapshot that was
-        // skipped for being above `snapshot_max` still has it, so merge that snapshot when the replay reaches it. The
-        // comparison is reversed because the candidates are in descending order.
+        // skipped for being above `snapshot_max` still has it, so merge that snapshot when the replay reaches it.
         if has_gaps
-            && reload.candidates.binary_search_by(|offset| base_offset.cmp(offset)).is_ok()
+            && has_snapshot_at(base_offset)
             && base_offset > extent.snapshot_max
             && let Ok(snapshot) = read_snapshot(storage, directory, base_offset)?
         {
@@ -118,9 +122,10 @@ pub(crate) fn producers_at(
     if !(extent.log_start.next()..=extent.end).contains(&producers.map_end_offset()) {
         producers.truncate_fully_and_start_at(extent.log_start);
     }
-    let known = producers.map_end_offset();
-    let candidates = snapshots.range(..=extent.snapshot_max).rev().copied();
-    load(storage, directory, producers, candidates.take_while(|offset| *offset > known), now_ms)?;
+    let replayed_up_to = producers.map_end_offset();
+    let newest_first = snapshots.range(..=extent.snapshot_max).rev().copied();
+    let candidates = newest_first.take_while(|offset| *offset > replayed_up_to);
+    load(storage, directory, producers, candidates, now_ms)?;
     forget_cleaned(producers, segments)?;
     let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
     replay(producers, &segments[..before], extent, |_, _, _| Ok(()))?;
@@ -149,25 +154,26 @@ fn load(
     Ok(report)
 }
 
-/// Replays the batches after the snapshot and returns their number.
+/// Replays the batches from the end offset of `producers` to the end of `extent`, and returns their number.
 ///
-/// Before each segment that is replayed from its start, it calls `begin` with the state, the base offset, and whether
-/// compaction has removed any record since the snapshot.
+/// It calls `before_segment` for each segment that starts above the first replayed offset. The arguments are the state,
+/// the segment's base offset, and whether compaction has removed any record from the range replayed so far.
 fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
     extent: Extent,
-    mut begin: impl FnMut(&mut ProducerStateManager, Offset, bool) -> Result<(), Error>,
+    mut before_segment: impl FnMut(&mut ProducerStateManager, Offset, bool) -> Result<(), Error>,
 ) -> Result<u64, Error> {
     let mut batches = 0;
     let range = ReplayRange::new(producers, extent.log_start, extent.end);
     let mut next_offset = range.from;
     let mut has_gaps = false;
-    for segment in segments_from(segments, range.from).iter().take_while(|_| !range.is_empty()) {
+    let to_replay = if range.is_empty() { &segments[..0] } else { segments_from(segments, range.from) };
+    for segment in to_replay {
         if segment.base_offset() > range.from {
             producers.set_map_end_offset(segment.base_offset());
             has_gaps |= segment.base_offset() > next_offset;
-            begin(producers, segment.base_offset(), has_gaps)?;
+            before_segment(producers, segment.base_offset(), has_gaps)?;
         }
 
         let path = segment.path(SegmentFileKind::Log);
@@ -204,39 +210,43 @@ pub(crate) fn check_transaction_indexes(
     for segment in segments {
         let path = segment.path(SegmentFileKind::Log);
         let mut expected = Vec::new();
-        let mut misleads = false;
+        let mut is_wrong = false;
         let mut entries = segment.aborted_transactions_from(log_start)?.peekable();
         segment.visit_before_torn_tail(segment.base_offset().max(log_start), |found| {
             let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
             let ended = observe(producers, frame, &path, found.position)?;
-            let marker = frame.last_offset();
+            let last_offset = frame.last_offset();
 
-            // An entry before this batch had no marker at its offset.
-            while entries.next_if(|entry| entry.last_offset < marker).is_some() {
-                misleads = true;
+            // An entry that ends before this batch has no marker at its offset.
+            while entries.next_if(|entry| entry.last_offset < last_offset).is_some() {
+                is_wrong = true;
             }
-            let entry = entries.next_if(|entry| entry.last_offset == marker);
-            let stable = producers.first_undecided_offset().unwrap_or(marker.next());
+            let entry = entries.next_if(|entry| entry.last_offset == last_offset);
+            let stable = producers.first_undecided_offset().unwrap_or(last_offset.next());
             // Compare the transaction that this batch has ended, if any, with the index entry at its offset, if any.
-            misleads |= match (&ended, entry) {
+            is_wrong |= match (&ended, entry) {
                 (None, None) => false,
                 // This entry may still be right: the cleaner removes aborted records first, and keeps the marker and
                 // the entry for a while. The removed records may also have been the oldest open transaction, so a lower
                 // stable offset is accepted.
-                (None, Some(entry)) => !is_of(&entry, frame) || entry.last_stable_offset > stable,
+                (None, Some(entry)) => !is_marker_of(&entry, frame) || entry.last_stable_offset > stable,
                 (Some(ended), Some(entry)) => {
-                    let is_aborted = ended.is_aborted && is_of(&entry, frame);
-                    !is_aborted
+                    let is_same_abort = ended.is_aborted && is_marker_of(&entry, frame);
+                    !is_same_abort
                         || entry.first_offset > ended.first_offset
                         || entry.last_stable_offset > stable
                 }
+                // An abort needs an entry, and a commit has none.
                 (Some(ended), None) => ended.is_aborted,
             };
-            expected.extend(ended.as_ref().and_then(CompletedTransaction::aborted));
+            if let Some(aborted) = ended.as_ref().and_then(CompletedTransaction::aborted) {
+                expected.push(aborted);
+            }
             Ok(ControlFlow::Continue(()))
         })?;
 
-        if misleads || entries.next().is_some() {
+        // An entry that is left over ends after the segment's last batch.
+        if is_wrong || entries.next().is_some() {
             correct(segment, expected)?;
             wrong.push(segment.base_offset());
         }
@@ -245,7 +255,7 @@ pub(crate) fn check_transaction_indexes(
 }
 
 /// Whether `frame`, the batch at the entry's last offset, can be the entry's marker.
-fn is_of(entry: &AbortedTransaction, frame: &BatchFrame<'_>) -> bool {
+fn is_marker_of(entry: &AbortedTransaction, frame: &BatchFrame<'_>) -> bool {
     frame.is_control() && frame.producer_id() == entry.producer_id
 }
 

@@ -1,5 +1,5 @@
-//! `redrive-recovery-checkpoint`: a flushed point inside a segment, from which crash recovery can resume. Brokers ignore
-//! the file. It is a cache: recovery scans whole segments if it is missing, damaged or stale.
+//! `redrive-recovery-checkpoint`: a flushed point inside a segment, from which crash recovery can resume. Brokers
+//! ignore the file. It is a cache: recovery scans whole segments if it is missing, damaged or stale.
 //!
 //! | position | type | field |
 //! |---|---|---|
@@ -17,11 +17,13 @@
 //!
 //! Version 3 is for many producers:
 //!
-//! - A u32 at position 68 has the size of the header, and moves the later fields.
-//! - The producers are a u64 size, a snapshot of that size with the producers that have an open transaction, and the root of a
-//!   tree of the other, idle producers. The root ends the header. The tree's blocks follow (see `producer_state/blocks.rs`).
-//! - The file grows by [updates](crate::checkpoint::Updatable), each with a whole header. All headers of a file are for the same
-//!   segment, so the first header can be used if the link to the newest is damaged.
+//! - A u32 at position 68 has the size of the header, so the later fields start 4 bytes further on.
+//! - The producers with an open transaction are in the header, as a u64 size and a snapshot of that size.
+//! - The other producers are *idle*, and are stored as a tree of blocks (see `producer_state/blocks.rs`). The tree's
+//!   root ends the header. A *link* follows, and then the blocks.
+//! - The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks and a whole new header,
+//!   and points the link at that header. If the link is damaged, the first header is used. That is safe, because all
+//!   headers of a file are for the same segment.
 //!
 //! If the byte position is 0, no batches identify the point. The CRC of the producer snapshot at that offset is stored
 //! instead.
@@ -49,6 +51,10 @@ use crate::types::Offset;
 pub(crate) const FILE: &str = Checkpoint::Recovery.name();
 const VERSION_SNAPSHOT: u32 = 1;
 const VERSION_BLOCKS: u32 = Checkpoint::Recovery.format().version;
+/// The size of the CRC at the start of a header.
+const CRC_BYTES: usize = 4;
+/// The size of the two offsets of a transaction with an unreplicated marker.
+const UNREPLICATED_BYTES: usize = 16;
 /// The size of the fields that all versions have at the same positions.
 const FIXED_BYTES: usize = 68;
 /// The size limit, which is the same as for a snapshot. A larger file is ignored.
@@ -67,6 +73,7 @@ pub(crate) enum CheckpointFile {
     Absent,
     /// A file may exist, with unknown or outdated content.
     Unchecked,
+    /// The file is valid, and has this point.
     At(ResumePoint),
 }
 
@@ -76,6 +83,7 @@ pub(crate) struct WrittenFile {
     file: Updatable,
     /// The segment of its checkpoints.
     base_offset: Offset,
+    /// The leaves of the idle producers' tree that are in the file. An update reuses those that have not changed.
     leaves: StoredLeaves,
     /// An estimate of the bytes that each further checkpoint writes, including its share of the next rewrite of the
     /// whole file.
@@ -90,7 +98,8 @@ pub(crate) fn resume_point(storage: &dyn Storage, directory: &Path) -> Option<Re
 
 impl RecoveryCheckpoint {
     /// Returns the checkpoint without expired producers, and the state of its file. Returns `None` if the header is
-    /// unreadable, damaged or of another version. If there are many idle producers, they are left in the file until needed.
+    /// unreadable, damaged or of another version. If there are many idle producers, they are left in the file until
+    /// needed.
     pub(crate) fn read(
         storage: &Arc<dyn Storage>,
         status: &Arc<RecoveryCheckpointHealth>,
@@ -105,7 +114,9 @@ impl RecoveryCheckpoint {
 
         let mut producers = ProducerStateManager::new(expiration_ms);
         producers.load_snapshot(&snapshot, point.next_offset, now_ms);
-        let pairs = unreplicated.chunks(16).map(|mut pair| (Offset(pair.get_i64()), Offset(pair.get_i64())));
+        let pairs = unreplicated
+            .chunks(UNREPLICATED_BYTES)
+            .map(|mut pair| (Offset(pair.get_i64()), Offset(pair.get_i64())));
         producers.set_unreplicated(pairs.collect());
 
         if version == VERSION_BLOCKS {
@@ -121,7 +132,9 @@ impl RecoveryCheckpoint {
                 opened_ms: now_ms,
                 rebuilt: OnceLock::new(),
             };
-            if !producers.join_idle(IdleProducers::of_root(idle, Arc::new(source))?) {
+            let idle = IdleProducers::of_root(idle, Arc::new(source))?;
+            let is_joined = producers.join_idle(idle);
+            if !is_joined {
                 return None;
             }
         }
@@ -152,8 +165,9 @@ impl RecoveryCheckpoint {
         let path = directory.join(FILE);
         let failed = |error| Error::io("write", &path)(error);
         if !self.producers.is_large() {
-            let bytes = self.encode_header(None).map_err(failed)?;
-            return Checkpoint::Recovery.replace(storage, &path, &[&bytes]).map(|()| None);
+            let whole_file = self.encode_header(None).map_err(failed)?;
+            Checkpoint::Recovery.replace(storage, &path, &[&whole_file])?;
+            return Ok(None);
         }
 
         let idle = self.producers.split_off_idle();
@@ -165,10 +179,11 @@ impl RecoveryCheckpoint {
             // Append only the changed blocks, unless the log has rolled or most of the file would be outdated blocks.
             let (tree, leaves) = idle.encode(&leaves, file.len);
             let changed_bytes = tree.blocks.len() as u64;
+            // The file is rewritten once it has doubled, so each appended byte later costs about one more.
             update_bytes = whole_bytes.min(2 * changed_bytes);
-            let is_mostly_dead = file.len + changed_bytes > 2 * whole_bytes;
+            let is_mostly_outdated = file.len + changed_bytes > 2 * whole_bytes;
             if earlier_segment == base_offset
-                && !is_mostly_dead
+                && !is_mostly_outdated
                 && let Some(open) = file.open(storage, &path).map_err(failed)?
             {
                 let header = self.encode_header(Some(&tree.root)).map_err(failed)?;
@@ -177,10 +192,12 @@ impl RecoveryCheckpoint {
             }
         }
 
+        // Replace the file. Its link is empty, because its first header is the newest.
         let (tree, leaves) = idle.encode(&StoredLeaves::default(), LINK_BYTES);
         let header = self.encode_header(Some(&tree.root)).map_err(failed)?;
         let file = Updatable { start: header.len() as u64, len: LINK_BYTES + tree.blocks.len() as u64 };
-        Checkpoint::Recovery.replace(storage, &path, &[&header, &link_to(0, &[]), &tree.blocks])?;
+        let empty_link = link_to(0, &[]);
+        Checkpoint::Recovery.replace(storage, &path, &[&header, &empty_link, &tree.blocks])?;
         Ok(Some(WrittenFile { file, base_offset, leaves, update_bytes }))
     }
 
@@ -189,7 +206,7 @@ impl RecoveryCheckpoint {
     fn encode_header(&self, root: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let ResumePoint { base_offset, next_offset, max, position, last_indexed, tail_crc, entries } =
             self.point;
-        let mut file = vec![0; 4];
+        let mut file = vec![0; CRC_BYTES];
         file.put_u32(if root.is_some() { VERSION_BLOCKS } else { VERSION_SNAPSHOT });
         file.extend(
             [base_offset.0, next_offset.0, max.timestamp, max.offset.0].map(i64::to_be_bytes).as_flattened(),
@@ -210,43 +227,51 @@ impl RecoveryCheckpoint {
                 rest.put_u64(snapshot.len() as u64);
                 rest.extend(snapshot);
                 rest.extend(root);
-                file.put_u32((FIXED_BYTES + size_of::<u32>() + rest.len()) as u32);
+                let header_bytes = FIXED_BYTES + size_of::<u32>() + rest.len();
+                file.put_u32(header_bytes as u32);
             }
             None => rest.extend(snapshot),
         }
         file.extend(rest);
-        let crc = crc32c(&file[4..]);
-        file[..4].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32c(&file[CRC_BYTES..]);
+        file[..CRC_BYTES].copy_from_slice(&crc.to_be_bytes());
         Ok(file)
     }
 }
 
-/// Reads the newest header, and returns it with the position after the first header. In version 1, the header is the
-/// whole file.
+/// Returns the bytes of the newest header, and the file position after the first header. In version 1, the header is
+/// the whole file.
 fn read_header(storage: &dyn Storage, path: &Path) -> Option<(Vec<u8>, u64)> {
     let file = storage.open(path).ok()?;
     let file_len = size_within(&*file, BYTES_MAX).ok()?;
     let mut start = [0; FIXED_BYTES + size_of::<u32>()];
     read_full_at(&*file, 0, &mut start).ok()?;
-    let len = match (&start[4..]).get_u32() {
-        VERSION_BLOCKS => file_len.min((&start[FIXED_BYTES..]).get_u32() as usize),
+    let version = (&start[CRC_BYTES..]).get_u32();
+    let first_len = match version {
+        VERSION_BLOCKS => {
+            let declared_len = (&start[FIXED_BYTES..]).get_u32();
+            file_len.min(declared_len as usize)
+        }
         _ => file_len,
     };
 
-    let mut bytes = vec![0; len];
-    if read_full_at(&*file, 0, &mut bytes).ok()? != len {
+    let mut first_header = vec![0; first_len];
+    let read_len = read_full_at(&*file, 0, &mut first_header).ok()?;
+    if read_len != first_len {
         return None;
     }
 
-    let end = len as u64;
-    if len < file_len
-        && let Some(newest) = linked_header(&BlockSource::of_file(file, end).ok()?).ok()?
-    {
-        return Some((newest.to_vec(), end));
+    let blocks_at = first_len as u64;
+    if first_len < file_len {
+        let blocks = BlockSource::of_file(file, blocks_at).ok()?;
+        if let Some(newest_header) = linked_header(&blocks).ok()? {
+            return Some((newest_header.to_vec(), blocks_at));
+        }
     }
-    Some((bytes, end))
+    Some((first_header, blocks_at))
 }
 
+/// A header, with its parts of variable size still encoded.
 struct RecoveryHeader<'a> {
     version: u32,
     point: ResumePoint,
@@ -260,7 +285,7 @@ impl<'a> RecoveryHeader<'a> {
     /// Parses a header and checks its CRC.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (mut fixed, mut rest) = bytes.split_at_checked(FIXED_BYTES)?;
-        if fixed.get_u32() != crc32c(&bytes[4..]) {
+        if fixed.get_u32() != crc32c(&bytes[CRC_BYTES..]) {
             return None;
         }
         let version = fixed.get_u32();
@@ -273,11 +298,13 @@ impl<'a> RecoveryHeader<'a> {
             tail_crc: fixed.get_u32(),
             entries: std::array::from_fn(|_| fixed.get_u32()),
         };
+        let unreplicated_count = fixed.get_u32() as usize;
 
         if version == VERSION_BLOCKS {
+            // Skip the size of the header.
             rest.try_get_u32().ok()?;
         }
-        let unreplicated = rest.split_off(..fixed.get_u32() as usize * 16)?;
+        let unreplicated = rest.split_off(..unreplicated_count * UNREPLICATED_BYTES)?;
         let snapshot_bytes = match version {
             VERSION_SNAPSHOT => rest.len(),
             VERSION_BLOCKS => rest.try_get_u64().ok()? as usize,

@@ -15,6 +15,13 @@ use crate::types::Offset;
 /// Bytes copied at once.
 const COPY_BYTES: u64 = 1 << 20;
 
+/// One of the segments that replace the original.
+struct SplitPart {
+    base_offset: Offset,
+    /// The byte range of its batches in the original.
+    range: Range<u64>,
+}
+
 /// Replaces a segment with parts whose relative offsets fit in 31 bits, and returns their base offsets. The parts are
 /// renamed from `.cleaned` to `.swap` to `.log`, one at a time as in a compaction, so a crash leaves either the old or
 /// the new files. They have no indexes yet.
@@ -36,7 +43,7 @@ pub(crate) fn split(
     // discards the `.swap` files that follow a `.cleaned` file.
     sync()?;
     let bytes = segment.bytes()?;
-    for (base_offset, range) in &parts {
+    for SplitPart { base_offset, range } in &parts {
         let cleaned = path(*base_offset, SegmentFileState::Cleaned);
         remove_if_there(&**storage, &cleaned).map_err(Error::io("remove", &cleaned))?;
         let file = storage.create_file(&cleaned).map_err(Error::io("create", &cleaned))?;
@@ -52,39 +59,39 @@ pub(crate) fn split(
         let from = path(base_offset, from);
         storage.rename(&from, &path(base_offset, to)).map_err(Error::io("rename", from))
     };
-    // From the last part to the first, because a remaining `.cleaned` file invalidates only the `.swap` files after it.
-    for (base_offset, _) in parts.iter().rev() {
-        rename(*base_offset, SegmentFileState::Cleaned, SegmentFileState::Swap)?;
+    // Rename from the last part to the first. Recovery discards the `.swap` files after a `.cleaned` file, so it
+    // discards all parts until the first one is renamed.
+    for part in parts.iter().rev() {
+        rename(part.base_offset, SegmentFileState::Cleaned, SegmentFileState::Swap)?;
         sync()?;
     }
 
     segment.rename(SegmentFileState::Deleted)?;
     sync()?;
 
-    for (base_offset, _) in &parts {
-        rename(*base_offset, SegmentFileState::Swap, SegmentFileState::Live)?;
+    for part in &parts {
+        rename(part.base_offset, SegmentFileState::Swap, SegmentFileState::Live)?;
         sync()?;
     }
     segment.delete()?;
-    Ok(parts.into_iter().map(|(base_offset, _)| base_offset).collect())
+    Ok(parts.into_iter().map(|part| part.base_offset).collect())
 }
 
-/// The base offset and byte range of each part. The first keeps the segment's base offset if its batches fit.
-fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
-    let mut parts: Vec<(Offset, Range<u64>)> = Vec::new();
+/// Divides a segment's batches into parts. The first part keeps the segment's base offset if its batches fit.
+fn parts(segment: &Segment) -> Result<Vec<SplitPart>, Error> {
+    let mut parts: Vec<SplitPart> = Vec::new();
     segment.visit_before_torn_tail(Offset(0), |found| {
-        let base = found.frame.base_offset();
-        let last = found.frame.last_offset();
-        let end = found.position + found.size;
-        let base_offset = parts.last().map_or(segment.base_offset(), |(base_offset, _)| *base_offset);
-        if last < segment.base_offset() {
+        let batch_base = found.frame.base_offset();
+        let batch_last = found.frame.last_offset();
+        let range = found.position..found.position + found.size;
+        if batch_last < segment.base_offset() {
             // No part can begin below the base offset of the segment that is split.
             let path = segment.path(SegmentFileKind::Log);
             let position = found.position;
-            let reason = Reason::OffsetGoesBack { expected: segment.base_offset(), found: base };
+            let reason = Reason::OffsetGoesBack { expected: segment.base_offset(), found: batch_base };
             return Err(Error::Corrupt(Box::new(Corruption {
                 path,
-                offset: base,
+                offset: batch_base,
                 position,
                 reason,
                 transactional_id: None,
@@ -92,11 +99,14 @@ fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
             })));
         }
 
-        let is_in_reach = last.0.checked_sub(base_offset.0).is_some_and(|delta| delta <= i64::from(i32::MAX));
-        match parts.last_mut() {
-            Some((_, range)) if is_in_reach => range.end = end,
-            None if is_in_reach => parts.push((base_offset, found.position..end)),
-            _ => parts.push((base, found.position..end)),
+        let part_base = parts.last().map_or(segment.base_offset(), |part| part.base_offset);
+        let fits = batch_last.0.checked_sub(part_base.0).is_some_and(|delta| delta <= i64::from(i32::MAX));
+        if !fits {
+            parts.push(SplitPart { base_offset: batch_base, range });
+        } else if let Some(part) = parts.last_mut() {
+            part.range.end = range.end;
+        } else {
+            parts.push(SplitPart { base_offset: part_base, range });
         }
         Ok(ControlFlow::Continue(()))
     })?;

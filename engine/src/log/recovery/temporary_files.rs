@@ -17,8 +17,17 @@ use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
-/// Deletes obsolete files, renames `.swap` files, and returns the affected names and whether the leader epochs
-/// changed. `witnesses` are the files to leave although they look obsolete. Safe to interrupt and repeat.
+/// The changes that `tidy_up` has made.
+pub(crate) struct Tidied {
+    /// The files that were deleted or renamed.
+    pub(crate) names: Vec<String>,
+    pub(crate) epochs_changed: bool,
+}
+
+/// Deletes obsolete files, and gives `.swap` files their live names. Safe to interrupt and repeat.
+///
+/// `witnesses` are the files to leave although they look obsolete. If the log `may_be_tiered`, the leader epochs of
+/// deleted segments are kept, because their records may still be in remote storage.
 ///
 /// # Errors
 /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable `.log.swap` file.
@@ -27,7 +36,7 @@ pub(crate) fn tidy_up(
     directory: &Path,
     may_be_tiered: bool,
     witnesses: &[&str],
-) -> Result<(Vec<String>, bool), Error> {
+) -> Result<Tidied, Error> {
     let mut tidied = Vec::new();
     let mut files = list(&**storage, directory)?;
     for witness in witnesses {
@@ -40,11 +49,12 @@ pub(crate) fn tidy_up(
         sync(&**storage, directory)?;
     }
 
-    let epochs_changed = !may_be_tiered && drop_deleted_epochs(&**storage, directory, &files)?;
-    let (mut swaps, obsolete) = resolve_swaps(&files, |swap| {
+    let epochs_changed =
+        if may_be_tiered { false } else { drop_deleted_epochs(&**storage, directory, &files)? };
+    let (kept, obsolete) = resolve_swaps(&files, |swap| {
         Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
     })?;
-    swaps.retain(|name| name.state == Swap);
+    let mut swaps: Vec<SegmentFileName> = kept.into_iter().filter(|name| name.state == Swap).collect();
 
     for state in [Deleted, Swap, Cleaned, Live] {
         for name in obsolete.iter().filter(|name| name.state == state) {
@@ -52,23 +62,32 @@ pub(crate) fn tidy_up(
             remove_if_there(&**storage, &path).map_err(Error::io("remove", path))?;
             tidied.push(name.to_string());
         }
-        // A deletion must be durable before the `.cleaned` or `.swap` name that justifies it disappears.
-        if state == Swap && obsolete.iter().any(|name| name.state == Cleaned)
-            || state == Live && !swaps.is_empty()
-        {
+        // A deletion must be durable before the name that justifies it disappears.
+        let needs_sync = match state {
+            // These `.swap` files are obsolete because of a `.cleaned` file, which is deleted next.
+            Swap => obsolete.iter().any(|name| name.state == Cleaned),
+            // These live files are obsolete because of a `.swap` file, which is renamed next.
+            Live => !swaps.is_empty(),
+            _ => false,
+        };
+        if needs_sync {
             sync(&**storage, directory)?;
         }
     }
 
-    // Logs first, so that an interruption never leaves a new index without its log.
-    swaps.cold_sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
+    // Rename the `.log` files first, so that an interruption never leaves a new index without its log.
+    swaps.cold_sort_by_key(|name| {
+        let round = if name.kind == SegmentFileKind::Log { 1 } else { 2 };
+        (round, name.offset)
+    });
     for swap in &swaps {
         let live = SegmentFileName { state: Live, ..*swap };
         let from = directory.join(swap.to_string());
         storage.rename(&from, &directory.join(live.to_string())).map_err(Error::io("rename", from))?;
         tidied.push(swap.to_string());
         if swap.kind == SegmentFileKind::Log {
-            // The next recovery would delete a live segment that is between two `.swap` files.
+            // The renames must become durable in order. If a crash left this segment live between two `.swap` files,
+            // the next recovery would delete it as one that they cover.
             sync(&**storage, directory)?;
         }
     }
@@ -76,25 +95,30 @@ pub(crate) fn tidy_up(
     if !tidied.is_empty() {
         sync(&**storage, directory)?;
     }
-    Ok((tidied, epochs_changed))
+    Ok(Tidied { names: tidied, epochs_changed })
 }
 
-/// Removes the leader epochs of the first segments if those are being deleted. Once their `.deleted` files are gone,
-/// epochs before the first segment would look like data loss.
+/// Removes the leader epochs of the first segments if those are being deleted, and returns whether the epochs have
+/// changed. Once the `.deleted` files are gone, epochs before the first segment would look like data loss.
 fn drop_deleted_epochs(
     storage: &dyn Storage,
     directory: &Path,
     files: &[SegmentFileName],
 ) -> Result<bool, Error> {
     let logs = || files.iter().filter(|name| name.kind == SegmentFileKind::Log);
-    if let Some(first) = logs().filter(|name| name.state != Deleted).map(|name| name.offset).min()
-        && logs().any(|name| name.offset < first)
-        && let mut epochs = read_epochs(storage, directory)?
-        && epochs.truncate_from_start(first)
-    {
-        return write_epochs(storage, directory, &epochs).map(|()| true);
+    let first_kept = logs().filter(|name| name.state != Deleted).map(|name| name.offset).min();
+    let Some(first_kept) = first_kept else { return Ok(false) };
+    let has_deleted_prefix = logs().any(|name| name.offset < first_kept);
+    if !has_deleted_prefix {
+        return Ok(false);
     }
-    Ok(false)
+
+    let mut epochs = read_epochs(storage, directory)?;
+    let has_changed = epochs.truncate_from_start(first_kept);
+    if has_changed {
+        write_epochs(storage, directory, &epochs)?;
+    }
+    Ok(has_changed)
 }
 
 /// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. If one stayed, recovery would

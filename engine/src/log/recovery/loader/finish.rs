@@ -1,5 +1,8 @@
 //! The last steps of opening a log, once its segments are recovered: make the last segment the active segment, fit the
 //! leader epochs and the producer state to the log's range, and assemble the [`Log`].
+//!
+//! The *recovery checkpoint* is a file with the producer state at a flushed offset, whose blocks are read on demand. A
+//! *store* is a set of logs with a shared journal.
 
 use std::sync::Arc;
 
@@ -31,11 +34,13 @@ impl LogLoader {
         let log_start = self.log_start().min(end);
         self.fit_epochs(log_start, end)?;
 
-        // Without a checkpointed high watermark, the producer state may come from any snapshot, but no record counts as
-        // committed.
-        let snapshot_max = self.state.high_watermark.unwrap_or(end).max(log_start).min(end);
+        // A snapshot omits the transactions that have ended, even if their markers are not replicated yet. The producer
+        // state must therefore start from a snapshot at or below the high watermark. Without a checkpointed high
+        // watermark, any snapshot may be used, but no record counts as committed.
+        let checkpointed = self.state.high_watermark.map(|offset| offset.max(log_start).min(end));
+        let snapshot_max = checkpointed.unwrap_or(end);
+        let high_watermark = checkpointed.unwrap_or(log_start);
         self.restore_producers(Extent { log_start, end, snapshot_max })?;
-        let high_watermark = if self.state.high_watermark.is_some() { snapshot_max } else { log_start };
         self.writer.producers.on_high_watermark_updated(high_watermark);
         let offsets = LogOffsets {
             log_start_offset: log_start,
@@ -63,7 +68,10 @@ impl LogLoader {
     fn find_end(&mut self, topic_partition: &TopicPartition) -> Result<Offset, Error> {
         let log_start = self.log_start();
         let end = match self.segments.last() {
-            Some(last) => last.end()?.0,
+            Some(last) => {
+                let (end_offset, _position) = last.end()?;
+                end_offset
+            }
             None => log_start,
         };
         if end >= log_start {
@@ -73,17 +81,19 @@ impl LogLoader {
             return Err(Error::EndsBelowLogStart { partition: topic_partition.clone(), end, log_start });
         }
 
-        let gone: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
-        self.delete_segments(&gone)?;
+        let newest_first: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
+        self.delete_segments(&newest_first)?;
         self.report.epochs_changed |= self.writer.epochs.clear();
-        self.remove_snapshots_above(Offset(-1))?;
+        let below_all_snapshots = Offset(-1);
+        self.remove_snapshots_above(below_all_snapshots)?;
         self.forget_recovery_checkpoint();
         self.report.was_reset = true;
         Ok(log_start)
     }
 
     /// Updates the recorded number of aborted transactions for each recovered segment, since recovery may have changed
-    /// it. A resumed active segment is skipped, because its transaction index is not flushed.
+    /// it. The active segment is skipped if its scan has resumed at the recovery checkpoint, because its transaction
+    /// index is then not flushed.
     fn update_abort_counts(&mut self) -> Result<(), Error> {
         let unflushed =
             if self.is_resumed { self.segments.last().map(|active| active.base_offset()) } else { None };
@@ -139,18 +149,19 @@ impl LogLoader {
         let Extent { log_start, end, .. } = extent;
         let active = &self.segments[self.segments.len() - 1];
 
-        // A damaged block of the recovery checkpoint is rebuilt from a snapshot, which the steps below may delete. In
-        // that case, read all blocks first.
+        // A damaged block of the recovery checkpoint is rebuilt from a snapshot. If the steps below may delete that
+        // snapshot, read all blocks now. They belong to the savepoints, which are copies of the producer state in
+        // memory.
         let newest_snapshot = self.snapshots.last().copied();
-        if self
-            .resume
-            .is_some_and(|point| !can_leave_unread(&point, active.base_offset(), newest_snapshot, log_start))
+        if let Some(point) = self.resume
+            && !can_leave_unread(&point, active.base_offset(), newest_snapshot, log_start)
         {
             self.writer.savepoints.iter_mut().try_for_each(ProducerStateManager::read_all_idle)?;
         }
         // After a clean shutdown, a store leaves stray snapshots to its next close, so that opening a log changes no
-        // file name.
-        if !(self.is_found_synced && self.writer.keeps_recent_snapshot) {
+        // file name. Only a store sets `keeps_recent_snapshot`.
+        let is_cleanly_closed_store = self.is_found_synced && self.writer.keeps_recent_snapshot;
+        if !is_cleanly_closed_store {
             remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
         }
 
@@ -178,15 +189,20 @@ impl LogLoader {
         };
         // After a failed sync, recovery has rewritten and synced every batch from the recovery point on.
         let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
-        // The recovery point and the durable offset.
-        let synced = (recovery_point, if is_durable { end } else { recovery_point });
+        let durable_offset = if is_durable { end } else { recovery_point };
 
         let view = SegmentList::new(self.directory, self.segments);
         if !self.is_found_synced || self.directory_storage.has_changed() {
             self.directory_storage.require_sync();
         }
-        let core =
-            Core::new(self.directory_storage, topic_partition, view, offsets, synced, self.abort_counts);
+        let core = Core::new(
+            self.directory_storage,
+            topic_partition,
+            view,
+            offsets,
+            (recovery_point, durable_offset),
+            self.abort_counts,
+        );
         self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
 
         let log = Log {

@@ -8,6 +8,10 @@
 //!
 //! A segment is *unclean* if it may have unflushed data after a crash. Any other segment is scanned only to rebuild its
 //! indexes or to repair an overlap.
+//!
+//! The *recovery checkpoint* is a file with a flushed position in a segment and the producer state there, from which a
+//! scan can resume. A *savepoint* is a copy of the producer state in memory. A roll is *unfinished* if the crash came
+//! before the roll's producer snapshot was written in the background.
 
 use std::sync::Arc;
 
@@ -18,13 +22,13 @@ use crate::log::recovery::producer_state::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
 use crate::log::state_files::write_producers;
 use crate::producer_state::ProducerStateManager;
-use crate::segment::recover::{RecoveryError, RecoveryScan};
+use crate::segment::recover::{Recovered, RecoveryError, RecoveryScan};
 use crate::segment::segment::Segment;
 use crate::segment::{RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
 use crate::types::Offset;
 
-/// The largest segment whose final producer state is copied into a savepoint (a copy in memory). After a longer segment
-/// the state may be large.
+/// The largest segment whose final producer state is copied into a savepoint. After a larger segment, the state may be
+/// too large to copy.
 const SAVEPOINT_SEGMENT_BYTES_MAX: u64 = 8 << 20;
 
 /// Where the scan of a segment starts.
@@ -45,7 +49,6 @@ impl LogLoader {
     ) -> Result<SegmentOutcome, Error> {
         let segment = Arc::clone(&self.segments[number]);
         let base_offset = segment.base_offset();
-        let path = segment.path(SegmentFileKind::Log);
         let next_base = self.segments.get(number + 1).map(|next| next.base_offset());
         let follows_checkpoint = is_unclean && self.follows_checkpoint(number);
         let ScanStart { resume, scan, mut producers } = self.scan_start(number, &why, is_unclean)?;
@@ -53,17 +56,15 @@ impl LogLoader {
         // A broker would keep a segment whose only known fault is an index. A bad index is no reason to lose the
         // records after a corrupt batch, so such a segment keeps its files if the scan fails.
         let is_for_indexes = matches!(why, RecoveryReason::IndexMismatch(_));
+        // A segment that overlaps the next one is truncated where that one starts.
         let limit = if why == RecoveryReason::Overlap { next_base } else { None };
+        let path = segment.path(SegmentFileKind::Log);
         let scan = match self.scan_batches(&segment, scan, limit, &mut producers) {
             Ok(scan) => scan,
             Err(RecoveryError::OffsetOverflow { position, fault }) => {
                 self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
-                // If the offsets had really overflowed, the next segment's base offset would be out of range too. If it
-                // is in range, this batch's base offset is damaged, and a split would move the batch to the end of the
-                // log. So the segment is kept as it is, and readers refuse the batch.
-                let is_next_in_reach =
-                    next_base.is_some_and(|next| next.0 - base_offset.0 <= i32::MAX.into());
-                if is_next_in_reach && is_for_indexes {
+                if is_overflow_damage(base_offset, next_base) && is_for_indexes {
+                    // A split would move the damaged batch to the end of the log. Readers will refuse it instead.
                     tracing::warn!(?path, position, %fault, "cannot rebuild the indexes of a corrupt segment");
                     segment.scan_max_timestamp()?;
                     return Ok(SegmentOutcome::Kept);
@@ -89,20 +90,8 @@ impl LogLoader {
             }
         }
 
-        // After a failed sync, the page cache may hold bytes that never reached the disk, so all files are rewritten.
-        let files = if self.report.sync_had_failed && is_unclean {
-            RebuildFiles::All
-        } else {
-            RebuildFiles::AsNeeded
-        };
-        if is_unclean && resume.is_none() && files == RebuildFiles::AsNeeded {
-            segment.truncate_tail(&scan)?;
-        }
         self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
-        let recovered = match resume {
-            Some(point) => segment.rebuild_from(&point, scan, self.is_resumed)?,
-            None => segment.rebuild(scan, files)?,
-        };
+        let recovered = self.rebuild_files(segment, scan, resume, is_unclean)?;
         self.segments[number] = Arc::clone(&recovered.segment);
         self.ends.insert(base_offset, recovered.next_offset);
         tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
@@ -114,8 +103,10 @@ impl LogLoader {
         self.keep_producers(number, producers, recovered.next_offset, is_unclean)?;
 
         let is_truncated = recovered.cut.is_some();
-        let leaves_gap =
-            is_truncated && !is_unclean && next_base.is_some() && limit != Some(recovered.next_offset);
+        // After an unclean segment, a truncation has deleted the later segments too.
+        let keeps_later_segments = !is_unclean && next_base.is_some();
+        let ends_at_limit = limit == Some(recovered.next_offset);
+        let leaves_gap = is_truncated && keeps_later_segments && !ends_at_limit;
         let batches = recovered.batches;
         self.report.segments.push(SegmentRecovery {
             base_offset,
@@ -125,6 +116,28 @@ impl LogLoader {
             cut: recovered.cut,
         });
         Ok(if is_truncated { SegmentOutcome::Truncated } else { SegmentOutcome::Kept })
+    }
+
+    /// Truncates the segment where `scan` has stopped, and writes its indexes. `resume` is where the scan has started.
+    fn rebuild_files(
+        &self,
+        segment: Arc<Segment>,
+        scan: RecoveryScan,
+        resume: Option<ResumePoint>,
+        is_unclean: bool,
+    ) -> Result<Recovered, Error> {
+        if let Some(point) = resume {
+            return segment.rebuild_from(&point, scan, self.is_resumed);
+        }
+        if is_unclean && self.report.sync_had_failed {
+            // The page cache may hold bytes that never reached the disk, so all files are rewritten.
+            return segment.rebuild(scan, RebuildFiles::All);
+        }
+        if is_unclean {
+            // Truncating in place spares the rebuild a copy of the file, which would fail on a full disk.
+            segment.truncate_tail(&scan)?;
+        }
+        segment.rebuild(scan, RebuildFiles::AsNeeded)
     }
 
     /// Starts at the recovery checkpoint if that is in this segment and matches its indexes, and otherwise at the first
@@ -143,7 +156,8 @@ impl LogLoader {
             && let Some(scan) = segment.scanned_to(&point, &self.segment_config)?
         {
             let mut producers = producers.clone();
-            // The cleaner removes no markers from the active segment.
+            // The cleaner may have removed the markers of transactions that are open in this state. It never compacts
+            // the active segment, though.
             if !is_active {
                 forget_cleaned(&mut producers, &self.segments)?;
             }
@@ -151,12 +165,15 @@ impl LogLoader {
         }
 
         // Once an earlier segment is scanned from its start, the producer state no longer comes from the checkpoint.
-        self.is_roll_unfinished &= is_active;
+        if !is_active {
+            self.is_roll_unfinished = false;
+        }
         let scan = segment.unscanned(&self.segment_config);
         Ok(ScanStart { resume: None, scan, producers: self.producers_before(number, is_unclean)? })
     }
 
-    /// The producer state at the start of a segment. Later snapshots are left alone.
+    /// Returns the producer state at the start of a segment, and keeps or writes a copy of it where that is needed
+    /// later. Snapshots above the segment's base offset are left alone.
     fn producers_before(&mut self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
         let base_offset = self.segments[number].base_offset();
         let log_start = self.log_start();
@@ -167,10 +184,13 @@ impl LogLoader {
             // The scan of the previous segment has left this state.
             std::mem::swap(&mut producers, &mut self.writer.producers);
         } else {
-            let earlier = match is_unclean {
-                true if follows_checkpoint => self.writer.savepoints.newest(),
-                true => None,
-                false => self.open_before_rebuilt.as_ref(),
+            // An earlier state that the replay can continue from.
+            let earlier = if follows_checkpoint {
+                self.writer.savepoints.newest()
+            } else if is_unclean {
+                None
+            } else {
+                self.open_before_rebuilt.as_ref()
             };
             if let Some(earlier) = earlier {
                 producers.restore(earlier);
@@ -192,11 +212,13 @@ impl LogLoader {
         }
 
         if !is_unclean {
+            // The next segment whose indexes are rebuilt can continue from here.
             self.open_before_rebuilt = Some(producers.only_open());
         } else if follows_checkpoint && self.is_roll_unfinished {
             self.deferred_snapshot = Some(producers.clone());
         } else if base_offset > log_start && !self.snapshots.contains(&base_offset) {
-            // After an offset gap, the snapshot at the previous segment's end is not at this base offset.
+            // The previous segment has left a snapshot at its end offset. After an offset gap, that is not this base
+            // offset, so this segment needs its own.
             write_producers(&*self.storage, &self.directory, &producers)?;
             self.snapshots.insert(base_offset);
         }
@@ -236,20 +258,23 @@ impl LogLoader {
 
     /// Deletes the segments after segment `number`, which is being truncated.
     fn drop_after(&mut self, number: usize) -> Result<(), Error> {
-        let gone = self.segments.split_off(number + 1);
-        if gone.is_empty() {
+        let mut dropped = self.segments.split_off(number + 1);
+        if dropped.is_empty() {
             return Ok(());
         }
+        self.report.dropped.extend(dropped.iter().map(|segment| segment.base_offset()));
         // Delete from the end, so that a crash leaves no gap.
-        let gone: Vec<Arc<Segment>> = gone.into_iter().rev().collect();
-        self.report.dropped.extend(gone.iter().rev().map(|segment| segment.base_offset()));
-        self.delete_segments(&gone)?;
+        dropped.reverse();
+        self.delete_segments(&dropped)?;
         self.directory_storage.sync(&self.directory)
     }
 
-    /// Keeps the producer state at `end`, the end of a recovered segment, for the next step. The state goes into a
-    /// savepoint if it comes from the recovery checkpoint. After a scan of an unclean segment, it becomes the writer's
-    /// state and is written to a snapshot. After a scan that has only rebuilt a flushed segment, it is usually dropped.
+    /// Keeps the producer state at `end`, the end of a recovered segment, for the next step:
+    ///
+    /// - A state that comes from the recovery checkpoint goes into a savepoint.
+    /// - During an unfinished roll, it becomes the writer's state, from which the active segment is scanned.
+    /// - After any other unclean segment, it becomes the writer's state and is written to a snapshot.
+    /// - Otherwise it is dropped.
     fn keep_producers(
         &mut self,
         number: usize,
@@ -281,14 +306,21 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Whether this is a short last segment whose scan has seen every marker above the high watermark.
+    /// Whether this is a small last segment that starts at or below the high watermark. Its scan has then seen every
+    /// marker that is not replicated yet.
     ///
-    /// A savepoint of its producer state then spares [`finish`](Self::finish) a second scan. A snapshot would not,
-    /// because it omits the transactions that those markers have ended.
+    /// A savepoint of its producer state spares [`finish`](Self::finish) a second scan. A snapshot would not, because
+    /// it omits the transactions that those markers have ended.
     fn has_scanned_unreplicated(&self, number: usize) -> bool {
         let segment = &self.segments[number];
         number + 1 == self.segments.len()
             && segment.size() <= SAVEPOINT_SEGMENT_BYTES_MAX
             && (self.log_start()..=self.high_watermark()).contains(&segment.base_offset())
     }
+}
+
+/// Whether an offset overflow in the segment at `base_offset` must come from a damaged base offset of a batch. If the
+/// offsets had really overflowed, the next segment's base offset would be out of the 31-bit range too.
+fn is_overflow_damage(base_offset: Offset, next_base: Option<Offset>) -> bool {
+    next_base.is_some_and(|next| next.0 - base_offset.0 <= i64::from(i32::MAX))
 }
