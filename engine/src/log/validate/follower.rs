@@ -1,5 +1,5 @@
-//! Validates the batches that a follower has fetched from its leader. They are stored unchanged, so only their framing, CRCs
-//! and offsets are checked.
+//! Validates the batches that a follower has fetched from its leader. They are stored unchanged, so only their framing,
+//! CRCs and offsets are checked.
 
 use super::AppendRejection;
 use crate::batch::cursor::{BatchCursor, Frame};
@@ -80,6 +80,7 @@ impl FollowerAppend<'_> {
         self.scan_up_to(self.config.segment_bytes, bytes, batches)
     }
 
+    /// Like `scan`, but the append may have up to `bytes_max` bytes.
     pub(crate) fn scan_up_to(
         &self,
         bytes_max: u32,
@@ -104,7 +105,8 @@ impl FollowerAppend<'_> {
             }
 
             let stored = StoredBatch::of(&found, position);
-            let previous = batches.last().map_or(Offset(-1), |batch| batch.last_offset);
+            let before_any_offset = Offset(-1);
+            let previous = batches.last().map_or(before_any_offset, |batch| batch.last_offset);
             // Only remember this error, because an invalid header or CRC in a later batch takes precedence.
             if stored.base_offset <= previous && out_of_order.is_none() {
                 let StoredBatch { base_offset, last_offset, .. } = stored;
@@ -142,14 +144,17 @@ pub(super) fn check_append_size(size: usize, most: u32) -> Result<(), AppendReje
 pub(super) fn next_batch<'a>(
     cursor: &mut BatchCursor<'a>,
 ) -> Result<Option<(usize, Frame<'a>)>, AppendRejection> {
+    // The smallest length field of any format, which is that of an empty message of format 0.
     const LENGTH_MIN: i32 = 14;
     let position = cursor.position() as usize;
     let rejected = |fault| AppendRejection::Frame { position, fault };
     if let Some(found) = cursor.next_before_torn_tail().map_err(rejected)? {
         return Ok(Some((position, found.frame)));
     }
-    // Only an incomplete batch is left, if anything. Kafka rejects a length field that is too small even then.
-    match cursor.rest().get(..LOG_OVERHEAD).and_then(<[u8]>::last_chunk).copied().map(i32::from_be_bytes) {
+    // Only an incomplete batch is left, if anything. Kafka rejects a length field that is too small even then. That
+    // field is the last 4 of the first `LOG_OVERHEAD` bytes.
+    let length_field = cursor.rest().get(..LOG_OVERHEAD).and_then(<[u8]>::last_chunk::<4>);
+    match length_field.copied().map(i32::from_be_bytes) {
         Some(length @ ..LENGTH_MIN) => {
             Err(rejected(FrameError::Length { length, magic: 0, least: LENGTH_MIN }))
         }

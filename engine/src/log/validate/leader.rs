@@ -173,21 +173,22 @@ impl LogValidator {
         let source = frame.compression().map_err(InvalidBatch::UnknownCodec)?;
         // Control batches keep their form, whatever the topic's codec.
         let target = if frame.is_control() { source } else { append.config.compression_type.target(source) };
-        // An uncompressed batch that stays uncompressed is never rebuilt, and neither is a control batch. Only these
-        // must arrive with the right offset deltas. In any other batch, a rebuild corrects the deltas.
-        let is_kept = target == source && (source == Compression::None || frame.is_control());
+        // A batch whose records have other offset deltas than 0, 1, 2 and so on is normally rebuilt, which corrects
+        // them. But an uncompressed batch that stays uncompressed is never rebuilt, and neither is a control batch.
+        // These two must arrive with the right deltas.
+        let is_never_rebuilt = target == source && (source == Compression::None || frame.is_control());
 
-        // The scan has checked the CRC.
+        // `scan` has checked the CRC.
         let batch = frame.without_crc_check();
         let records = batch.records(&mut self.decompressor, &self.limits).map_err(|fault| match fault {
             RecordsError::UnknownCodec(id) => InvalidBatch::UnknownCodec(id).into(),
             RecordsError::Compression(fault) => refuse_compression(fault),
         })?;
 
-        let rules = RecordRules::new(frame, append, is_kept);
-        let (records_max, is_consecutive) = rules.check(records.clone())?;
+        let rules = RecordRules::new(frame, append, is_never_rebuilt);
+        let (max_record_timestamp, is_consecutive) = rules.check(records.clone())?;
         let max_timestamp = match append.config.message_timestamp_type {
-            TimestampType::CreateTime => records_max,
+            TimestampType::CreateTime => max_record_timestamp,
             TimestampType::LogAppendTime => append.now_ms,
         };
 
@@ -212,7 +213,7 @@ fn check_batch_size(size: usize, config: &LogConfig) -> Result<(), AppendRejecti
     if size as u64 > u64::from(most) { Err(AppendRejection::BatchTooLarge { size, most }) } else { Ok(()) }
 }
 
-/// Checks every batch in the append, and returns the single one that is allowed.
+/// Checks the size and CRC of every batch in the append, and returns the batch. More than one batch is an error.
 fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFrame<'a>>, AppendRejection> {
     let mut cursor = BatchCursor::unchecked_fields(bytes);
     let mut only = None;
@@ -235,7 +236,8 @@ fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFr
     if batches > 1 { Err(InvalidBatch::SeveralBatches.into()) } else { Ok(only) }
 }
 
-/// Checks a batch's header. Kafka's rules come first, in Kafka's order. The rest rejects values that no reader would accept.
+/// Checks a batch's header. Kafka's rules come first, in Kafka's order. The rest rejects values that no reader would
+/// accept.
 fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(), InvalidBatch> {
     let last_offset_delta = frame.last_offset_delta();
     let records_count = frame.records_count();
@@ -267,9 +269,9 @@ fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(),
         return Err(InvalidBatch::Field { field, value });
     }
 
-    let has_offsets =
+    let has_offsets_left =
         append.first_offset.0.checked_add(i64::from(records_count)).is_some() && append.first_offset.0 >= 0;
-    if has_offsets { Ok(()) } else { Err(InvalidBatch::NoOffsetsLeft(append.first_offset)) }
+    if has_offsets_left { Ok(()) } else { Err(InvalidBatch::NoOffsetsLeft(append.first_offset)) }
 }
 
 /// The rules for a batch's records, derived from the log's settings and the batch's header.
@@ -277,11 +279,14 @@ struct RecordRules {
     needs_key: bool,
     /// Whether each record's offset delta must equal its index in the batch.
     needs_index_as_delta: bool,
+    /// Whether the log keeps the producer's timestamps.
     is_create_time: bool,
     /// Whether the batch's header has the LogAppendTime flag.
-    says_append_time: bool,
+    has_append_time_flag: bool,
     base_offset: i64,
+    /// The lowest timestamp that a producer may send, as Unix time in ms.
     earliest: i64,
+    /// The highest such timestamp.
     latest: i64,
 }
 
@@ -292,7 +297,7 @@ impl RecordRules {
             needs_key: config.cleanup_policy.compact,
             needs_index_as_delta,
             is_create_time: config.message_timestamp_type == TimestampType::CreateTime,
-            says_append_time: frame.is_log_append_time(),
+            has_append_time_flag: frame.is_log_append_time(),
             base_offset: frame.base_offset().0,
             earliest: append.now_ms.saturating_sub(config.message_timestamp_before_max_ms),
             latest: append.now_ms.saturating_add(config.message_timestamp_after_max_ms),
@@ -310,9 +315,10 @@ impl RecordRules {
         for (index, record) in (0..).zip(records) {
             let record = record.map_err(InvalidBatch::Record)?;
             let delta = record.offset.0.wrapping_sub(self.base_offset);
-            is_consecutive &= delta == i64::from(index);
+            let is_delta_index = delta == i64::from(index);
+            is_consecutive &= is_delta_index;
             max_timestamp = max_timestamp.max(record.timestamp);
-            if let Some(why) = self.check_record(&record, delta == i64::from(index), delta) {
+            if let Some(why) = self.check_record(&record, is_delta_index, delta) {
                 failed += 1;
                 has_invalid_timestamp |= why.is_timestamp();
                 if rejected.len() < RECORDS_LISTED_MAX {
@@ -326,26 +332,27 @@ impl RecordRules {
         Ok((max_timestamp, is_consecutive))
     }
 
-    /// Returns why a record is invalid, if it is. `is_in_place` says whether its offset `delta` equals its index.
+    /// Returns why a record is invalid, if it is. `is_delta_index` says whether its offset `delta` equals its index.
     #[inline]
-    fn check_record(&self, record: &Record<'_>, is_in_place: bool, delta: i64) -> Option<RecordRejection> {
+    fn check_record(&self, record: &Record<'_>, is_delta_index: bool, delta: i64) -> Option<RecordRejection> {
         let timestamp = record.timestamp;
         if self.needs_key && record.key.is_none() {
             return Some(RecordRejection::NullKey);
         }
+        // As in Kafka, a record gets only one of these two checks. A timestamp of −1 means none.
         if self.is_create_time && timestamp != -1 {
             if !(self.earliest..=self.latest).contains(&timestamp) {
                 let earliest = self.earliest;
                 let latest = self.latest;
                 return Some(RecordRejection::Timestamp { timestamp, earliest, latest });
             }
-        } else if self.says_append_time {
+        } else if self.has_append_time_flag {
             return Some(RecordRejection::TimestampType);
         }
         if timestamp < -1 {
             return Some(RecordRejection::NegativeTimestamp(timestamp));
         }
-        (self.needs_index_as_delta && !is_in_place).then_some(RecordRejection::OffsetDelta(delta))
+        (self.needs_index_as_delta && !is_delta_index).then_some(RecordRejection::OffsetDelta(delta))
     }
 }
 

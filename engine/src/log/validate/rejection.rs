@@ -108,9 +108,10 @@ impl AppendRejection {
         })
     }
 
-    /// The offset at which a follower with an empty log should restart after an
-    /// [`UnexpectedAppendOffset`](Self::UnexpectedAppendOffset), if the leader's log start offset is inside the
-    /// batch. The caller sets the log start and end offsets to it and retries.
+    /// The offset at which a follower should restart its log after an
+    /// [`UnexpectedAppendOffset`](Self::UnexpectedAppendOffset), if that would help. It helps if the follower's log is
+    /// empty and starts inside the first fetched batches, because the leader's log start offset is inside a batch. The
+    /// caller sets its log start and end offsets to the result, and retries.
     pub fn restart_offset(&self, log_start_offset: Offset) -> Option<Offset> {
         match *self {
             Self::UnexpectedAppendOffset { first_offset, last_offset, log_end_offset }
@@ -224,7 +225,8 @@ impl RecordRejection {
         kafka::error_name(if self.is_timestamp() { kafka::INVALID_TIMESTAMP } else { kafka::INVALID_RECORD })
     }
 
-    /// Whether the record's timestamp is at fault. If any record's is, the whole append is answered with INVALID_TIMESTAMP.
+    /// Whether the record's timestamp is at fault. If any record's is, the whole append is answered with
+    /// INVALID_TIMESTAMP.
     pub(super) fn is_timestamp(&self) -> bool {
         match self {
             Self::Timestamp { .. } | Self::TimestampType | Self::NegativeTimestamp(_) => true,
