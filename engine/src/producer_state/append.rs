@@ -1,4 +1,5 @@
-//! Applies the batches of an append to the producer state, in two phases, so that a failed write leaves the state unchanged.
+//! Applies the batches of an append to the producer state, in two phases, so that a failed write leaves the state
+//! unchanged.
 //!
 //! [`analyze_batch`](ProducerStateManager::analyze_batch) validates each batch without changing state. After the log
 //! has written the batches, [`apply_analysis`](ProducerStateManager::apply_analysis) updates the state.
@@ -37,13 +38,13 @@ pub struct DuplicateBatch {
 #[derive(Clone, Debug)]
 pub struct AppendAnalysis {
     origin: ProducerAppendOrigin,
-    /// The first batch. It is separate from `others` so that a single-batch append does not allocate.
-    first: Option<(ProducerId, BatchContent)>,
-    others: Vec<(ProducerId, BatchContent)>,
-    /// Pending state of the latest batch's producer.
-    newest: Option<(ProducerId, KnownState)>,
-    /// Pending state of the other producers in this append.
-    before: HashMap<ProducerId, KnownState, ProducerHash>,
+    /// The first batch. It is separate from `later_batches` so that a single-batch append does not allocate.
+    first_batch: Option<(ProducerId, BatchContent)>,
+    later_batches: Vec<(ProducerId, BatchContent)>,
+    /// The pending state of the latest batch's producer. It is separate from `other_producers` for the same reason.
+    latest_producer: Option<(ProducerId, KnownState)>,
+    /// The pending state of the other producers in this append.
+    other_producers: HashMap<ProducerId, KnownState, ProducerHash>,
 }
 
 impl AppendAnalysis {
@@ -54,24 +55,24 @@ impl AppendAnalysis {
     }
 
     /// The producer's pending state, if this append has changed it.
-    fn known(&self, producer_id: ProducerId) -> Option<KnownState> {
-        match self.newest {
+    fn pending_state(&self, producer_id: ProducerId) -> Option<KnownState> {
+        match self.latest_producer {
             Some((id, known)) if id == producer_id => Some(known),
-            _ => self.before.get(&producer_id).copied(),
+            _ => self.other_producers.get(&producer_id).copied(),
         }
     }
 
     /// Adds a validated batch. `known` is its producer's state after the batch.
     fn push(&mut self, producer_id: ProducerId, content: BatchContent, known: KnownState) {
-        match self.newest.replace((producer_id, known)) {
-            Some((before, known)) if before != producer_id => {
-                self.before.insert(before, known);
-            }
-            _ => {}
+        let previous = self.latest_producer.replace((producer_id, known));
+        if let Some((previous_id, previous_state)) = previous
+            && previous_id != producer_id
+        {
+            self.other_producers.insert(previous_id, previous_state);
         }
-        match self.first {
-            None => self.first = Some((producer_id, content)),
-            Some(_) => self.others.push((producer_id, content)),
+        match self.first_batch {
+            None => self.first_batch = Some((producer_id, content)),
+            Some(_) => self.later_batches.push((producer_id, content)),
         }
     }
 }
@@ -79,8 +80,14 @@ impl AppendAnalysis {
 impl ProducerStateManager {
     /// Starts the analysis of one append.
     pub(crate) fn begin_analysis(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
-        let before = HashMap::with_hasher(self.producers.hasher());
-        AppendAnalysis { origin, first: None, others: Vec::new(), newest: None, before }
+        let other_producers = HashMap::with_hasher(self.producers.hasher());
+        AppendAnalysis {
+            origin,
+            first_batch: None,
+            later_batches: Vec::new(),
+            latest_producer: None,
+            other_producers,
+        }
     }
 
     /// Validates the next batch, whose offsets must be final. Batches without a producer id always pass.
@@ -111,12 +118,12 @@ impl ProducerStateManager {
         }
 
         let content = BatchContent::of(frame)?;
-        // The producer's state before this batch: as this append has left it so far, or else as it is installed.
-        let installed = self.producers.get(producer_id);
-        let installed = installed.as_deref();
+        // `applied` is the producer's state before this append. `known` also includes the append's earlier batches.
+        let applied = self.producers.get(producer_id);
+        let applied = applied.as_deref();
         let known = analysis
-            .known(producer_id)
-            .or_else(|| installed.map(KnownState::of))
+            .pending_state(producer_id)
+            .or_else(|| applied.map(KnownState::of))
             .unwrap_or(KnownState::NOTHING);
         let verification = self.verifications.get(producer_id);
         let origin = analysis.origin;
@@ -124,15 +131,15 @@ impl ProducerStateManager {
         match &content {
             BatchContent::Data(data) => {
                 if origin == ProducerAppendOrigin::Client
-                    && let Some(duplicate) = installed.and_then(|entry| entry.duplicate_of(data))
+                    && let Some(duplicate) = applied.and_then(|entry| entry.duplicate_of(data))
                 {
                     return Ok(Some(duplicate));
                 }
 
-                let opens = data.is_transactional
+                let opens_transaction = data.is_transactional
                     && (known.current_txn_first_offset.is_none()
                         || known.producer_epoch != data.producer_epoch);
-                if opens && origin != ProducerAppendOrigin::Replication {
+                if opens_transaction && origin != ProducerAppendOrigin::Replication {
                     // The epoch is checked first, so that a fenced producer gets that error even if it lacks a guard.
                     rules::check_epoch(producer_id, data.producer_epoch, &known, data.base_offset)?;
                     let is_verified = guard.is_some() && guard == verification.map(|entry| entry.guard);
@@ -165,9 +172,9 @@ impl ProducerStateManager {
         log_end_offset: Offset,
     ) -> Vec<CompletedTransaction> {
         let mut completed = Vec::new();
-        for (producer_id, content) in analysis.first.into_iter().chain(analysis.others) {
-            let number = self.producers.insert(producer_id);
-            let entry = self.producers.at_mut(number);
+        for (producer_id, content) in analysis.first_batch.into_iter().chain(analysis.later_batches) {
+            let slot = self.producers.insert(producer_id);
+            let entry = self.producers.at_mut(slot);
             debug_assert!(
                 analysis.origin == ProducerAppendOrigin::Replication
                     || KnownState::of(entry).after(&content).producer_epoch >= entry.producer_epoch(),
@@ -182,11 +189,16 @@ impl ProducerStateManager {
                             entry.set_current_txn_first_offset(Some(data.base_offset));
                             self.transactions.begin(producer_id, data.base_offset);
                         }
-                        self.verifications.on_transactional_batch(producer_id, data.producer_epoch, false);
+                        let is_marker = false;
+                        self.verifications.on_transactional_batch(
+                            producer_id,
+                            data.producer_epoch,
+                            is_marker,
+                        );
                     }
                 }
                 BatchContent::Marker(marker) => {
-                    completed.extend(self.apply_marker(producer_id, number, &marker))
+                    completed.extend(self.apply_marker(producer_id, slot, &marker))
                 }
                 BatchContent::EmptyControl { producer_epoch, timestamp } => {
                     if producer_epoch >= entry.producer_epoch() {
@@ -202,16 +214,17 @@ impl ProducerStateManager {
         completed
     }
 
-    /// Applies a marker to the producer in slot `number`, and returns the transaction that it ends.
+    /// Applies a marker to a producer, and returns the transaction that it ends. `slot` is the producer's place in the
+    /// table of producers.
     #[inline(always)]
     pub(super) fn apply_marker(
         &mut self,
         producer_id: ProducerId,
-        number: u32,
+        slot: u32,
         marker: &Marker,
     ) -> Option<CompletedTransaction> {
-        let first = self.record_marker(producer_id, number, marker)?;
-        Some(self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
+        let first_offset = self.record_marker(producer_id, slot, marker)?;
+        Some(self.transactions.end(producer_id, first_offset, marker.offset, marker.is_aborted))
     }
 
     /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the
@@ -220,24 +233,25 @@ impl ProducerStateManager {
     pub(super) fn record_marker(
         &mut self,
         producer_id: ProducerId,
-        number: u32,
+        slot: u32,
         marker: &Marker,
     ) -> Option<Offset> {
-        let entry = self.producers.at_mut(number);
-        let open = entry.current_txn_first_offset();
+        let entry = self.producers.at_mut(slot);
+        let first_offset = entry.current_txn_first_offset();
         entry.set_producer_epoch(marker.producer_epoch);
         entry.set_current_txn_first_offset(None);
         entry.coordinator_epoch = marker.coordinator_epoch;
         entry.last_timestamp = marker.timestamp;
         if marker.is_transactional {
-            self.verifications.on_transactional_batch(producer_id, marker.producer_epoch, true);
+            let is_marker = true;
+            self.verifications.on_transactional_batch(producer_id, marker.producer_epoch, is_marker);
         }
-        open
+        first_offset
     }
 
-    /// Completes a transaction returned by [`apply_analysis`](Self::apply_analysis). An aborted one must already be in the
-    /// transaction index. It stays unstable until its marker is replicated. Returns false if it was not
-    /// awaiting completion.
+    /// Completes a transaction returned by [`apply_analysis`](Self::apply_analysis). An aborted one must already be in
+    /// the transaction index. It stays unstable until its marker is replicated. Returns false if it was not awaiting
+    /// completion.
     #[inline(always)]
     pub(crate) fn complete_transaction(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)
@@ -276,6 +290,7 @@ impl ProducerStateManager {
             let entry = self.producers.get_or_insert(producer_id);
             let data = Data::of(frame);
             match entry.current_txn_first_offset() {
+                // A plain batch inside a transaction is invalid, and the slow path returns the error.
                 Some(_) if !data.is_transactional => return self.replay_by_steps(frame),
                 None if data.is_transactional => {
                     entry.set_current_txn_first_offset(Some(data.base_offset));
@@ -296,7 +311,10 @@ impl ProducerStateManager {
         frame: &BatchFrame<'_>,
     ) -> Result<Option<CompletedTransaction>, ProducerRejection> {
         let mut analysis = self.begin_analysis(ProducerAppendOrigin::Replication);
-        self.analyze_batch(&mut analysis, frame, None, 0)?;
+        // A replicated batch needs no guard, and its transaction version is not checked.
+        let guard = None;
+        let transaction_version = 0;
+        self.analyze_batch(&mut analysis, frame, guard, transaction_version)?;
         let completed = self.apply_analysis(analysis, frame.last_offset().next()).pop();
         if let Some(completed) = &completed {
             self.complete_transaction(completed);

@@ -1,15 +1,15 @@
 //! Stores the idle producers, which have no open transaction, in a recovery checkpoint, as a
 //! [tree of blocks](crate::checkpoint).
 //!
-//! A leaf is a sequence of [pages](super::page). Each block has a summary of the pages below it, so an open log reads
-//! only the blocks of the producers that it needs. An update of the checkpoint reuses the leaves whose pages have not
-//! changed.
+//! A leaf is a sequence of [pages](super::page), each of which encodes up to 128 producers as rows. Each block has a
+//! summary of the pages below it, so an open log reads only the blocks of the producers that it needs. An update of the
+//! checkpoint reuses the leaves whose pages have not changed.
 //!
 //! | position | type | field of a block's summary |
 //! |---|---|---|
 //! | 0 | 2 × i64 | the first and last producer id of its pages |
 //! | 16 | 2 × i64 | the min and max of their timestamps |
-//! | 32 | 2 × u32 | the number of their live rows, and their size in bytes |
+//! | 32 | 2 × u32 | the number of their producers, and their size in bytes |
 
 use std::fmt::Debug;
 use std::io;
@@ -38,7 +38,8 @@ pub(crate) trait PageSource: Debug + Send + Sync + RefUnwindSafe {
     fn discard(&self, error: &Error);
 }
 
-/// The content of a leaf: pages in ascending order of producer id. No page is empty, and their id ranges do not overlap.
+/// The content of a leaf: pages in ascending order of producer id. No page is empty, and their id ranges do not
+/// overlap.
 pub(crate) struct ProducerPages(pub(super) Vec<Page>);
 
 impl ProducerPages {
@@ -143,8 +144,8 @@ impl StoredLeaves {
     }
 }
 
-/// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also returns
-/// the leaves of the new tree. `pages` must be in ascending order of producer id.
+/// Encodes the blocks to append to a checkpoint file that has the `stored` leaves and ends at position `start`. Also
+/// returns the leaves of the new tree. `pages` must be in ascending order of producer id.
 pub(super) fn encode(mut pages: &[&Page], stored: &StoredLeaves, start: u64) -> (EncodedTree, StoredLeaves) {
     let mut tree = TreeWriter::at(start);
     let mut leaves = Vec::new();
@@ -168,7 +169,11 @@ fn push_new_leaf(tree: &mut TreeWriter<Bounds>, pages: &[&Page], stored: &Stored
     pages[0].write(&mut bytes);
     let mut bounds = Bounds::of(pages[0]);
     let mut count = 1;
-    while count < pages.len() && bytes.len() < BLOCK_BYTES.get() && stored.find(&pages[count..]).is_none() {
+    while count < pages.len() && bytes.len() < BLOCK_BYTES.get() {
+        let can_reuse_leaf = stored.find(&pages[count..]).is_some();
+        if can_reuse_leaf {
+            break;
+        }
         pages[count].write(&mut bytes);
         bounds.extend(&Bounds::of(pages[count]));
         count += 1;
@@ -199,7 +204,8 @@ pub(super) fn read_or_rebuild<'b>(
         Err(cause) => cause,
     };
 
-    // The read may have failed because another thread has since read all blocks and replaced the file.
+    // Copies of the producer state share their blocks. The read may have failed because another thread has since read
+    // all blocks and replaced the file. That thread has then left the content in the block.
     if let Some(content) = block.content() {
         return Ok(content);
     }

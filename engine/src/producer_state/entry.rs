@@ -55,10 +55,10 @@ impl StateEntry {
     };
 
     pub(super) fn of_snapshot(entry: &ProducerEntry) -> Self {
-        let mut made = Self::EMPTY;
-        made.merge_snapshot(entry);
-        made.set_current_txn_first_offset(entry.current_txn_first_offset);
-        made
+        let mut state = Self::EMPTY;
+        state.merge_snapshot(entry);
+        state.set_current_txn_first_offset(entry.current_txn_first_offset);
+        state
     }
 
     pub(super) fn to_snapshot(&self, producer_id: ProducerId) -> ProducerEntry {
@@ -72,8 +72,8 @@ impl StateEntry {
         }
     }
 
-    /// Takes over everything except the open transaction from a snapshot's entry. A snapshot has only the latest batch, so
-    /// the cached batches of the same epoch are kept.
+    /// Takes over everything except the open transaction from a snapshot's entry. A snapshot has only the latest batch,
+    /// so the cached batches of the same epoch are kept.
     pub(super) fn merge_snapshot(&mut self, entry: &ProducerEntry) {
         self.last_timestamp = entry.last_timestamp;
         self.coordinator_epoch = entry.coordinator_epoch;
@@ -131,8 +131,8 @@ impl StateEntry {
 
     /// The cached batches, oldest first.
     pub(super) fn batches(&self) -> impl DoubleEndedIterator<Item = &CachedBatch> {
-        let before = usize::from(self.batches).saturating_sub(1);
-        let older = self.older.as_deref().map_or(&[][..], |older| &older[..before]);
+        let older_count = usize::from(self.batches).saturating_sub(1);
+        let older = self.older.as_deref().map_or(&[][..], |older| &older[..older_count]);
         older.iter().chain(self.last_batch())
     }
 }

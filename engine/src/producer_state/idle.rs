@@ -1,5 +1,6 @@
 //! The idle producers of a partition: those that the [table](super::table) has evicted to compact [pages](super::page)
-//! to save memory. A change rewrites only the pages that it affects.
+//! to save memory. The others are *active*. A page has one *row* for each of up to 128 producers, and a change rewrites
+//! only the pages that it affects.
 //!
 //! After a restart, the pages are still on disk, in the *unread* [blocks](super::blocks) of the recovery checkpoint.
 //! Reading a block can fail, so it is a separate step, which the caller must take before it uses any producer in the
@@ -19,6 +20,14 @@ use crate::types::ProducerId;
 
 /// The number of pages that one step of expiration examines, which bounds the duration of the step.
 const EXPIRATION_PAGES: usize = 256;
+
+/// Where a new row goes.
+struct RowPlacement {
+    /// The first id of the page that the row joins, or `None` if it needs a new page.
+    page: Option<ProducerId>,
+    /// The first id of the next page or unread block, if any. Further rows below it go to the same place.
+    end: Option<ProducerId>,
+}
 
 /// The idle producers of one partition, in pages and unread blocks.
 #[derive(Clone, Debug, Default)]
@@ -104,8 +113,9 @@ impl IdleProducers {
 
     /// Drops the unread blocks that `is_dropped` selects.
     pub(super) fn drop_unread(&mut self, is_dropped: impl Fn(&Bounds) -> bool) {
-        let bounds = self.unread.values().map(|block| block.summary());
-        let dropped = Vec::from_iter(bounds.filter(|it| is_dropped(it)).map(|it| it.first_id));
+        let summaries = self.unread.values().map(|block| block.summary());
+        let dropped =
+            Vec::from_iter(summaries.filter(|bounds| is_dropped(bounds)).map(|bounds| bounds.first_id));
         dropped.into_iter().for_each(|first_id| self.remove_block(first_id));
         self.release_source();
     }
@@ -227,8 +237,9 @@ impl IdleProducers {
         self.insert_rows(&IdleRow::of_entries(entries, &mut Vec::new()), page_rows);
     }
 
-    /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, and returns the id to continue from. If
-    /// `is_expired` holds for a timestamp, it must hold for all earlier ones.
+    /// Removes the expired producers of up to [`EXPIRATION_PAGES`] pages, starting at `from`. Returns the id to
+    /// continue from, or `None` after the last page. If `is_expired` holds for a timestamp, it must hold for all
+    /// earlier ones.
     pub(super) fn remove_expired(
         &mut self,
         from: ProducerId,
@@ -243,8 +254,8 @@ impl IdleProducers {
         let next = later.next().map(|page| page.first_id);
 
         let removed = Vec::from_iter(affected.into_iter().map(|first_id| self.remove_page(first_id)));
-        let mixed = removed.iter().filter(|page| !is_expired(page.max_timestamp));
-        let kept = mixed.flat_map(Page::rows).filter(|row| !is_expired(row.last_timestamp));
+        let partly_expired = removed.iter().filter(|page| !is_expired(page.max_timestamp));
+        let kept = partly_expired.flat_map(Page::rows).filter(|row| !is_expired(row.last_timestamp));
         // The remaining rows join the neighbouring pages, so that expiration leaves no nearly empty pages.
         self.insert_rows(&Vec::from_iter(kept), page_rows);
         next
@@ -253,10 +264,10 @@ impl IdleProducers {
     /// Merges rows, in ascending order of id, into the pages that they belong to. Splits an overfull page evenly.
     fn insert_rows(&mut self, mut rows: &[IdleRow<'_>], page_rows: usize) {
         while let Some(first) = rows.first() {
-            let (target, next) = self.place_of(first.producer_id);
-            let count = next.map_or(rows.len(), |next| rows.partition_point(|row| row.producer_id < next));
+            let RowPlacement { page, end } = self.place_of(first.producer_id);
+            let count = end.map_or(rows.len(), |end| rows.partition_point(|row| row.producer_id < end));
 
-            let old = target.map(|first_id| self.remove_page(first_id));
+            let old = page.map(|first_id| self.remove_page(first_id));
             let mut merged = Vec::with_capacity(page_rows + count);
             merged.extend(old.iter().flat_map(Page::rows));
             merged.extend_from_slice(&rows[..count]);
@@ -271,21 +282,22 @@ impl IdleProducers {
         }
     }
 
-    /// Finds the place for a new row. Returns the first id of the page that the row joins, or `None` if it needs a new
-    /// page. Also returns the first id of the next page or unread block, below which further rows go to the same place.
-    fn place_of(&self, producer_id: ProducerId) -> (Option<ProducerId>, Option<ProducerId>) {
+    /// Finds the place for a new row.
+    fn place_of(&self, producer_id: ProducerId) -> RowPlacement {
         let page_after = |id| self.pages.range((Excluded(id), Unbounded)).next().map(|(first, _)| *first);
         let block_before = self.unread.range(..producer_id).next_back().map(|(first, _)| *first);
         let block_after = self.unread.range(producer_id..).next().map(|(first, _)| *first);
 
-        // A page must not grow across an unread block.
-        let is_reachable =
-            |id: &ProducerId| Some(*id) > block_before && block_after.is_none_or(|end| *id < end);
-        let before = self.page_of(producer_id).map(|page| page.first_id).filter(is_reachable);
-        // An id below all others joins the first page.
-        let target = before.or_else(|| page_after(producer_id).filter(is_reachable));
-        let next = target.and_then(page_after).filter(is_reachable).or(block_after);
-        (target, next)
+        // A page must not grow across an unread block, so the row can only join a page between those two blocks.
+        let is_reachable = |first_id: &ProducerId| {
+            block_before.is_none_or(|block| block < *first_id)
+                && block_after.is_none_or(|block| *first_id < block)
+        };
+        let page_before = self.page_of(producer_id).map(|page| page.first_id).filter(is_reachable);
+        // If no reachable page starts at or below the id, the row joins the next one.
+        let page = page_before.or_else(|| page_after(producer_id).filter(is_reachable));
+        let end = page.and_then(page_after).filter(is_reachable).or(block_after);
+        RowPlacement { page, end }
     }
 
     fn add_page(&mut self, page: Page) {

@@ -1,8 +1,10 @@
 //! The producer state of one partition (Kafka's ProducerStateManager): its queries, expiration and snapshots.
 //!
-//! The methods that apply batches are in [`append`](super::append) and [`markers`](super::markers). An *idle* producer
-//! is one that is kept encoded to save memory; see [`table`](super::table). It is *unread* while it is only in the
-//! recovery checkpoint.
+//! The methods that apply batches are in [`append`](super::append) and [`markers`](super::markers).
+//!
+//! A producer is either *active*, with a decoded entry, or *idle*, which means that it is kept encoded to save memory;
+//! see [`table`](super::table). After a restart, an idle producer is *unread* while it is only in the recovery
+//! checkpoint, a file that the log reads on demand.
 
 use std::borrow::Cow;
 
@@ -21,10 +23,16 @@ use crate::types::{Offset, ProducerId};
 /// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
 /// It has a single writer. A clone is independent, but shares the bytes of idle producers.
 ///
-/// An active producer takes 83 to 111 bytes with one cached batch, and 96 more with two to five. An open transaction
-/// adds about 30 bytes, and one with an unreplicated marker about 50. Beyond 1,024 producers, those without an open
-/// transaction become idle: they are encoded without loss, in about 6 bytes plus 4 to 10 for each cached batch. Up to
-/// 100,000 more stay active if they keep appending. Only [expiration](Self::remove_expired) bounds the number of producers.
+/// Up to 1,024 producers are all *active*. Beyond that number, those without an open transaction start to become
+/// *idle*: they are encoded without loss, until their next append. If idle producers keep returning, up to 100,000 more
+/// may stay active. Only [expiration](Self::remove_expired) bounds the total number of producers.
+///
+/// | item | memory in bytes |
+/// |---|---|
+/// | an active producer | 83 to 111 with one cached batch, and 96 more with two to five |
+/// | an idle producer | about 6, plus 4 to 10 for each cached batch |
+/// | an open transaction | about 30 |
+/// | a transaction with an unreplicated marker | about 50 |
 #[derive(Clone, Debug)]
 pub struct ProducerStateManager {
     pub(super) producers: ProducerTable,
@@ -152,8 +160,8 @@ impl ProducerStateManager {
         before - self.len()
     }
 
-    /// One short step of [`remove_expired`](Self::remove_expired). Start with `from` as `None`, and pass each result to the
-    /// next step until the result is `None`.
+    /// One short step of [`remove_expired`](Self::remove_expired). Start with `from` as `None`, and pass each result to
+    /// the next step until the result is `None`.
     pub(crate) fn remove_some_expired(
         &mut self,
         from: Option<ProducerId>,
@@ -161,6 +169,7 @@ impl ProducerStateManager {
     ) -> Option<ProducerId> {
         let expiration_ms = self.producer_id_expiration_ms;
         let is_expired = |timestamp: i64| now_ms.saturating_sub(timestamp) >= expiration_ms;
+        // The first step also handles everything except the idle producers in memory.
         if from.is_none() {
             self.expire_unread(now_ms);
             self.verifications.remove_expired(is_expired);
@@ -170,7 +179,8 @@ impl ProducerStateManager {
         }
 
         let page_rows = self.producers.page_rows();
-        self.producers.idle.remove_expired(from.unwrap_or(ProducerId(i64::MIN)), is_expired, page_rows)
+        let from = from.unwrap_or(ProducerId(i64::MIN));
+        self.producers.idle.remove_expired(from, is_expired, page_rows)
     }
 
     /// Like [`remove_expired`](Self::remove_expired), for only the producers that are still in the recovery checkpoint.
@@ -185,14 +195,14 @@ impl ProducerStateManager {
         !self.is_empty() || !self.verifications.is_empty()
     }
 
-    /// A Unix time in ms before which nothing expires, or `None` if no producer can expire. With many producers or a pending
-    /// verification, it returns `i64::MIN` instead of reading every timestamp.
+    /// A Unix time in ms before which nothing expires, or `None` if no producer can expire. With many producers or a
+    /// pending verification, it returns `i64::MIN` instead of reading every timestamp.
     pub(crate) fn next_expiry_ms(&self) -> Option<i64> {
         if self.is_large() || !self.verifications.is_empty() {
             return Some(i64::MIN);
         }
-        let idle = self.snapshot_entries().filter(|entry| entry.current_txn_first_offset.is_none());
-        let oldest_ms = idle.map(|entry| entry.last_timestamp).min()?;
+        let expirable = self.snapshot_entries().filter(|entry| entry.current_txn_first_offset.is_none());
+        let oldest_ms = expirable.map(|entry| entry.last_timestamp).min()?;
         Some(oldest_ms.saturating_add(self.producer_id_expiration_ms))
     }
 
@@ -213,20 +223,27 @@ impl ProducerStateManager {
 
     /// Removes and returns all producers without an open transaction.
     pub(crate) fn split_off_idle(&mut self) -> IdleProducers {
-        self.producers.evict(usize::MAX);
+        let all_slots = usize::MAX;
+        self.producers.evict(all_slots);
         std::mem::take(&mut self.producers.idle)
     }
 
-    /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false and changes nothing if this state already has idle
-    /// producers, or if one of its active producers may be in `idle`.
+    /// Reverses [`split_off_idle`](Self::split_off_idle). Returns false and changes nothing if this state already has
+    /// idle producers, or if one of its active producers may be in `idle`.
     pub(crate) fn join_idle(&mut self, mut idle: IdleProducers) -> bool {
-        let mut lacks = |producer_id| idle.read(producer_id).is_ok() && idle.get(producer_id).is_none();
-        let is_disjoint = self.producers.idle.len() == 0
-            && self.producers.active_views().all(|active| lacks(active.producer_id()));
-        if is_disjoint {
-            self.producers.idle = idle;
+        if self.producers.idle.len() > 0 {
+            return false;
         }
-        is_disjoint
+        for active in self.producers.active_views() {
+            let producer_id = active.producer_id();
+            // If the block for this id cannot be read, it may have the producer.
+            let is_unreadable = idle.read(producer_id).is_err();
+            if is_unreadable || idle.get(producer_id).is_some() {
+                return false;
+            }
+        }
+        self.producers.idle = idle;
+        true
     }
 
     /// Whether some idle producers may still be only in the recovery checkpoint.
@@ -235,17 +252,19 @@ impl ProducerStateManager {
         self.producers.idle.has_unread()
     }
 
-    /// Reads a producer from the recovery checkpoint if it is still unread. Call this before any other use of the producer.
+    /// Reads a producer from the recovery checkpoint if it is still unread. Call this before any other use of the
+    /// producer.
     ///
     /// # Errors
-    /// The read failed with a transient error, or its block is damaged and cannot be rebuilt in full. No producer has changed.
+    /// The read failed with a transient error, or its block is damaged and cannot be rebuilt in full. No producer has
+    /// changed.
     #[inline]
     pub(crate) fn read_idle(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         if self.has_unread() { self.producers.idle.read(producer_id) } else { Ok(()) }
     }
 
-    /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row. Reads all of them once that is
-    /// cheaper than further seeks.
+    /// Like [`read_idle`](Self::read_idle), for a caller that needs many producers in a row. Reads all of them once
+    /// that is cheaper than further seeks.
     #[inline]
     pub(crate) fn read_idle_ahead(&mut self, producer_id: ProducerId) -> Result<(), Error> {
         if self.has_unread() && self.producers.idle.is_worth_reading_all() {
@@ -277,7 +296,9 @@ impl ProducerStateManager {
     pub(crate) fn only_open(&self) -> Self {
         let open = self.transactions.open().filter_map(|(_, producer_id)| self.snapshot_entry(producer_id));
         let mut copy = Self::new(self.producer_id_expiration_ms);
-        copy.load_snapshot(&ProducerSnapshot { entries: open.collect() }, self.map_end_offset, 0);
+        // The time does not matter, because a producer with an open transaction never expires.
+        let now_ms = 0;
+        copy.load_snapshot(&ProducerSnapshot { entries: open.collect() }, self.map_end_offset, now_ms);
         copy
     }
 
@@ -299,8 +320,8 @@ impl ProducerStateManager {
         self.map_end_offset = offset;
     }
 
-    /// The marker offset and first offset of each ended transaction whose marker is not replicated yet. These transactions
-    /// hold back the last stable offset, but a snapshot omits them.
+    /// The marker offset and first offset of each ended transaction whose marker is not replicated yet. These
+    /// transactions hold back the last stable offset, but a snapshot omits them.
     pub(crate) fn unreplicated(&self) -> Vec<(Offset, Offset)> {
         self.transactions.unreplicated.iter().copied().collect()
     }
@@ -326,7 +347,8 @@ impl ProducerStateManager {
         ProducerSnapshot { entries }
     }
 
-    /// The entries of a [snapshot](Self::snapshot). Unlike [`entries`](Self::entries), this keeps no idle producer decoded.
+    /// The entries of a [snapshot](Self::snapshot). Unlike [`entries`](Self::entries), this keeps no idle producer
+    /// decoded.
     pub(crate) fn snapshot_entries(&self) -> impl Iterator<Item = ProducerEntry> {
         self.producers.snapshot_entries()
     }
@@ -343,19 +365,24 @@ impl ProducerStateManager {
         let entries = snapshot.entries.iter().filter(|entry| !self.has_expired(entry, now_ms)).collect();
         self.producers.load(entries);
 
-        // Register open transactions last, because a later duplicate entry overrides an earlier one.
-        let open =
+        // Take the open transactions from the loaded table. The snapshot may repeat a producer, and only its last entry
+        // counts.
+        let open_transaction =
             |entry: ProducerStateEntry<'_>| Some((entry.current_txn_first_offset()?, entry.producer_id()));
-        let mut open: Vec<_> = self.producers.active_views().filter_map(open).collect();
+        let mut open: Vec<_> = self.producers.active_views().filter_map(open_transaction).collect();
         open.sort_unstable();
-        open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
+        for (first_offset, producer_id) in open {
+            self.transactions.begin(producer_id, first_offset);
+        }
     }
 
-    /// Adds the epochs and last batches of a snapshot to this state, which was replayed from a compacted log up to the
-    /// snapshot's offset. The replay may have missed them, because compaction may have removed their batches.
+    /// Completes a state that was replayed from a compacted log, with the snapshot at the state's end offset.
     ///
-    /// The replayed transactions are kept, because the snapshot's are less accurate: it omits those with an unreplicated
-    /// marker, and may list an open one that the cleaner has since removed.
+    /// Compaction may have removed a producer's latest batch or marker, which the replay has then not seen. The
+    /// snapshot still has their effect, so each producer takes its epochs, timestamp and last batch from there.
+    ///
+    /// The transactions stay as replayed, because the snapshot is less accurate about them. It omits those with an
+    /// unreplicated marker, and may list an open one that the cleaner has since removed.
     pub(crate) fn merge_snapshot(&mut self, snapshot: &ProducerSnapshot, now_ms: i64) {
         for entry in &snapshot.entries {
             let is_known = self.producers.get(entry.producer_id).is_some();
@@ -388,11 +415,10 @@ impl ProducerStateManager {
         supports_epoch_bump: bool,
         now_ms: i64,
     ) -> Result<Option<VerificationGuard>, ProducerRejection> {
-        // If the read fails, the producer is treated as unknown. That is safe, because the append repeats the read and the
-        // check of the epoch.
-        if self.read_idle(producer_id).is_ok()
-            && let Some(entry) = self.producers.get(producer_id)
-        {
+        // If the read fails, the producer is treated as unknown. That is safe, because the append repeats the read and
+        // the check of the epoch.
+        let is_read = self.read_idle(producer_id).is_ok();
+        if is_read && let Some(entry) = self.producers.get(producer_id) {
             let known_epoch = entry.producer_epoch();
             if known_epoch > producer_epoch {
                 let offset = self.map_end_offset;

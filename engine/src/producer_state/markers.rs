@@ -1,5 +1,9 @@
 //! Bulk appends of transaction markers. The phases match [`analyze_batch`](ProducerStateManager::analyze_batch) and
-//! [`apply_analysis`](ProducerStateManager::apply_analysis), but markers are validated before encoding, so no batch is parsed.
+//! [`apply_analysis`](ProducerStateManager::apply_analysis), but markers are validated before encoding, so no batch is
+//! parsed.
+//!
+//! A producer that has written recently has a numbered *slot* in the table of producers. The others are *idle*, which
+//! means encoded to save memory, or new. Validation looks up each slot once, and keeps it for the second phase.
 
 use std::collections::HashSet;
 
@@ -13,41 +17,43 @@ use crate::types::{Offset, ProducerId};
 
 /// Stands in for the slot number of a producer that has no slot in the [table](super::table), because it is idle or
 /// new.
-const UNKNOWN: u32 = u32::MAX;
+const NO_SLOT: u32 = u32::MAX;
 /// The maximum number of markers whose producers are looked up together, so that their cache misses overlap.
-const LOOKUPS: usize = 64;
+const LOOKUPS_MAX: usize = 64;
 
 /// The producers of the markers that have been validated and wait to be written. A group has at most one marker per
 /// producer, so no marker affects the validation of another.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerGroup {
-    /// The slot number of each marker's producer, or [`UNKNOWN`].
-    numbers: Vec<u32>,
+    /// The slot number of each marker's producer, or [`NO_SLOT`].
+    slots: Vec<u32>,
     /// For each slot number, whether its producer is in the group.
-    known: Vec<bool>,
+    in_group_by_slot: Vec<bool>,
     /// The producers in the group that have no slot.
-    unknown: HashSet<ProducerId, ProducerHash>,
+    without_slot: HashSet<ProducerId, ProducerHash>,
 }
 
 /// The reason a marker was not added to a group.
 #[derive(Clone, Debug)]
 pub(crate) enum NotTaken {
     /// The group already has a marker for this producer, which must be written first.
-    IsThere,
+    AlreadyInGroup,
     /// The marker failed validation.
     Rejected(ProducerRejection),
 }
 
 impl MarkerGroup {
     pub(crate) fn len(&self) -> usize {
-        self.numbers.len()
+        self.slots.len()
     }
 
     pub(crate) fn clear(&mut self) {
-        for number in self.numbers.drain(..) {
-            self.known.get_mut(number as usize).into_iter().for_each(|is_there| *is_there = false);
+        for slot in self.slots.drain(..) {
+            if let Some(is_in_group) = self.in_group_by_slot.get_mut(slot as usize) {
+                *is_in_group = false;
+            }
         }
-        self.unknown.clear();
+        self.without_slot.clear();
     }
 }
 
@@ -80,51 +86,63 @@ fn check(
 
 impl ProducerStateManager {
     /// Validates markers and adds them to the group, stopping at the first that cannot be added. The markers get
-    /// consecutive offsets, starting at `first`. `parts` returns a request's marker and its producer's transaction
-    /// version: 0, 1 or 2.
+    /// consecutive offsets, starting at `first`. `marker_and_version` returns a request's marker and its producer's
+    /// transaction version: 0, 1 or 2.
     pub(crate) fn check_markers<R>(
         &self,
         group: &mut MarkerGroup,
         requests: &[R],
-        parts: impl Fn(&R) -> (&TransactionMarker, i16),
+        marker_and_version: impl Fn(&R) -> (&TransactionMarker, i16),
         first: Offset,
         timestamp: i64,
     ) -> Result<(), NotTaken> {
-        let MarkerGroup { numbers, known, unknown } = group;
-        known.resize(self.producers.slots(), false);
-        let known = &mut known[..];
+        let MarkerGroup { slots, in_group_by_slot, without_slot } = group;
+        in_group_by_slot.resize(self.producers.slots(), false);
+        let in_group_by_slot = &mut in_group_by_slot[..];
 
         let mut offset = first;
         let mut rest = requests;
-        let mut lookups = 2;
-        while let Some(chunk) = rest.split_off(..lookups.min(rest.len())).filter(|chunk| !chunk.is_empty()) {
-            // Producers are looked up a chunk at a time. Chunks start small, because a rejected marker wastes the rest
-            // of its chunk's lookups, which the next call repeats.
-            lookups = LOOKUPS.min(4 * lookups);
-            let start = numbers.len();
-            numbers.extend(chunk.iter().map(|request| {
-                let number = self.producers.number(parts(request).0.producer_id);
-                number.inspect(|number| prefetch(self.producers.at(*number))).unwrap_or(UNKNOWN)
+        // Producers are looked up a chunk at a time. Chunks start small, because a rejected marker wastes the rest of
+        // its chunk's lookups, which the next call repeats.
+        let mut chunk_len = 2;
+        while let Some(chunk) = rest.split_off(..chunk_len.min(rest.len())).filter(|chunk| !chunk.is_empty())
+        {
+            chunk_len = LOOKUPS_MAX.min(4 * chunk_len);
+            let start = slots.len();
+            slots.extend(chunk.iter().map(|request| {
+                let (marker, _) = marker_and_version(request);
+                let Some(slot) = self.producers.number(marker.producer_id) else { return NO_SLOT };
+                prefetch(self.producers.at(slot));
+                slot
             }));
 
-            for (index, (request, &number)) in chunk.iter().zip(&numbers[start..]).enumerate() {
-                let (marker, version) = parts(request);
+            for (index, (request, &slot)) in chunk.iter().zip(&slots[start..]).enumerate() {
+                let (marker, version) = marker_and_version(request);
                 let content = content(marker, offset, timestamp);
-                // `UNKNOWN` is beyond the end of `known`, so `None` means that the producer has no slot.
-                let taken = match known.get_mut(number as usize) {
-                    Some(true) => Err(NotTaken::IsThere),
-                    Some(is_there) => {
-                        check(marker, &content, &KnownState::of(self.producers.at(number)), version)
-                            .map(|()| *is_there = true)
-                            .map_err(NotTaken::Rejected)
+                // Check the marker, and if it passes, record that its producer is in the group. `NO_SLOT` is beyond the
+                // end of the slice, so `None` means that the producer has no slot.
+                let taken = match in_group_by_slot.get_mut(slot as usize) {
+                    Some(true) => Err(NotTaken::AlreadyInGroup),
+                    Some(is_in_group) => {
+                        let checked =
+                            check(marker, &content, &KnownState::of(self.producers.at(slot)), version);
+                        if checked.is_ok() {
+                            *is_in_group = true;
+                        }
+                        checked.map_err(NotTaken::Rejected)
                     }
-                    None if unknown.contains(&marker.producer_id) => Err(NotTaken::IsThere),
-                    None => check(marker, &content, &self.known_if_idle(marker.producer_id), version)
-                        .map(|()| _ = unknown.insert(marker.producer_id))
-                        .map_err(NotTaken::Rejected),
+                    None if without_slot.contains(&marker.producer_id) => Err(NotTaken::AlreadyInGroup),
+                    None => {
+                        let checked =
+                            check(marker, &content, &self.state_without_slot(marker.producer_id), version);
+                        if checked.is_ok() {
+                            without_slot.insert(marker.producer_id);
+                        }
+                        checked.map_err(NotTaken::Rejected)
+                    }
                 };
                 if let Err(reason) = taken {
-                    numbers.truncate(start + index);
+                    slots.truncate(start + index);
                     return Err(reason);
                 }
                 offset = offset.next();
@@ -133,8 +151,8 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// Like [`apply_analysis`](Self::apply_analysis), for the markers of a group that has been written. The state must not have changed since
-    /// they were validated.
+    /// Like [`apply_analysis`](Self::apply_analysis), for the markers of a group that has been written. The state must
+    /// not have changed since they were validated.
     pub(crate) fn apply_markers<'m>(
         &mut self,
         group: &MarkerGroup,
@@ -144,11 +162,11 @@ impl ProducerStateManager {
     ) -> Vec<CompletedTransaction> {
         let mut completed = Vec::with_capacity(group.len());
         let offsets = (log_end_offset.0 - group.len() as i64..log_end_offset.0).map(Offset);
-        for ((&number, offset), marker) in group.numbers.iter().zip(offsets).zip(markers) {
+        for ((&slot, offset), marker) in group.slots.iter().zip(offsets).zip(markers) {
             let producer_id = marker.producer_id;
             let content = content(marker, offset, timestamp);
-            let number = if number == UNKNOWN { self.producers.insert(producer_id) } else { number };
-            if let Some(first_offset) = self.record_marker(producer_id, number, &content) {
+            let slot = if slot == NO_SLOT { self.producers.insert(producer_id) } else { slot };
+            if let Some(first_offset) = self.record_marker(producer_id, slot, &content) {
                 let last_offset = offset;
                 let is_aborted = content.is_aborted;
                 // A placeholder, which `end_all` replaces below.
@@ -170,7 +188,7 @@ impl ProducerStateManager {
     }
 
     /// The state of a producer without a slot, which is either idle or new.
-    fn known_if_idle(&self, producer_id: ProducerId) -> KnownState {
+    fn state_without_slot(&self, producer_id: ProducerId) -> KnownState {
         self.producers.idle.get(producer_id).as_ref().map_or(KnownState::NOTHING, KnownState::of)
     }
 }

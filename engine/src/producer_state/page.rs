@@ -93,7 +93,8 @@ impl<'a> IdleRow<'a> {
             || self.coordinator_epoch != previous.coordinator_epoch;
         write_varlong(self.producer_id.0.wrapping_sub(previous.producer_id.0), out);
         write_varlong(self.last_timestamp.wrapping_sub(previous.last_timestamp), out);
-        write_varint(2 * self.batches.len() as i32 + i32::from(has_epochs), out);
+        let size_and_flag = 2 * self.batches.len() as i32 + i32::from(has_epochs);
+        write_varint(size_and_flag, out);
         if has_epochs {
             write_varint(self.producer_epoch.into(), out);
             write_varint(self.coordinator_epoch, out);
@@ -107,7 +108,8 @@ impl<'a> IdleRow<'a> {
         self.producer_id.0 = self.producer_id.0.wrapping_add(read_varlong(bytes)?);
         self.last_timestamp = self.last_timestamp.wrapping_add(read_varlong(bytes)?);
         let size_and_flag = read_varint(bytes)? as usize;
-        if size_and_flag % 2 == 1 {
+        let has_epochs = size_and_flag % 2 == 1;
+        if has_epochs {
             self.producer_epoch = read_varint(bytes)? as i16;
             self.coordinator_epoch = read_varint(bytes)?;
         }
@@ -116,6 +118,7 @@ impl<'a> IdleRow<'a> {
     }
 }
 
+/// The values that a row's first batch is relative to.
 const BEFORE_FIRST_BATCH: BatchMetadata =
     BatchMetadata { last_sequence: 0, last_offset: Offset(0), offset_delta: 0 };
 
@@ -150,8 +153,9 @@ pub(super) struct Page {
     /// A bit for each row that has not been removed.
     live: u128,
     rows: Arc<[u8]>,
-    /// The live rows as entries. Only the public accessors fill this, because they return references. A log never calls them
-    /// on its own state, so its pages stay small.
+    /// A cache of the live rows as entries. It is filled only by `ProducerStateManager::entry` and `entries`, which
+    /// return references and so need the entries to be stored. A log never calls them on its own state, so its pages
+    /// stay small.
     decoded: OnceLock<Box<[(ProducerId, StateEntry)]>>,
 }
 
@@ -162,7 +166,7 @@ impl Clone for Page {
 }
 
 /// Identifies the content of a page, so that a checkpoint can tell whether the page has changed since it was stored.
-/// The rows are compared by address. This holds a reference to them, so that no other page can get that address.
+/// The rows are compared by address. Holding a reference keeps them allocated, so no other page can get that address.
 #[derive(Debug)]
 pub(super) struct PageVersion {
     rows: Arc<[u8]>,
@@ -261,6 +265,7 @@ impl Page {
         Some(entry)
     }
 
+    /// The producer's row with its position in the page, if the row is live.
     fn find(&self, producer_id: ProducerId) -> Option<(usize, IdleRow<'_>)> {
         // Fast path: a new producer usually has the highest id, because ids are issued in ascending order.
         if producer_id > self.last_id {

@@ -57,11 +57,13 @@ impl ReplayRange {
         self.from >= self.end
     }
 
-    /// Whether to replay the batch with these offsets. A batch that straddles `from` is skipped if a snapshot
-    /// covers it. Without a snapshot it contains the log start offset and is replayed.
+    /// Whether to replay the batch with these offsets.
+    ///
+    /// A batch may straddle `from`. If `from` is a snapshot's offset, the snapshot covers that batch, so it is skipped.
+    /// If `from` is the log start offset, nothing covers the batch, so it is replayed.
     pub fn contains(&self, base_offset: Offset, last_offset: Offset) -> bool {
-        let first = if self.is_from_snapshot { base_offset } else { last_offset };
-        base_offset < self.end && first >= self.from
+        let deciding_offset = if self.is_from_snapshot { base_offset } else { last_offset };
+        base_offset < self.end && deciding_offset >= self.from
     }
 }
 
@@ -89,10 +91,11 @@ impl ProducerStateManager {
 /// base offset, and the newest one past the last base offset, which was written on close.
 pub fn stray_snapshots(snapshots: &[Offset], segment_bases: &[Offset]) -> Vec<Offset> {
     let bases: BTreeSet<_> = segment_bases.iter().cold_collect();
-    let is_stray = |offset: &&Offset| !bases.contains(offset);
-    let largest_base = bases.last().copied();
-    let kept = snapshots.iter().filter(is_stray).max().filter(|&largest| Some(largest) >= largest_base);
-    snapshots.iter().filter(is_stray).filter(|&offset| Some(offset) != kept).copied().collect()
+    let is_off_base = |offset: &&Offset| !bases.contains(offset);
+    let last_base = bases.last().copied();
+    let newest_off_base = snapshots.iter().filter(is_off_base).max();
+    let written_on_close = newest_off_base.filter(|&newest| last_base.is_none_or(|base| newest >= base));
+    snapshots.iter().filter(is_off_base).filter(|&offset| Some(offset) != written_on_close).copied().collect()
 }
 
 /// Whether a rebuild takes a snapshot at `base`: true for the last two of the ascending `segment_bases`. This

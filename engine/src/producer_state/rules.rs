@@ -1,7 +1,7 @@
 //! Validates a batch against its producer's state, without changing anything (Kafka's ProducerAppendInfo).
 //!
-//! A data batch needs an epoch that is not fenced and the next sequence number. A marker needs a current producer epoch and
-//! coordinator epoch. The origin of an append selects which of these checks apply.
+//! A data batch needs an epoch that is not fenced and the next sequence number. A marker needs a current producer epoch
+//! and coordinator epoch. The origin of an append selects which of these checks apply.
 
 use super::verification::VerificationStateEntry;
 use super::{ProducerRejection, SequenceRule};
@@ -197,6 +197,8 @@ pub(super) fn check_epoch(
     Ok(())
 }
 
+/// Checks a client batch's base sequence. `verification` exists while the leader confirms the producer's next
+/// transaction with the coordinator (KIP-890).
 fn check_sequence(
     producer_id: ProducerId,
     data: &Data,
@@ -219,9 +221,10 @@ fn check_sequence(
     }
 
     // An unknown producer may start at any sequence, because its state may have expired (KIP-360). The exception is a
-    // partition that never held a record: nothing has expired there, and accepting a later batch would make the log reject
-    // the producer's first one (KAFKA-15591).
-    if known.producer_epoch == -1 {
+    // partition that never held a record, where nothing can have expired. A later sequence there has overtaken the
+    // producer's first batch, and accepting it would make the log reject that first batch (KAFKA-15591).
+    let is_unknown_producer = known.producer_epoch == -1;
+    if is_unknown_producer {
         let is_overtaking = data.base_offset == Offset(0) && base_sequence != 0;
         return if is_overtaking { out_of_order(SequenceRule::FirstOfPartition, 0) } else { Ok(()) };
     }
@@ -247,12 +250,13 @@ pub(super) fn check_marker(
 
     let producer_epoch = marker.producer_epoch;
     let known_epoch = known.producer_epoch;
-    // Version 2 bumps the epoch for each transaction. The epoch stays the same only for a retried marker, or if it has
-    // reached its maximum.
+    // Under version 2, a marker bumps the producer's epoch, so it must be above the known epoch. It may be equal only
+    // if the marker is a retry, which finds no open transaction, or if the epoch is at its maximum.
     let may_be_equal =
         transaction_version < 2 || known.current_txn_first_offset.is_none() || producer_epoch == i16::MAX;
     let offset = marker.offset;
-    if producer_epoch < known_epoch || producer_epoch == known_epoch && !may_be_equal {
+    let is_fenced = producer_epoch < known_epoch || (producer_epoch == known_epoch && !may_be_equal);
+    if is_fenced {
         return Err(ProducerRejection::InvalidProducerEpoch {
             producer_id,
             producer_epoch,
@@ -262,12 +266,11 @@ pub(super) fn check_marker(
     }
 
     let coordinator_epoch = marker.coordinator_epoch;
-    let known_epoch = known.coordinator_epoch;
-    if coordinator_epoch < known_epoch {
+    if coordinator_epoch < known.coordinator_epoch {
         return Err(ProducerRejection::TransactionCoordinatorFenced {
             producer_id,
             coordinator_epoch,
-            known_epoch,
+            known_epoch: known.coordinator_epoch,
             offset,
         });
     }

@@ -10,11 +10,13 @@ use std::collections::HashSet;
 use std::io;
 
 const VERSION: i16 = 1;
+/// The position of the CRC.
+const CRC_AT: usize = 2;
 /// The position of the first byte that the CRC covers.
 const CRC_FROM: usize = 6;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 46;
-/// The number of entries that [`encode_in_pieces`] writes at a time.
+/// The number of entries that [`encode_in_pieces`] writes at a time. Simulation tests may use 2 instead.
 const PIECE_ENTRIES: Threshold<usize> = Threshold::new(16_384, &[2]);
 
 /// A corrupt snapshot. Kafka deletes the file and falls back to the previous one.
@@ -87,6 +89,7 @@ pub struct ProducerEntry {
 }
 
 impl ProducerEntry {
+    /// Decodes an entry. The documentation of `ProducerSnapshot` has the positions.
     fn read(entry: &[u8; ENTRY_BYTES]) -> Self {
         fn at<const N: usize>(entry: &[u8; ENTRY_BYTES], position: usize) -> [u8; N] {
             std::array::from_fn(|i| entry[position + i])
@@ -195,7 +198,7 @@ impl ProducerSnapshot {
         }
 
         let crc = crc32c::crc32c(&file[CRC_FROM..]);
-        file[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
+        file[CRC_AT..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
         Ok(file)
     }
 
@@ -213,7 +216,8 @@ pub(crate) fn encode_in_pieces(
     mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let declared = i32::try_from(count).map_err(|_| io::ErrorKind::FileTooLarge)?;
-    let mut first = [&VERSION.to_be_bytes()[..], &[0; 4], &declared.to_be_bytes()].concat();
+    let crc_placeholder = [0_u8; 4];
+    let mut first = [&VERSION.to_be_bytes()[..], &crc_placeholder, &declared.to_be_bytes()].concat();
     entries.by_ref().take(PIECE_ENTRIES.get()).for_each(|entry| entry.write(&mut first));
 
     let mut crc = crc32c::crc32c(&first[CRC_FROM..]);
@@ -229,7 +233,7 @@ pub(crate) fn encode_in_pieces(
     debug_assert_eq!(position, HEADER_BYTES + count * ENTRY_BYTES);
 
     // The first piece is written last, because its header has the CRC of all pieces.
-    first[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
+    first[CRC_AT..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
     write(0, &first)
 }
 

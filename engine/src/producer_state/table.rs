@@ -1,8 +1,10 @@
-//! The map from producer ids to their state. It stays small in memory even if millions of producers have each written once.
+//! The map from producer ids to their state. It stays small in memory even if millions of producers have each written
+//! once.
 //!
-//! A producer is either *active*, with a decoded entry in a numbered slot, or *idle*, in an encoded [page](super::page). Any
-//! change makes a producer active. Once too many are active, insertions move a cursor over the slots, and the producers that
-//! it passes become idle, unless they have an open transaction. This eviction loses no information.
+//! A producer is either *active*, with a decoded entry in a numbered slot, or *idle*, in an encoded
+//! [page](super::page). Any change makes a producer active. Once too many are active, insertions move a cursor over the
+//! slots, and the producers that it passes become idle, unless they have an open transaction. This eviction loses no
+//! information.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -24,20 +26,21 @@ const LOAD_ENTRIES: usize = 32 * ROWS_MAX;
 /// The active and idle producers of a partition.
 ///
 /// A hash map's load factor is between 7/16 and 7/8, so an inline value costs up to 2.3 times its size. The
-/// map therefore holds only slot numbers, and the slots are in a vector that grows by an eighth.
+/// map therefore holds only slot numbers. The entries are in a vector, which grows by only an eighth at a time.
 #[derive(Clone, Debug)]
 pub(super) struct ProducerTable {
     /// The slot number of each active producer.
     numbers: HashMap<ProducerId, u32, ProducerHash>,
-    /// A free slot keeps the id of its last producer.
+    /// The id and entry of each active producer. A free slot keeps the id of its last producer.
     slots: Vec<(ProducerId, StateEntry)>,
     /// The numbers of the free slots.
     free: Vec<u32>,
     pub(super) idle: IdleProducers,
     /// The number of producers above which some start to become idle.
     pub(super) active_min: usize,
-    /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes active, and
-    /// shrinks by one for a new producer. So a large working set stays active, while ids that are used once become idle.
+    /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes
+    /// active, and shrinks by one for a new producer. So a large working set stays active, while ids that are used once
+    /// become idle.
     extra_slots: usize,
     /// The number of insertions since the last check for eviction.
     inserted: usize,
@@ -96,12 +99,14 @@ impl ProducerTable {
 
     #[inline]
     pub(super) fn at(&self, number: u32) -> &StateEntry {
-        &self.slots[number as usize].1
+        let (_, entry) = &self.slots[number as usize];
+        entry
     }
 
     #[inline]
     pub(super) fn at_mut(&mut self, number: u32) -> &mut StateEntry {
-        &mut self.slots[number as usize].1
+        let (_, entry) = &mut self.slots[number as usize];
+        entry
     }
 
     /// Like [`get`](Self::get), but returns a reference, so an idle producer's whole page stays decoded.
@@ -109,7 +114,8 @@ impl ProducerTable {
         let entry = self.active(producer_id).or_else(|| {
             let entries = self.idle.page_of(producer_id)?.decoded();
             let index = entries.binary_search_by_key(&producer_id, |(id, _)| *id).ok()?;
-            Some(&entries[index].1)
+            let (_, entry) = &entries[index];
+            Some(entry)
         })?;
         Some(ProducerStateEntry { producer_id, entry })
     }
@@ -132,8 +138,10 @@ impl ProducerTable {
         active.sort_unstable_by_key(|entry| entry.producer_id);
         let mut active = active.into_iter().peekable();
         let mut idle = self.idle.pages().flat_map(Page::rows).peekable();
+        // Merge the two sorted sequences.
         std::iter::from_fn(move || {
-            match idle.next_if(|row| active.peek().is_none_or(|entry| row.producer_id < entry.producer_id)) {
+            let next_active_id = active.peek().map(|entry| entry.producer_id);
+            match idle.next_if(|row| next_active_id.is_none_or(|id| row.producer_id < id)) {
                 Some(row) => Some(row.to_entry().to_snapshot(row.producer_id)),
                 None => active.next(),
             }
@@ -184,14 +192,15 @@ impl ProducerTable {
         *self = Self::new(self.active_min);
     }
 
-    /// Evicts producers if too many are active. Call this after insertions, once their slot numbers are no longer needed.
-    /// The cost is linear in the number of insertions.
+    /// Evicts producers if too many are active. Call this after insertions, once their slot numbers are no longer
+    /// needed. The cost is linear in the number of insertions.
     #[inline]
     pub(super) fn evict_if_due(&mut self) {
         // Evict in groups, so that producers with consecutive ids share the rewrite of a page.
         if self.inserted > self.active_min / 4 {
             let inserted = std::mem::take(&mut self.inserted);
             if self.numbers.len() > self.active_min + self.extra_slots {
+                // Examine more slots than were filled, so that the number of active producers can fall.
                 self.evict(2 * inserted);
             }
         }
@@ -205,8 +214,9 @@ impl ProducerTable {
             let number = if self.cursor < self.slots.len() { self.cursor as u32 } else { 0 };
             self.cursor = number as usize + 1;
             let (producer_id, entry) = &mut self.slots[number as usize];
-            // A free slot still has the id of its last producer, so check that the map points to this slot.
-            if entry.current_txn_first_offset().is_none() && self.numbers.get(producer_id) == Some(&number) {
+            // A free slot still has the id of its last producer. A slot is in use only if the map points to it.
+            let can_become_idle = entry.current_txn_first_offset().is_none();
+            if can_become_idle && self.numbers.get(producer_id) == Some(&number) {
                 self.numbers.remove(producer_id);
                 self.free.push(number);
                 evicted.push((*producer_id, std::mem::replace(entry, StateEntry::EMPTY)));
@@ -269,7 +279,8 @@ impl ProducerTable {
     fn shrink(&mut self) {
         let mut slots = Vec::with_capacity(self.numbers.len());
         for (producer_id, number) in &mut self.numbers {
-            let entry = std::mem::replace(&mut self.slots[*number as usize].1, StateEntry::EMPTY);
+            let (_, old_entry) = &mut self.slots[*number as usize];
+            let entry = std::mem::replace(old_entry, StateEntry::EMPTY);
             *number = u32::try_from(slots.len()).expect("there are fewer than before");
             slots.push((*producer_id, entry));
         }

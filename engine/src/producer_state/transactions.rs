@@ -32,8 +32,8 @@ impl OngoingTransaction {
     /// Whether the transaction has been idle for longer than `transaction.max.timeout.ms` plus
     /// [`LATE_TRANSACTION_BUFFER_MS`], so its coordinator should have ended it. False if it has no timestamp.
     pub fn is_late(&self, now_ms: i64, max_transaction_timeout_ms: i64) -> bool {
-        let most = max_transaction_timeout_ms.saturating_add(LATE_TRANSACTION_BUFFER_MS);
-        self.last_timestamp > 0 && now_ms.saturating_sub(self.last_timestamp) > most
+        let idle_ms_max = max_transaction_timeout_ms.saturating_add(LATE_TRANSACTION_BUFFER_MS);
+        self.last_timestamp > 0 && now_ms.saturating_sub(self.last_timestamp) > idle_ms_max
     }
 }
 
@@ -123,25 +123,29 @@ impl TransactionTracker {
 
     /// Like [`end`](Self::end) for each of the transactions, and fills in their last stable offsets.
     ///
-    /// To save work, this does not add them to `ended` if that is empty, since they are usually completed at once. So
-    /// the next call must be [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
+    /// The next call must be [`complete_all`](Self::complete_all) or [`leave_undecided`](Self::leave_undecided).
+    /// Usually it is the former, which would remove the transactions from `ended` at once. To save that work, they are
+    /// added to `ended` only if it already has other transactions. Both of those methods tell from `ended` which case
+    /// it was.
     pub(super) fn end_all(&mut self, transactions: &mut [CompletedTransaction]) {
         let OpenQueue { queue, gaps } = &mut self.open;
-        // The fast path needs a queue without gaps. With gaps, this range is empty, and the second loop does all the
-        // work.
-        let mut open = queue.range(..if *gaps == 0 { queue.len() } else { 0 }).map(|(first, _)| *first);
-        let mut count = 0;
 
-        // Fast path: transactions usually end in the order in which they began.
-        let mut oldest = open.next();
-        while let Some(ended) = transactions.get_mut(count).filter(|ended| oldest == Some(ended.first_offset))
+        // Fast path: transactions usually end in the order in which they began, so they match the front of the queue.
+        // This needs a queue without gaps. With gaps, it looks at no entry, and the slow path does all the work.
+        let usable_len = if *gaps == 0 { queue.len() } else { 0 };
+        let mut open_offsets = queue.range(..usable_len).map(|(first, _)| *first);
+        let mut oldest_open = open_offsets.next();
+        let mut count = 0;
+        while let Some(ended) = transactions.get_mut(count)
+            && oldest_open == Some(ended.first_offset)
         {
-            oldest = open.next();
-            ended.last_stable_offset = oldest.unwrap_or(ended.last_offset.next());
+            oldest_open = open_offsets.next();
+            ended.last_stable_offset = oldest_open.unwrap_or(ended.last_offset.next());
             count += 1;
         }
         queue.drain(..count);
 
+        // Slow path, for the remaining transactions.
         for ended in &mut transactions[count..] {
             self.open.end(ended.first_offset);
             ended.last_stable_offset = self.open.first_offset().unwrap_or(ended.last_offset.next());
@@ -190,11 +194,14 @@ impl TransactionTracker {
     /// Like [`complete`](Self::complete) for each of the transactions that have just ended.
     #[inline]
     pub(super) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
-        match transactions {
-            // `end_all` has added them to `ended` only in this case, so they must be removed from it.
-            _ if !self.ended.is_empty() => {
-                transactions.iter().for_each(|transaction| _ = self.complete(transaction))
+        if !self.ended.is_empty() {
+            // In this case they have been added to `ended` too, so they must be removed from it.
+            for transaction in transactions {
+                self.complete(transaction);
             }
+            return;
+        }
+        match transactions {
             // Fast path: none of them is nested in another.
             [first, rest @ ..] if transactions.is_sorted_by_key(|ended| ended.first_offset) => {
                 self.add_unreplicated(first);
@@ -240,7 +247,7 @@ struct OpenQueue {
     gaps: usize,
 }
 
-/// The queue is not compacted until it has more gaps than this.
+/// The queue is not compacted until it has more gaps than this. Simulation tests may use 0 instead.
 const GAPS_MIN: Threshold<usize> = Threshold::new(32, &[0]);
 
 impl OpenQueue {
@@ -270,9 +277,11 @@ impl OpenQueue {
             Some((first, _)) if *first == first_offset => 0,
             _ => self.queue.partition_point(|(first, _)| *first < first_offset),
         };
-        if let Some((_, producer)) = self.queue.get_mut(index).filter(|(first, _)| *first == first_offset)
-            && producer.take().is_some()
+        if let Some((first, producer)) = self.queue.get_mut(index)
+            && *first == first_offset
+            && producer.is_some()
         {
+            *producer = None;
             self.gaps += 1;
         }
 

@@ -78,15 +78,16 @@ impl Verifications {
     #[inline]
     pub(super) fn on_transactional_batch(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
         if !self.entries.is_empty() {
-            self.remove_unless_next(producer_id, epoch, is_marker);
+            self.remove_unless_for_next_transaction(producer_id, epoch, is_marker);
         }
     }
 
     #[inline(never)]
-    fn remove_unless_next(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
-        let is_of_next =
-            |entry: &VerificationStateEntry| is_marker && entry.supports_epoch_bump && entry.epoch == epoch;
-        if !self.get(producer_id).is_some_and(is_of_next) {
+    fn remove_unless_for_next_transaction(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
+        let is_for_next_transaction = self
+            .get(producer_id)
+            .is_some_and(|entry| is_marker && entry.supports_epoch_bump && entry.epoch == epoch);
+        if !is_for_next_transaction {
             self.entries.remove(&producer_id);
         }
     }
