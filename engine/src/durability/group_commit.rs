@@ -11,9 +11,9 @@ use crate::error::Error;
 use crate::machine::sync::{Mutex, SegQueue};
 use crate::scheduler::{Due, Failure, Occasion, Policy, Role, Runner, Scheduler, WallClock};
 
-/// The thresholds for [`Durability::Group`](super::Durability::Group). A sync starts when any of them is reached and a [`Syncer`] thread is
-/// free. Appends that arrive during a sync share the next one, so the default, which requests a sync immediately,
-/// suits almost every workload.
+/// The thresholds for [`Durability::Group`](super::Durability::Group). A sync starts when any of them is reached and a
+/// [`Syncer`] thread is free. Appends that arrive during a sync share the next one, so the default, which requests a
+/// sync immediately, suits almost every workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCommit {
     /// Number of unsynced appends. 0 counts as 1.
@@ -65,12 +65,22 @@ pub struct Syncer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SyncLogs;
 
+/// Which of the scheduled logs to sync.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncSelection {
+    /// Those whose deadline has passed.
+    Overdue,
+    All,
+}
+
 struct SyncQueue {
+    /// The logs to sync as soon as a thread is free.
     due: SegQueue<Arc<dyn SyncTarget>>,
-    /// The due logs whose writeback has not been started.
+    /// The due logs whose writeback has not been started. They are in `due` too.
     unstarted: SegQueue<Arc<dyn SyncTarget>>,
+    /// The logs that become due later, by their deadline.
     scheduled: Mutex<BTreeMap<Instant, Vec<Arc<dyn SyncTarget>>>>,
-    /// Asks for a call of [`sync_due`](Self::sync_due).
+    /// Asks for a call of [`sync_due`](Self::sync_due) at the given time.
     wake: Box<dyn Fn(Due) + Send + Sync>,
 }
 
@@ -149,13 +159,15 @@ impl SyncQueue {
         (self.wake)(Due::Now);
     }
 
-    /// Queues the scheduled logs that are due at `now`, or all of them for `None`.
-    fn release_scheduled(&self, now: impl Fn() -> Option<Instant>) {
+    /// Moves the selected logs from `scheduled` to `due`.
+    fn release_scheduled(&self, selection: SyncSelection) {
         let mut scheduled = self.scheduled.lock();
         while let Some(first) = scheduled.first_entry() {
-            if now().is_some_and(|now| now < *first.key()) {
+            let deadline = *first.key();
+            if selection == SyncSelection::Overdue && Instant::now() < deadline {
                 // The scheduler remembers only a job's earliest deadline, so ask again for the next.
-                return (self.wake)(Due::At(*first.key()));
+                (self.wake)(Due::At(deadline));
+                return;
             }
             first.remove().into_iter().for_each(|target| self.push(target));
         }
@@ -167,7 +179,8 @@ impl SyncQueue {
         // Start writeback on all due logs, so that the disk works on them during this sync. Skip that if the log to
         // sync is the only one, because it would gain nothing.
         while let Some(target) = self.unstarted.pop() {
-            if !(Arc::ptr_eq(&target, &next) && self.due.is_empty()) {
+            let is_only_log = Arc::ptr_eq(&target, &next) && self.due.is_empty();
+            if !is_only_log {
                 target.start_writeback();
             }
         }
@@ -176,17 +189,18 @@ impl SyncQueue {
     }
 
     fn sync_due(&self) {
-        self.sync_until_empty(|| Some(Instant::now()));
+        self.sync_until_empty(SyncSelection::Overdue);
     }
 
     fn drain(&self) {
-        self.sync_until_empty(|| None);
+        self.sync_until_empty(SyncSelection::All);
     }
 
-    fn sync_until_empty(&self, now: impl Fn() -> Option<Instant>) {
+    fn sync_until_empty(&self, selection: SyncSelection) {
         loop {
-            self.release_scheduled(&now);
-            if !self.sync_next() {
+            self.release_scheduled(selection);
+            let has_synced = self.sync_next();
+            if !has_synced {
                 return;
             }
         }
@@ -202,6 +216,7 @@ impl Runner<SyncLogs> for SyncQueue {
 
 impl Drop for Syncer {
     fn drop(&mut self) {
+        // A forked child process has none of the scheduler's threads, and leaves the syncs to its parent.
         if let Some(scheduler) = &self.scheduler
             && !scheduler.is_forked()
         {

@@ -87,7 +87,9 @@ impl Future for JoinedTicket {
         self.tickets.retain_mut(|ticket| match Pin::new(ticket).poll(context) {
             Poll::Pending => true,
             Poll::Ready(result) => {
-                failure = failure.take().or(result.err());
+                if failure.is_none() {
+                    failure = result.err();
+                }
                 false
             }
         });

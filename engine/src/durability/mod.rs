@@ -2,10 +2,10 @@
 //!
 //! | [`Durability`] | an append returns | survives a process crash | survives a power loss |
 //! |---|---|---|---|
-//! | `PageCache` | once it is written | yes | what the kernel had written back, or a [`flush`](crate::log::Log::flush) |
+//! | `PageCache` | once it is written | yes | only after a [`flush`](crate::log::Log::flush), or if the kernel has written it back |
 //! | `EachAppend` | once it is synced | yes | yes |
 //! | `Group` | once it is written; its [`Ticket`] is done once it is synced | yes | yes, once the ticket is done |
-//! | `OnFlush` | the same; synced by [`flush`](crate::log::Log::flush) and [`sync`](crate::log::Log::sync) only | yes | yes, once the ticket is done |
+//! | `OnFlush` | once it is written; only [`flush`](crate::log::Log::flush) and [`sync`](crate::log::Log::sync) sync it | yes | yes, once the ticket is done |
 //!
 //! A [`Ticket`] can be waited on, polled, awaited under any runtime, or given a callback. In `Group` mode a
 //! [`Syncer`] syncs the logs on its own threads: one sync serves all waiters of a log, and different logs are synced

@@ -83,6 +83,7 @@ impl Ticket {
     /// # Errors
     /// [`NotDurable`]
     pub fn wait(&self) -> Result<(), NotDurable> {
+        // Without a deadline, the wait always ends with a result.
         self.wait_until(None).unwrap_or(Ok(()))
     }
 
@@ -91,6 +92,7 @@ impl Ticket {
         self.wait_until(Instant::now().checked_add(timeout))
     }
 
+    /// Blocks until the ticket is complete, or returns `None` at the `deadline`.
     fn wait_until(&self, deadline: Option<Instant>) -> Option<Result<(), NotDurable>> {
         let Some(progress) = &self.progress else { return Some(Ok(())) };
         if let Some(status) = progress.status(self.offset) {
@@ -99,8 +101,8 @@ impl Ticket {
 
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
         let id = match progress.register(self.offset, Waiter::Waker(waker)) {
-            Ok(id) => id,
-            Err((status, _)) => return Some(status),
+            Registration::Waiting { id } => id,
+            Registration::AlreadyComplete { status, .. } => return Some(status),
         };
 
         loop {
@@ -127,7 +129,8 @@ impl Ticket {
     /// the sync thread is logged, and the other waiters are still notified.
     pub fn on_done(mut self, callback: impl FnOnce(Result<(), NotDurable>) + Send + 'static) {
         let Some(progress) = self.progress.take() else { return callback(Ok(())) };
-        if let Err((status, waiter)) = progress.register(self.offset, Waiter::Callback(Box::new(callback))) {
+        let registration = progress.register(self.offset, Waiter::Callback(Box::new(callback)));
+        if let Registration::AlreadyComplete { status, waiter } = registration {
             waiter.notify(status);
         }
     }
@@ -150,11 +153,11 @@ impl Future for Ticket {
             progress.forget(this.offset, id);
         }
         match progress.register(this.offset, Waiter::Waker(context.waker().clone())) {
-            Ok(id) => {
+            Registration::Waiting { id } => {
                 this.waiting = Some(id);
                 Poll::Pending
             }
-            Err((status, _)) => Poll::Ready(status),
+            Registration::AlreadyComplete { status, .. } => Poll::Ready(status),
         }
     }
 }
@@ -203,10 +206,19 @@ pub(crate) struct Progress {
 
 #[derive(Debug, Default)]
 struct Waiters {
+    /// Why the durable offset will not advance any more, once that is so.
     ended: Option<WhyNotDurable>,
     next_id: u64,
     /// The waiters, by the offset that each waits for and a unique id.
     waiting: BTreeMap<(Offset, u64), Waiter>,
+}
+
+/// The result of registering a waiter.
+enum Registration {
+    /// The waiter will be notified, unless it is removed by its `id`.
+    Waiting { id: u64 },
+    /// The result is already known, so the waiter is handed back.
+    AlreadyComplete { status: Result<(), NotDurable>, waiter: Waiter },
 }
 
 enum Waiter {
@@ -255,6 +267,7 @@ impl Progress {
         self.status_of(&self.waiters.lock(), offset)
     }
 
+    /// Like `status`, for a caller that holds the lock.
     fn status_of(&self, waiters: &Waiters, offset: Offset) -> Option<Result<(), NotDurable>> {
         if self.is_durable(offset) {
             return Some(Ok(()));
@@ -262,16 +275,15 @@ impl Progress {
         waiters.ended.as_ref().map(|reason| Err(self.not_durable(offset, reason)))
     }
 
-    /// Registers a waiter and returns its id. If the result is already known, returns it with the waiter as the `Err`.
-    fn register(&self, offset: Offset, waiter: Waiter) -> Result<u64, (Result<(), NotDurable>, Waiter)> {
+    fn register(&self, offset: Offset, waiter: Waiter) -> Registration {
         let mut waiters = self.waiters.lock();
         if let Some(status) = self.status_of(&waiters, offset) {
-            return Err((status, waiter));
+            return Registration::AlreadyComplete { status, waiter };
         }
         let id = waiters.next_id;
         waiters.next_id += 1;
         waiters.waiting.insert((offset, id), waiter);
-        Ok(id)
+        Registration::Waiting { id }
     }
 
     fn forget(&self, offset: Offset, id: u64) {
@@ -291,7 +303,9 @@ impl Progress {
             "a ticket of {} is complete, but its waiter was not notified",
             self.partition
         );
-        let later = waiters.waiting.split_off(&(durable.next(), 0));
+        // This is the lowest possible key of a waiter for an offset above `durable`.
+        let first_pending = (durable.next(), 0);
+        let later = waiters.waiting.split_off(&first_pending);
         let done = std::mem::replace(&mut waiters.waiting, later);
         done.into_values().map(|waiter| Notification { waiter, status: Ok(()) }).collect()
     }
